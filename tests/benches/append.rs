@@ -7,14 +7,13 @@
 //!
 //! Log and disk take turns of some milliseconds, so both run under the same load. The disk writes
 //! chunks with an `fdatasync` after each: chunks of a batch's size, and chunks of the size that the
-//! log wrote per sync. After criterion's own lines come the ratios, with their median and range.
+//! log wrote per sync. It prints the median and range of ten samples.
 //! Times are per batch of 64 records of 1 KiB. `LOGMILL_BENCH_DIR` selects the disk.
 #![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
 
 use std::io::Write as _;
 use std::time::Duration;
 
-use criterion::{Criterion, SamplingMode, Throughput};
 use logmill_engine::Engine;
 use logmill_log::{Log as _, Stats};
 use logmill_model::RecordBatch;
@@ -26,6 +25,9 @@ const RECORDS: usize = 64;
 const RECORD_BYTES: usize = 1024;
 /// Unacknowledged batches at a time: 4 MiB.
 const MANY: u64 = 64;
+const SAMPLES: usize = 10;
+/// Batches per sample: 128 MiB.
+const BATCHES: u64 = 2048;
 
 /// Batches that are appended before the disk's turn.
 const fn turn(in_flight: u64) -> u64 {
@@ -89,15 +91,15 @@ struct Ratios {
     /// Compared with the disk writing chunks of a sync.
     of_syncs: Vec<f64>,
     sync_bytes: Vec<f64>,
+    batch_micros: Vec<f64>,
 }
 
 impl Ratios {
-    /// Takes a sample, and returns the time without the disk's.
-    fn sample(&mut self, door: &mut dyn Door, batch: &[u8], batches: u64) -> Duration {
+    fn sample(&mut self, door: &mut dyn Door, batch: &[u8]) {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let mut disk = RawDisk::new(dir.path());
         let [mut took, mut by_batches, mut by_syncs] = [Duration::ZERO; 3];
-        let (before, mut left) = (door.stats(), batches);
+        let (before, mut left) = (door.stats(), BATCHES);
         while left > 0 {
             let turn = left.min(turn(door.in_flight()));
             took += door.append(turn);
@@ -111,22 +113,16 @@ impl Ratios {
                 disk.write(&chunk, chunks as u64).mul_f64(bytes / (chunks * sync_bytes as f64));
             left -= turn;
         }
-        // Smaller samples are criterion's warm-up, whose groups are not full.
-        if batches >= 2 * door.in_flight() {
-            self.of_batches.push(by_batches.as_secs_f64() / took.as_secs_f64());
-            self.of_syncs.push(by_syncs.as_secs_f64() / took.as_secs_f64());
-            self.sync_bytes.push(mean_sync(before, door.stats()) as f64 / 1024.0);
-        }
-        took
+        self.of_batches.push(by_batches.as_secs_f64() / took.as_secs_f64());
+        self.of_syncs.push(by_syncs.as_secs_f64() / took.as_secs_f64());
+        self.sync_bytes.push(mean_sync(before, door.stats()) as f64 / 1024.0);
+        self.batch_micros.push(took.as_secs_f64() * 1e6 / BATCHES as f64);
     }
 
-    fn tell(&self, name: &str) {
-        if self.of_batches.is_empty() {
-            // This bench was not selected.
-            return;
-        }
+    fn print(&self, name: &str) {
         let mut out = std::io::stdout().lock();
         for (what, values) in [
+            ("µs per batch", &self.batch_micros),
             ("of the disk, a batch and an fdatasync each", &self.of_batches),
             ("of the disk, as much to an fdatasync as the log", &self.of_syncs),
             ("KiB to an fdatasync", &self.sync_bytes),
@@ -142,60 +138,34 @@ fn mean_sync(before: Stats, after: Stats) -> usize {
     usize::try_from((after.bytes - before.bytes) / (after.syncs - before.syncs)).unwrap()
 }
 
-fn bench_log(criterion: &mut Criterion, batch: &RecordBatch, name: &str, in_flight: u64) {
+fn bench_log(batch: &RecordBatch, name: &str, in_flight: u64) {
     let mut ratios = Ratios::default();
-    let mut group = group(criterion, batch);
-    group.bench_function(name, |bencher| {
-        bencher.iter_custom(|batches| {
-            let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
-            let (log, _) = OpenLog::new(dir.path(), PARTITIONS);
-            let mut door = LogDoor { log, batch, in_flight };
-            ratios.sample(&mut door, batch.bytes(), batches)
-        });
-    });
-    group.finish();
-    ratios.tell(name);
+    for _ in 0..SAMPLES {
+        let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
+        let (log, _) = OpenLog::new(dir.path(), PARTITIONS);
+        ratios.sample(&mut LogDoor { log, batch, in_flight }, batch.bytes());
+    }
+    ratios.print(name);
 }
 
-fn bench_engine(criterion: &mut Criterion, batch: &RecordBatch, name: &str, in_flight: u64) {
+fn bench_engine(batch: &RecordBatch, name: &str, in_flight: u64) {
     let mut ratios = Ratios::default();
     let runtime = Runtime::new().unwrap();
-    let mut group = group(criterion, batch);
-    group.bench_function(name, |bencher| {
-        bencher.iter_custom(|batches| {
-            let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
-            let engine = runtime.block_on(async {
-                let engine = measure::engine(dir.path()).await;
-                measure::create_topic(&engine, PARTITIONS).await;
-                engine
-            });
-            let mut door = EngineDoor { runtime: &runtime, engine, batch, in_flight };
-            let took = ratios.sample(&mut door, batch.bytes(), batches);
-            runtime.block_on(door.engine.shutdown()).unwrap();
-            took
-        });
-    });
-    group.finish();
-    ratios.tell(name);
-}
-
-fn group<'a>(
-    criterion: &'a mut Criterion,
-    batch: &RecordBatch,
-) -> criterion::BenchmarkGroup<'a, criterion::measurement::WallTime> {
-    let mut group = criterion.benchmark_group("append");
-    group.sampling_mode(SamplingMode::Flat).sample_size(10);
-    group.warm_up_time(Duration::from_secs(1)).measurement_time(Duration::from_secs(20));
-    group.throughput(Throughput::Bytes(batch.bytes().len() as u64));
-    group
+    for _ in 0..SAMPLES {
+        let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
+        let engine = runtime.block_on(measure::engine(dir.path()));
+        runtime.block_on(measure::create_topic(&engine, PARTITIONS));
+        let mut door = EngineDoor { runtime: &runtime, engine, batch, in_flight };
+        ratios.sample(&mut door, batch.bytes());
+        runtime.block_on(door.engine.shutdown()).unwrap();
+    }
+    ratios.print(name);
 }
 
 fn main() {
-    let mut criterion = Criterion::default().configure_from_args();
     let batch = measure::batch(RECORDS, RECORD_BYTES);
-    bench_log(&mut criterion, &batch, "log, one at a time", 1);
-    bench_engine(&mut criterion, &batch, "engine, one at a time", 1);
-    bench_log(&mut criterion, &batch, "log, many in flight", MANY);
-    bench_engine(&mut criterion, &batch, "engine, many in flight", MANY);
-    criterion.final_summary();
+    bench_log(&batch, "log, one at a time", 1);
+    bench_engine(&batch, "engine, one at a time", 1);
+    bench_log(&batch, "log, many in flight", MANY);
+    bench_engine(&batch, "engine, many in flight", MANY);
 }
