@@ -10,7 +10,7 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     find . -path ./target -prune -o -exec touch {} + && \
-    cargo build --release --locked -p logmill-cli --features cluster && \
+    cargo build --release --locked && \
     cp target/release/logmill /usr/local/bin/
 
 FROM debian:trixie-slim

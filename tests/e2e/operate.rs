@@ -177,6 +177,8 @@ fn the_image_is_built_from_what_is_there() {
     assert!(dockerfile.contains(&compiler), "it has no{compiler}");
     let command = format!("\nCMD {}\n", serde_json::to_string(&SERVE).unwrap().replace(',', ", "));
     assert!(dockerfile.contains(&command), "it has no{command}");
+    let build = " cargo build --release --locked &&";
+    assert!(dockerfile.contains(build), "the image must ship the default features, which CI tests");
     let copied = dockerfile.lines().filter_map(|line| line.strip_prefix("COPY "));
     for copied in copied.filter(|it| !it.starts_with("--from")) {
         let (source, _) = copied.split_once(' ').unwrap();

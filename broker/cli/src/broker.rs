@@ -16,7 +16,7 @@ use logmill_server::{Config, KafkaAddress, Server, Settings};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::{ClusterPlace, Hooks, JoinCluster, Output, Result, usage};
+use crate::{Hooks, Output, Result, cluster, usage};
 
 /// What a broker of a cluster leaves in its data directory.
 const CLUSTER_FILE: &str = "cluster.json";
@@ -59,10 +59,11 @@ pub(crate) async fn start(
 ) -> Result<Server> {
     let data_dir = settings.data.clone();
     logmill_server::create_data_directory(&data_dir)?;
-    if let Some(store) = settings.store.clone() {
-        let restore_from = settings.restore_from.clone();
-        let place = ClusterPlace { store, data: data_dir, restore_from, is_backup: false };
-        return start_in_cluster(settings, place, missing_topics, hooks).await;
+    if let Some(store) = &settings.store {
+        let restore_from = settings.restore_from.as_deref();
+        let cluster = cluster::join(store, &data_dir, restore_from, false).await?;
+        let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
+        return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
     if data_dir.join(CLUSTER_FILE).exists() {
         bail!(
@@ -93,27 +94,6 @@ pub(crate) async fn start(
     let log = Arc::new(JournalStore::new(storage, log));
     let options = options(&settings, log, missing_topics, hooks);
     Ok(logmill_server::serve(settings, options).await?)
-}
-
-/// How to join a cluster.
-pub(crate) fn cluster_hook(hooks: &Hooks) -> Result<JoinCluster> {
-    let Some(join) = &hooks.join_cluster else {
-        bail!(
-            "this program was built without clusters; build it with `cargo build --release -p logmill-cli --features cluster`"
-        );
-    };
-    Ok(Arc::clone(join))
-}
-
-async fn start_in_cluster(
-    settings: Settings,
-    place: ClusterPlace,
-    missing_topics: MissingTopics,
-    hooks: &Hooks,
-) -> Result<Server> {
-    let cluster = cluster_hook(hooks)?(place).await?;
-    let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
-    Ok(logmill_server::serve_cluster(settings, options, cluster).await?)
 }
 
 fn options(

@@ -1,32 +1,10 @@
-//! Parts of the broker that a program chooses: tests and benchmarks, and builds with the feature `cluster`.
+//! Injection points for tests and benchmarks.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use logmill_engine::{BeforeCall, Cluster};
-use logmill_log::TaskFuture;
+use logmill_engine::BeforeCall;
 use logmill_log::storage::Storage;
 use logmill_model::{Message, Verdict};
-
-/// Joins a cluster.
-pub type JoinCluster = Arc<
-    dyn Fn(ClusterPlace) -> TaskFuture<'static, Result<Arc<dyn Cluster>, anyhow::Error>>
-        + Send
-        + Sync,
->;
-
-/// Where a broker's cluster is.
-#[derive(Debug, Clone)]
-pub struct ClusterPlace {
-    /// The object store with the log.
-    pub store: String,
-    /// The broker's data directory.
-    pub data: PathBuf,
-    /// The directory whose log goes to the store if there is none yet.
-    pub restore_from: Option<PathBuf>,
-    /// Whether the store must not have a log yet.
-    pub is_backup: bool,
-}
 
 type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Sync>;
 
@@ -35,7 +13,6 @@ type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Syn
 pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
     pub(crate) before_call: Option<BeforeCall>,
-    pub(crate) join_cluster: Option<JoinCluster>,
 }
 
 impl Hooks {
@@ -47,12 +24,6 @@ impl Hooks {
         wrap: impl Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Sync + 'static,
     ) -> Self {
         Self { storage: Some(Arc::new(wrap)), ..self }
-    }
-
-    /// Allows `serve --store`, as a build with the feature `cluster` does.
-    #[must_use]
-    pub fn join_clusters_with(self, join: JoinCluster) -> Self {
-        Self { join_cluster: Some(join), ..self }
     }
 
     /// Runs a function before each call of a consumer, so that a test can kill the broker at a

@@ -8,6 +8,7 @@
 
 mod broker;
 mod cli;
+mod cluster;
 mod codec;
 mod commands;
 mod confirm;
@@ -34,7 +35,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 
-pub use hooks::{ClusterPlace, Hooks, JoinCluster};
+pub use hooks::Hooks;
 
 use error::{Failure, usage};
 use output::Output;

@@ -7,9 +7,8 @@ use anyhow::{Context as _, bail};
 use logmill_client::Admin;
 use logmill_model::{BackupReport, ShardId};
 
-use crate::broker::cluster_hook;
 use crate::quantity::format_bytes;
-use crate::{ClusterPlace, Result, Session, terminal, usage};
+use crate::{Result, Session, cluster, terminal, usage};
 
 /// How often to request the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,7 +37,7 @@ impl Args {
     pub(crate) async fn run(mut self, session: &mut Session) -> Result<()> {
         let store = self.to.to_str().filter(|to| to.contains("://")).map(str::to_owned);
         let Some(store) = store else { return self.copy(session).await };
-        let join = cluster_hook(&session.hooks)?;
+        cluster::ensure_supported()?;
         let scratch = tempfile::tempdir().context("can't create a directory for the copy")?;
         let (copy, data) = (scratch.path().join("copy"), scratch.path().join("broker"));
         self.to.clone_from(&copy);
@@ -49,9 +48,7 @@ impl Args {
             );
         }
         std::fs::create_dir(&data)?;
-        let place = ClusterPlace { store, data, restore_from: Some(copy), is_backup: true };
-        let store = place.store.clone();
-        join(place).await?;
+        cluster::join(&store, &data, Some(&copy), true).await?;
         let report = serde_json::json!({"store": store});
         session.output.show(&report, format_args!("and from there to {store}"))
     }
