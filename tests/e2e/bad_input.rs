@@ -407,7 +407,7 @@ async fn a_file_in_place_of_a_directory_or_the_reverse_is_refused_by_name() {
     let file = data.path().join("views/state");
     for place in [file.clone(), file.join("data")] {
         let place = place.to_str().unwrap();
-        let result = PROGRAM.run(&["serve", "--data", place, "--listen", "127.0.0.1:0"]).await;
+        let result = PROGRAM.run(&["serve", "--data", place]).await;
         result.refused(1, "is not a directory");
     }
 }

@@ -24,9 +24,7 @@ async fn status(runtime_dir: &Path) -> CommandResult {
 /// Starts a broker on an explicit port, like a user's own broker.
 async fn serve(runtime_dir: &Path, data: &str) -> Child {
     let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let mut args = vec!["serve", "--data", data, "--http", "127.0.0.1:0", "--kafka", "off"];
-    let listen = port.to_string();
-    args.extend(["--listen", &listen]);
+    let args = ["serve", "--data", data, "--listen", &port.to_string()];
     let mut child =
         logmill(runtime_dir, &args).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();

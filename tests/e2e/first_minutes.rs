@@ -1,5 +1,7 @@
 //! First steps of a new user: the demo, the README's commands, and a new module.
 
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
@@ -10,11 +12,12 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::PROGRAM;
 
-/// Runs a cargo command of the README in the repository. Fails if it recompiles any dependency that
-/// the tests have already built.
-async fn cargo(line: &str) -> CommandResult {
-    let words = line.strip_prefix("cargo ").expect("a command of cargo").split(' ');
+/// Runs a cargo command of the README in the repository, in the profile of the tests. Fails if it
+/// compiles anything but the `logmill` binary, which the tests don't build.
+async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
+    let mut words = line.strip_prefix("cargo ").expect("a command of cargo").split(' ');
     let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(words.next()).args((!cfg!(debug_assertions)).then_some("--release")).args(words);
     // Unset what the outer cargo has set: build scripts that depend on it would run again.
     for (name, _) in std::env::vars_os() {
         let is_of_tests = name.to_str().is_some_and(|name| {
@@ -25,22 +28,37 @@ async fn cargo(line: &str) -> CommandResult {
             cargo.env_remove(name);
         }
     }
-    let result = CommandResult::of(cargo.args(words).current_dir(repository()), b"").await.ok();
-    for compiled in result.stderr.lines().filter(|line| line.trim_start().starts_with("Compiling"))
-    {
-        assert!(compiled.contains("(/"), "`{line}` does not share the tests' build: {compiled}");
+    cargo.envs(variables.iter().copied()).env("CARGO_TERM_COLOR", "never");
+    let result = CommandResult::of(cargo.current_dir(repository()), b"").await.ok();
+    // Later lines come from the program, which may build modules.
+    let build = result.stderr.lines().take_while(|line| !line.contains("Finished"));
+    for compiled in build.filter(|line| line.contains("Compiling")) {
+        let is_binary = compiled.contains("logmill-cli");
+        assert!(is_binary, "`{line}` does not share the tests' build: {compiled}");
     }
     result
 }
 
+/// Occupies the standard port of every listener. A failure means that it is occupied already.
+fn occupy_standard_ports() -> Vec<(io::Result<TcpListener>, io::Result<UdpSocket>)> {
+    let defaults = serde_json::to_value(logmill_server::Config::new("unused".into())).unwrap();
+    let values = defaults.as_object().unwrap().values();
+    let addresses = values.filter_map(|value| value.as_str()?.parse::<SocketAddr>().ok());
+    addresses.map(|address| (TcpListener::bind(address), UdpSocket::bind(address))).collect()
+}
+
 #[tokio::test]
-async fn the_demo_exits_0_and_shares_the_build_of_the_tests() {
-    if cfg!(debug_assertions) {
-        eprintln!("skipped: the tests were not built in the release profile");
-        return;
-    }
-    cargo("cargo build --release").await;
-    let result = cargo("cargo run --release -- demo").await;
+async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests() {
+    cargo("cargo build", &[]).await;
+    let occupied = occupy_standard_ports();
+    assert!(occupied.len() >= 3, "{occupied:?}");
+    let store = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", store.path().display());
+    let other_broker = [("LOGMILL_STORE", url.as_str()), ("LOGMILL_HTTP", "127.0.0.1:7461")];
+    let mut bench = logmill(store.path(), "logmill bench produce --records 100");
+    CommandResult::of(bench.env_remove("LOGMILL_FREE_PORTS").envs(other_broker), b"").await.ok();
+    let result = cargo("cargo run -- demo", &other_broker).await;
+    assert_eq!(store.path().read_dir().unwrap().count(), 0, "the other broker's store was used");
     for shown in [
         "github.issues",
         "dead-lettered",
@@ -103,8 +121,7 @@ async fn the_commands_of_the_readme_work() {
     let serve = "logmill serve --data /var/lib/logmill";
     let data = dir.join("data");
     let serve = serve.replace("/var/lib/logmill", data.to_str().unwrap());
-    let line = format!("{serve} --listen 127.0.0.1:0 --http 127.0.0.1:0 --kafka 127.0.0.1:0");
-    let mut serve = Terminal::start(dir, &line);
+    let mut serve = Terminal::start(dir, &serve);
     serve.shows(&["ready"]).await;
     assert!(data.join("connection.json").exists());
     assert!(serve.interrupt().await.success());

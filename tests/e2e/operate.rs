@@ -79,6 +79,9 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
     sh(root, &format!("{before}{START}"), None).await;
 
     let settings = fs::read_to_string(root.join("etc/logmill/broker.toml")).unwrap();
+    // Without its public addresses, the broker uses free ports.
+    let settings: String =
+        settings.split_inclusive('\n').filter(|line| !line.contains("\"0.0.0.0:")).collect();
     let config = Some(settings.replace("/etc/", &format!("{root_path}/etc/")));
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::on(&data) }).await;
     let port = |address: &str| format!("localhost:{}", address.rsplit_once(':').unwrap().1);

@@ -87,8 +87,7 @@ struct Life {
 
 impl Life {
     async fn begin(data: &Path) -> Self {
-        let any_port = ([127, 0, 0, 1], 0).into();
-        let config = Config { listen: any_port, http: any_port, ..Config::new(data.to_owned()) };
+        let config = Config::with_free_ports(data.to_owned());
         let settings = logmill_server::Settings::check(config).unwrap();
         let log = logmill_log::Settings {
             journal_file_bytes: JOURNAL_FILE_BYTES,

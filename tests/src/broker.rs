@@ -1,6 +1,7 @@
 //! A broker as a separate process with its own data directory.
 
 use std::collections::VecDeque;
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::ops::Deref;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
@@ -47,8 +48,11 @@ impl Setup {
         static LAST: AtomicU8 = AtomicU8::new(1);
         let [.., high, low] = std::process::id().to_be_bytes();
         let last = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-        let host = format!("127.{high}.{low}.{last}");
-        let flags = ["--listen", &format!("{host}:7460"), "--kafka", &format!("{host}:7462")];
+        // Other tests listen on 127.0.0.1, so they can't take these ports during a restart.
+        let any_port = (Ipv4Addr::new(127, high, low, last), 0);
+        let quic = UdpSocket::bind(any_port).unwrap().local_addr().unwrap();
+        let kafka = TcpListener::bind(any_port).unwrap().local_addr().unwrap();
+        let flags = ["--listen", &quic.to_string(), "--kafka", &kafka.to_string()];
         Self { flags: flags.map(str::to_owned).to_vec(), ..Self::default() }
     }
 }
@@ -140,11 +144,6 @@ impl Broker {
         let data = setup.data.path();
         let mut command = program.wrapped(&setup.wrapper);
         command.arg("serve").arg("--data").arg(data);
-        for address in ["--listen", "--http", "--kafka"] {
-            if !setup.flags.iter().any(|flag| flag == address) {
-                command.args([address, "127.0.0.1:0"]);
-            }
-        }
         // The same tests with the log on an object store.
         if std::env::var_os("LOGMILL_TEST_STORE").is_some()
             && !setup.flags.iter().any(|it| it == "--store")

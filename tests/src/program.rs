@@ -29,7 +29,7 @@ impl Program {
         self.0
     }
 
-    /// A command of this program that can't find any other broker.
+    /// A command of this program that can't find any other broker, and listens only on free ports.
     #[must_use]
     pub fn command(self) -> Command {
         self.wrapped(&[])
@@ -51,6 +51,7 @@ impl Program {
                 command.env_remove(name);
             }
         }
+        command.env("LOGMILL_FREE_PORTS", "true");
         // The tests must not find the user's own broker, so this can't be a directory.
         command.env("XDG_RUNTIME_DIR", "/dev/null").env_remove("RUST_BACKTRACE").kill_on_drop(true);
         command

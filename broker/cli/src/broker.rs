@@ -1,6 +1,5 @@
 //! Runs a broker in this process: for `serve` and `dev`, and for `bench` when none is running.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use logmill_engine::clock::Clock;
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_log::{JournalStore, LogStore};
 use logmill_model::ShardId;
-use logmill_server::{Config, KafkaAddress, Server, Settings};
+use logmill_server::{Server, Settings};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -34,16 +33,6 @@ pub(crate) enum MissingTopics {
 pub(crate) fn temporary_dir(dir: &Path, prefix: &str) -> Result<TempDir> {
     let created = tempfile::Builder::new().prefix(prefix).tempdir_in(dir);
     created.with_context(|| format!("can't create a temporary directory in {}", dir.display()))
-}
-
-/// Settings of a broker for this command alone: on loopback, on a free port for clients.
-pub(crate) fn private_settings(
-    config: Config,
-    http: SocketAddr,
-    kafka: KafkaAddress,
-) -> Result<Settings> {
-    let listen = ([127, 0, 0, 1], 0).into();
-    Ok(Settings::check(Config { listen, http, kafka, ..config })?)
 }
 
 /// How to connect to a broker in this process.

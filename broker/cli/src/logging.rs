@@ -15,7 +15,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::terminal::escaped;
 use crate::{Result, usage};
 
-const VARIABLE: &str = "LOGMILL_LOG";
+pub(crate) const VARIABLE: &str = "LOGMILL_LOG";
 
 /// Starts the log, with this filter unless the variable sets one. Only the first call in a process
 /// has an effect.

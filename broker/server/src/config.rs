@@ -6,7 +6,7 @@
 mod environment;
 
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -27,6 +27,9 @@ pub struct Config {
     /// The data directory; created if missing, readable only by its owner. No default. Only one
     /// process at a time can use it.
     pub data: PathBuf,
+    /// Whether every listener without an explicit address uses a free loopback port instead of its
+    /// standard port. Default false. The chosen addresses are in `connection.json`.
+    pub free_ports: bool,
     /// The QUIC address for clients. Default `127.0.0.1:7460`; port 0 chooses a free port. Beyond
     /// loopback, `tls_cert`, `tls_key` and `token_file` are required.
     pub listen: SocketAddr,
@@ -111,13 +114,29 @@ impl Config {
     /// The defaults for this data directory.
     #[must_use]
     pub fn new(data: PathBuf) -> Self {
+        Self::with_ports(data, |standard| standard)
+    }
+
+    /// The defaults, with every listener on a free loopback port.
+    #[must_use]
+    pub fn with_free_ports(data: PathBuf) -> Self {
+        Self { free_ports: true, ..Self::with_ports(data, |_| 0) }
+    }
+
+    /// The defaults, with every listener on loopback. `port` maps a listener's standard port to the
+    /// one to use; 0 chooses a free port.
+    #[must_use]
+    pub fn with_ports(data: PathBuf, port: impl Fn(u16) -> u16) -> Self {
+        // Every listener's default address must come from here, so that `free_ports` covers it.
+        let address = |standard| SocketAddr::from((Ipv4Addr::LOCALHOST, port(standard)));
         Self {
             data,
-            listen: SocketAddr::from(([127, 0, 0, 1], 7460)),
-            http: SocketAddr::from(([127, 0, 0, 1], 7461)),
+            free_ports: false,
+            listen: address(7460),
+            http: address(7461),
             console: None,
             http_behind_proxy: false,
-            kafka: KafkaAddress::At(SocketAddr::from(([127, 0, 0, 1], 7462))),
+            kafka: KafkaAddress::At(address(7462)),
             kafka_advertise: None,
             advertise: None,
             otlp: None,
@@ -259,19 +278,24 @@ impl Settings {
         environment: impl IntoIterator<Item = (String, String)>,
         flags: &impl Serialize,
     ) -> Result<Self, Error> {
-        let mut defaults = present(&Config::new(PathBuf::new()))?;
-        defaults.remove("data");
-        let mut figment = Figment::from(Serialized::defaults(defaults));
+        let mut figment = Figment::new();
         if let Some(path) = file {
             // Figment would treat a missing file as an empty one.
             std::fs::metadata(path).map_err(|cause| Error::file("read", path, cause))?;
             figment = figment.merge(Toml::file_exact(path));
         }
-        let config: Config = figment
+        let figment = figment
             .merge(Environment::of(environment))
-            .merge(Serialized::defaults(present(flags)?))
-            .extract()
-            .map_err(Error::config)?;
+            .merge(Serialized::defaults(present(flags)?));
+        // An invalid value is reported below, like that of any other setting.
+        let defaults = match figment.extract_inner("free_ports") {
+            Ok(true) => Config::with_free_ports(PathBuf::new()),
+            Ok(false) | Err(_) => Config::new(PathBuf::new()),
+        };
+        let mut defaults = present(&defaults)?;
+        defaults.remove("data");
+        let figment = figment.join(Serialized::defaults(defaults));
+        let config = figment.extract().map_err(Error::config)?;
         Self::check(config)
     }
 

@@ -3,7 +3,7 @@
 mod development;
 mod watch;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, bail};
 use bytesize::ByteSize;
 use logmill_build::Project;
 use logmill_client::{Client, ConnectOptions, ConnectionFile};
-use logmill_server::{Config, KafkaAddress, Server};
+use logmill_server::{Config, Server, Settings};
 
 use crate::broker::{self, MissingTopics, Stop};
 use crate::connection_file::ConnectionFileGuard;
@@ -36,6 +36,9 @@ pub(crate) struct Args {
     /// Data directory [default: temporary]
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
+    /// Use free ports even if the standard HTTP and Kafka ports are available
+    #[arg(long, env = "LOGMILL_FREE_PORTS")]
+    free_ports: bool,
 }
 
 impl Args {
@@ -52,14 +55,14 @@ impl Args {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        let config = Config::new(data.clone());
-        let config = Config { journal_file_bytes: JOURNAL_FILE_BYTES, ..config };
-        let kafka = match config.kafka {
-            KafkaAddress::At(address) => KafkaAddress::At(if_free(address)),
-            off => off,
+        let mut config = match self.free_ports {
+            true => Config::with_free_ports(data.clone()),
+            false => Config::with_ports(data.clone(), standard_port_if_free),
         };
-        let http = if_free(config.http);
-        let settings = broker::private_settings(config, http, kafka)?;
+        // QUIC clients read the port from the connection file.
+        config.listen.set_port(0);
+        config.journal_file_bytes = JOURNAL_FILE_BYTES;
+        let settings = Settings::check(config)?;
         let server = broker::start(settings, MissingTopics::Create, &session.hooks).await?;
         server.engine().allow_anonymous();
         let connection_file = ConnectionFileGuard::in_project(&here, server.connection())?;
@@ -75,12 +78,9 @@ impl Args {
     }
 }
 
-/// The default address if it is free, since browsers, `curl` and Kafka's clients don't read the connection file.
-fn if_free(usual: SocketAddr) -> SocketAddr {
-    match TcpListener::bind(usual) {
-        Ok(_) => usual,
-        Err(_) => SocketAddr::new(usual.ip(), 0),
-    }
+/// Prefers a standard port, since browsers, `curl` and Kafka clients don't read the connection file.
+fn standard_port_if_free(port: u16) -> u16 {
+    if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() { port } else { 0 }
 }
 
 /// A second broker in a directory would take over the commands meant for the first.

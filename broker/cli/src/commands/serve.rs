@@ -60,12 +60,13 @@ impl Args {
         let mut stop = Stop::on_signals()?;
         let mut hangup = signal(SignalKind::hangup()).context("can't handle signals")?;
         let data = settings.data.clone();
+        let listen = settings.listen;
         let starting = broker::start(settings, MissingTopics::Refuse, &session.hooks);
         let server = tokio::select! {
             server = starting => server?,
             () = stop.requested() => return Ok(()),
         };
-        let connection_file = announce(&server, self.flags.listen);
+        let connection_file = announce(&server, listen);
         broker::show_ready(&mut session.output, &server, &data)?;
         session.output.flush()?;
         let reloader = server.reloader();
@@ -96,9 +97,9 @@ fn reload(reloader: &Reloader) {
 
 /// Allows the user's other commands to find this broker, unless it chose its port itself: such a
 /// broker is private.
-fn announce(server: &Server, listen: Option<SocketAddr>) -> Option<ConnectionFileGuard> {
+fn announce(server: &Server, listen: SocketAddr) -> Option<ConnectionFileGuard> {
     let connection = server.connection();
-    if listen.is_none_or(|address| address.port() != 0) {
+    if listen.port() != 0 {
         match ConnectionFileGuard::for_user(connection) {
             Ok(connection_file) => return Some(connection_file),
             Err(error) => {

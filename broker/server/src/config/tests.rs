@@ -25,6 +25,21 @@ fn local(toml: &str) -> Result<Settings, String> {
     load(&format!("data = \"d\"\n{toml}"), &[], &Flags::default())
 }
 
+/// Finds listeners by their values, so that it also covers those added later.
+#[test]
+fn free_ports_covers_every_listener_without_an_explicit_address() {
+    let settings = serde_json::to_value(&*local("free_ports = true").unwrap()).unwrap();
+    let values = settings.as_object().unwrap().values();
+    let listeners: Vec<SocketAddr> =
+        values.filter_map(|value| value.as_str()?.parse().ok()).collect();
+    assert!(listeners.len() >= 3, "{settings}");
+    assert!(listeners.iter().all(|address| address.to_string() == "127.0.0.1:0"), "{settings}");
+
+    let explicit = local("free_ports = true\nhttp = \"127.0.0.1:7461\"").unwrap();
+    assert_eq!((explicit.listen.port(), explicit.http.port()), (0, 7461));
+    assert!(local("free_ports = \"maybe\"").unwrap_err().contains("free_ports"));
+}
+
 #[test]
 fn the_defaults_are_the_documented_ones() {
     let settings = local("").unwrap();

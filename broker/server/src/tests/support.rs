@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Config, KafkaAddress, Server, Settings, serve};
+use crate::{Config, Server, Settings, serve};
 use bytes::Bytes;
 use logmill_engine::Options;
 use logmill_log::JournalStore;
@@ -51,13 +51,7 @@ impl Site {
     }
 
     pub(crate) fn config(&self) -> Config {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        Config {
-            listen: any,
-            http: any,
-            kafka: KafkaAddress::At(any),
-            ..Config::new(self.data.path().to_owned())
-        }
+        Config::with_free_ports(self.data.path().to_owned())
     }
 
     pub(crate) fn options(&self) -> Options {

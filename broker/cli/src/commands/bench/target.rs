@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use logmill_client::{Client, ConnectOptions, ConnectionFile, Error};
 use logmill_model::TopicName;
-use logmill_server::{Config, KafkaAddress, Server};
+use logmill_server::{Config, Server, Settings};
 use tempfile::TempDir;
 
 use super::machine::{file_system_of, is_memory};
@@ -58,11 +58,7 @@ impl Target {
     }
 
     async fn start(hooks: &Hooks, data: PathBuf, temporary: Option<TempDir>) -> Result<Self> {
-        let settings = broker::private_settings(
-            Config::new(data.clone()),
-            ([127, 0, 0, 1], 0).into(),
-            KafkaAddress::Off,
-        )?;
+        let settings = Settings::check(Config::with_free_ports(data.clone()))?;
         let server = broker::start(settings, MissingTopics::Refuse, hooks).await?;
         let options = broker::options_of(&server)?.client_name(CLIENT);
         Ok(Self { options, data: Ok(data), own: Some((server, temporary)) })

@@ -1,5 +1,6 @@
 //! The broker as a child process: started, killed, stopped.
 
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -41,7 +42,9 @@ impl Broker {
             .arg("serve")
             .arg("--data")
             .arg(&data)
-            .args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--output", "json"])
+            .args(["--free-ports", "--output", "json"])
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| !is_broker_setting(name)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(stderr)
@@ -90,4 +93,9 @@ impl Broker {
             status => Err(self.failed(&format!("did not stop in order, {status}"))),
         }
     }
+}
+
+/// Settings in the environment are meant for the user's own broker: its addresses, or its store.
+fn is_broker_setting(variable: &OsStr) -> bool {
+    variable.as_encoded_bytes().starts_with(b"LOGMILL_") && variable != crate::logging::VARIABLE
 }

@@ -14,9 +14,18 @@ pub(super) struct Flags {
     /// Data directory; created if missing
     #[arg(long, value_name = "D")]
     pub(super) data: Option<PathBuf>,
+    /// Use a free loopback port for every listener without an explicit address
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    free_ports: Option<bool>,
     /// QUIC address for clients; port 0 chooses a free port [default: 127.0.0.1:7460]
     #[arg(long, value_name = "A:P")]
-    pub(super) listen: Option<SocketAddr>,
+    listen: Option<SocketAddr>,
     /// HTTP address for the console, records, health checks and metrics [default: 127.0.0.1:7461]
     #[arg(long, value_name = "A:P")]
     http: Option<SocketAddr>,
