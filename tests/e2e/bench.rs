@@ -52,6 +52,17 @@ fn check_disk(report: &Value) {
 }
 
 #[tokio::test]
+async fn serve_and_bench_warn_only_if_they_are_unoptimized() {
+    let broker = Broker::start(PROGRAM).await;
+    let bench = broker.logmill(&small(&[])).await.ok();
+    broker.ask_to_stop();
+    let (serve, _) = broker.exit().await;
+    for stderr in [bench.stderr, serve.stderr] {
+        assert_eq!(stderr.contains("unoptimized"), cfg!(debug_assertions), "{stderr}");
+    }
+}
+
+#[tokio::test]
 async fn a_bench_of_a_running_broker_measures_its_disk_and_leaves_no_topic() {
     let broker = Broker::start(PROGRAM).await;
     let result = broker.logmill(&small(&["--connections", "2", "--in-flight", "4"])).await.ok();

@@ -20,6 +20,15 @@ use crate::{Hooks, Output, Result, cluster, usage};
 /// What a broker of a cluster leaves in its data directory.
 const CLUSTER_FILE: &str = "cluster.json";
 
+/// The warning of a binary from the dev profile, for commands whose speed matters.
+pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
+    Some(
+        "this build is unoptimized and many times slower; for production and benchmarks, use `cargo build --release`",
+    )
+} else {
+    None
+};
+
 /// What happens when a client uses a topic that doesn't exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingTopics {

@@ -60,7 +60,7 @@ enum Commands {
     /// and some that can't be handled. Kills the broker in the middle of the work and starts it
     /// again. Then fixes a bug of the module, redrives the dead letters of that bug, and reads
     /// everything back. Fails if an input has no outcome, several, or one out of order.
-    #[command(after_help = "Example:\n  cargo run --release -- demo")]
+    #[command(after_help = "Example:\n  cargo run -- demo")]
     Demo,
     Dev(dev::Args),
     Serve(Box<serve::Args>),

@@ -16,7 +16,7 @@ mod target;
 
 use clap::Subcommand;
 
-use crate::{Result, Session};
+use crate::{Result, Session, broker, terminal};
 use run::Work;
 
 pub(crate) use pace::Pace;
@@ -64,5 +64,11 @@ impl Commands {
             Self::Roundtrip(args) => args.run(session, &[Work::Roundtrip]).await,
             Self::Module(args) => args.run(session).await,
         }
+    }
+}
+
+fn warn_if_unoptimized() {
+    if let Some(warning) = broker::UNOPTIMIZED_WARNING {
+        terminal::note(&format!("warning: {warning}"));
     }
 }

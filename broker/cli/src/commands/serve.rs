@@ -66,6 +66,9 @@ impl Args {
             server = starting => server?,
             () = stop.requested() => return Ok(()),
         };
+        if let Some(warning) = broker::UNOPTIMIZED_WARNING {
+            tracing::warn!("{warning}");
+        }
         let connection_file = announce(&server, listen);
         broker::show_ready(&mut session.output, &server, &data)?;
         session.output.flush()?;

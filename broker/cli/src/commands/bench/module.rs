@@ -121,6 +121,7 @@ impl Args {
             task.and_then(|task| consumer::handle(task, message))
         });
         let target = Target::start_new(&hooks, self.data.clone()).await?;
+        super::warn_if_unoptimized();
         let machine = Machine::here(target.data.as_deref().ok());
         let output = &mut session.output;
         let done = tokio::select! {

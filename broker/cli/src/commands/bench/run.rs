@@ -66,6 +66,7 @@ impl Args {
         let plan = self.plan.check()?;
         let mut stop = Stop::on_signals()?;
         let target = Target::find(session, self.data).await?;
+        super::warn_if_unoptimized();
         let machine = Machine::here(target.data.as_deref().ok());
         if machine.fs.as_deref().is_some_and(is_memory) {
             terminal::note(
