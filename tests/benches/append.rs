@@ -2,7 +2,7 @@
 //! disk writing the same chunks.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench append
+//! cargo bench -p logmill-benches --bench append
 //! ```
 //!
 //! Log and disk take turns of some milliseconds, so both run under the same load. The disk writes
@@ -14,10 +14,10 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use logmill_benches::measure::{self, OpenLog, Producing, RawDisk};
 use logmill_engine::Engine;
 use logmill_log::{Log as _, Stats};
 use logmill_model::RecordBatch;
-use logmill_tests::measure::{self, OpenLog, Producing, RawDisk};
 use tokio::runtime::Runtime;
 
 const PARTITIONS: u32 = 16;

@@ -1,7 +1,7 @@
 //! How much it costs a lane to claim a key for each record, with ten million claimed keys.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench claims
+//! cargo bench -p logmill-benches --bench claims
 //! ```
 //!
 //! Two deployments of a module that drops all records read a topic each; one of them declares
@@ -17,12 +17,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use logmill_benches::measure;
 use logmill_engine::Engine;
 use logmill_model::{
     DeployRequest, DeploymentName, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition,
     TopicName, TopicPolicy, World,
 };
-use logmill_tests::{guest, measure};
+use logmill_tests::guest;
 
 const BATCH: u64 = 512;
 const IN_FLIGHT: usize = 64;

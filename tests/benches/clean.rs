@@ -1,7 +1,7 @@
 //! How fast the log appends batches while its cleaner rewrites everything that survives.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench clean
+//! cargo bench -p logmill-benches --bench clean
 //! ```
 //!
 //! The records of 51 of 100 partitions expire immediately. So each file is just over half dead when
@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use logmill_benches::measure::{self, OpenLog, RawDisk};
 use logmill_log::{Cleaner, CleanerInputs, Log as _, Report, Throttle};
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, PartitionId, Record, RecordBatch, Timestamp};
-use logmill_tests::measure::{self, OpenLog, RawDisk};
 
 const PARTITIONS: u32 = 100;
 /// The first ones expire immediately.

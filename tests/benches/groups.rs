@@ -1,7 +1,7 @@
 //! How long 100 members of a group need to share 1000 partitions, and what idle Kafka connections cost.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench groups
+//! cargo bench -p logmill-benches --bench groups
 //! ```
 #![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
 
@@ -9,11 +9,11 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use logmill_client::{GroupState, SubscribeOptions};
-use logmill_tests::{Broker, Program, measure, pause, until};
+use logmill_tests::{Broker, Program, pause, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 const MEMBERS: usize = 100;
 const PARTITIONS: u32 = 1000;
 const CONNECTIONS: u64 = 500;
@@ -46,7 +46,7 @@ async fn main() {
     drop((members, clients));
 
     let broker = Broker::start(PROGRAM).await;
-    let (before, mut idle) = (measure::memory_of(broker.id()).0, Vec::new());
+    let (before, mut idle) = (logmill_tests::memory_of(broker.id()).0, Vec::new());
     for _ in 0..CONNECTIONS {
         let address = broker.connection().kafka.clone().unwrap();
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -56,6 +56,6 @@ async fn main() {
         idle.push(stream);
     }
     pause(Duration::from_secs(1)).await;
-    let grown = measure::memory_of(broker.id()).0.saturating_sub(before);
+    let grown = logmill_tests::memory_of(broker.id()).0.saturating_sub(before);
     writeln!(out, "an idle Kafka connection takes {} KB", grown / CONNECTIONS / 1000).unwrap();
 }

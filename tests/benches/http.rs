@@ -1,7 +1,7 @@
 //! How fast single records are produced over HTTP, next to as many connections over QUIC.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench http
+//! cargo bench -p logmill-benches --bench http
 //! ```
 //!
 //! Both use one broker in turn, `LOGMILL_BENCH_RUNS` times (5), with one record in flight on each connection. Prints the
@@ -11,12 +11,13 @@
 use std::io::Write as _;
 use std::time::Instant;
 
-use logmill_tests::{Broker, DataDir, Program, measure};
+use logmill_benches::measure;
+use logmill_tests::{Broker, DataDir, Program};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 /// Connections, and the records of all of them.
 const CASES: [(usize, usize); 3] = [(1, 5_000), (50, 60_000), (200, 100_000)];
 const SIZE: usize = 100;

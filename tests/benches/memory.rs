@@ -1,7 +1,7 @@
 //! How much memory the engine uses while 1000 partitions are written at full speed.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench memory
+//! cargo bench -p logmill-benches --bench memory
 //! ```
 //!
 //! `LOGMILL_BENCH_BYTES` sets how much is written (2 GiB by default), in batches of 16 KiB, with
@@ -10,8 +10,8 @@
 
 use std::io::Write as _;
 
+use logmill_benches::measure::{self, Producing};
 use logmill_log::Settings;
-use logmill_tests::measure::{self, Producing};
 
 const PARTITIONS: u32 = 1000;
 const IN_FLIGHT: u64 = 4096;

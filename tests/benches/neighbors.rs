@@ -1,7 +1,7 @@
 //! How well a client is served while others take all they can get.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench neighbors
+//! cargo bench -p logmill-benches --bench neighbors
 //! ```
 //!
 //! A client sends single records through a small consumer, at a quarter of the rate that it reaches alone: before, during and
@@ -14,12 +14,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use logmill_tests::{Attack, Broker, Connector, Neighbor, Program, measure, pause};
+use logmill_benches::measure;
+use logmill_tests::{Attack, Broker, Connector, Neighbor, Program, pause};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
-const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 /// How long each measurement lasts.
 const LASTS: Duration = Duration::from_secs(1);
 /// How long after the attack everything is measured again.

@@ -1,7 +1,7 @@
 //! How much failing keys slow down others under `order = key`.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench order
+//! cargo bench -p logmill-benches --bench order
 //! ```
 //!
 //! A lane handles `LOGMILL_BENCH_RECORDS` records (500,000 by default) with 10,000 keys: once
@@ -13,11 +13,12 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
+use logmill_benches::measure;
 use logmill_engine::Engine;
 use logmill_model::{
     BatchBuilder, DeployRequest, DeploymentName, Order, Record, StartPosition, TopicPolicy, World,
 };
-use logmill_tests::{guest, measure};
+use logmill_tests::guest;
 
 const KEYS: u64 = 10_000;
 /// One key in this many fails.

@@ -2,7 +2,7 @@
 //! record arrives at half that load.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench outbox
+//! cargo bench -p logmill-benches --bench outbox
 //! ```
 #![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
 
@@ -14,7 +14,7 @@ use logmill_client::Client;
 use logmill_tests::{Broker, Program, Receiver, Reply, record, within};
 use tokio::sync::Mutex;
 
-const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 const RECORDS: usize = 50_000;
 /// Records each second while latency is measured: few, and half the load that is wanted.
 const RATES: [u32; 2] = [250, 2_500];

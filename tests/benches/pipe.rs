@@ -1,7 +1,7 @@
 //! How close producing comes to a bare pipe: QUIC, checksum, write, `fdatasync`, ack, and no broker.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench pipe
+//! cargo bench -p logmill-benches --bench pipe
 //! ```
 //!
 //! Each case runs on the pipe and with `logmill bench produce` in turn, `LOGMILL_BENCH_RUNS` times (5). Prints the
@@ -16,9 +16,9 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use logmill_benches::measure::{self, RawDisk};
 use logmill_client::{ConnectOptions, RawConnection, Trust};
 use logmill_server::{Config, RawEndpoint, Settings};
-use logmill_tests::measure::{self, RawDisk};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
@@ -199,7 +199,7 @@ async fn pipe(case: Case, dir: &Path) -> Rate {
 
 fn broker(case: Case, dir: &Path) -> Rate {
     let Case { connections, in_flight, records, batch, size } = case;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
     command.args(["bench", "produce", "-o", "json", "--data"]).arg(dir);
     for (flag, value) in [
         ("--connections", connections),

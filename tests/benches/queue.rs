@@ -1,7 +1,7 @@
 //! How fast workers lease and answer records, and what a leased record costs.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench queue
+//! cargo bench -p logmill-benches --bench queue
 //! ```
 //!
 //! Batches: 8 workers lease 100 records at a time, and ack them with the request for the next. Single: 50 workers with
@@ -12,10 +12,10 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use logmill_client::{Answer, Client, LeasedRecord, QueuePoll, Record, RecordBatch};
-use logmill_tests::{Broker, Program, measure};
+use logmill_tests::{Broker, Program};
 use tokio::task::JoinSet;
 
-const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 const QUEUED: u32 = 400_000;
 const PRODUCED_MAX: usize = 1000;
 const SINGLE: usize = 50;
@@ -56,14 +56,14 @@ async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
     // Once before, so that the queue has read its source.
     client.admin().poll_queue(poll()).await.unwrap();
     let status = client.admin().status().await.unwrap();
-    let before = (measure::memory_of(broker.id()).0, status.journal_bytes);
+    let before = (logmill_tests::memory_of(broker.id()).0, status.journal_bytes);
     let mut leased = 10;
     while leased < LEASED {
         let reply = client.admin().poll_queue(poll()).await.unwrap();
         leased += reply.records.map_or(0, |it| u32::try_from(it.leases.len()).unwrap());
     }
     let status = client.admin().status().await.unwrap();
-    let after = (measure::memory_of(broker.id()).0, status.journal_bytes);
+    let after = (logmill_tests::memory_of(broker.id()).0, status.journal_bytes);
     let each = |bytes: u64| bytes as f64 / f64::from(LEASED);
     let (memory, log) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
     writeln!(

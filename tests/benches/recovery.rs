@@ -1,7 +1,7 @@
 //! How long a killed broker takes to be ready again.
 //!
 //! ```text
-//! LOGMILL_BENCH_BYTES=10737418240 cargo bench -p logmill-tests --bench recovery
+//! LOGMILL_BENCH_BYTES=10737418240 cargo bench -p logmill-benches --bench recovery
 //! ```
 //!
 //! Another process fills a data directory with this many bytes (256 MiB by default) in 1000
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use logmill_benches::measure::{self, Producing};
 use logmill_model::RecordBatch;
-use logmill_tests::measure::{self, Producing};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Runtime;
 
@@ -59,7 +59,7 @@ fn measure_kind(kind: &Kind, bytes: u64) {
     let mut out = std::io::stdout().lock();
     let mut open = |what: &str| {
         let (took, last_csn) = Runtime::new().unwrap().block_on(open(dir.path()));
-        let held: u64 = measure::files(dir.path()).iter().map(|it| length(it)).sum();
+        let held: u64 = logmill_tests::files(dir.path()).iter().map(|it| length(it)).sum();
         let holds = if took < kind.bar { "under" } else { "OVER" };
         writeln!(
             out,
@@ -74,7 +74,7 @@ fn measure_kind(kind: &Kind, bytes: u64) {
     measure::forget_cached(dir.path());
     open("page cache cold");
     fill(dir.path(), kind, MORE_BYTES);
-    for path in measure::files(dir.path()) {
+    for path in logmill_tests::files(dir.path()) {
         std::io::copy(&mut std::fs::File::open(path).unwrap(), &mut std::io::sink()).unwrap();
     }
     open("page cache warm");

@@ -1,7 +1,7 @@
 //! How throughput and latency change with the size of everything.
 //!
 //! ```text
-//! cargo bench -p logmill-tests --bench scale | python3 tests/benches/plot.py
+//! cargo bench -p logmill-benches --bench scale | python3 tests/benches/plot.py
 //! ```
 //!
 //! Prints a line of JSON for each point, of which the script makes `tests/benches/README.md` and its plots.
@@ -13,9 +13,10 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use logmill_benches::measure;
 use logmill_engine::Engine;
 use logmill_model::{DeployRequest, DeploymentName, RecordBatch, StartPosition, World};
-use logmill_tests::{guest, measure};
+use logmill_tests::guest;
 use tokio::task::JoinSet;
 
 /// Batches in flight.
@@ -32,7 +33,7 @@ fn print(curve: &str, x: u64, records_per_s: f64, p99: Option<Duration>) {
 fn over_quic(curve: &str, flag: &str, values: &[u64], records: fn(u64) -> u64, others: &[&str]) {
     for value in values {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
         command.args(["bench", "produce", "-o", "json", "--data"]).arg(dir.path()).args(others);
         command.args([flag, &value.to_string(), "--records", &records(*value).to_string()]);
         let done = command.stderr(Stdio::inherit()).output().unwrap();

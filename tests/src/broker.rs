@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin};
 use tokio::sync::watch;
 
-use crate::{Connector, DataDir, KillAt, Program, kill_at, lifeline, measure, within};
+use crate::{Connector, DataDir, KillAt, Program, kill_at, lifeline, within};
 
 const STDERR_LINES_MAX: usize = 2000;
 
@@ -179,7 +179,7 @@ impl Broker {
     /// Its peak memory usage, in bytes.
     #[must_use]
     pub fn peak_memory(&self) -> u64 {
-        measure::memory_of(self.id()).1
+        memory_of(self.id()).1
     }
 
     /// Kills it with `kill -9`.
@@ -279,6 +279,17 @@ impl Drop for Broker {
             eprintln!("the broker's stderr:\n{}", self.stderr());
         }
     }
+}
+
+/// Current and peak memory of a process, in bytes.
+#[must_use]
+pub fn memory_of(process: u32) -> (u64, u64) {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let kilobytes = |name: &str| -> u64 {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.trim().trim_end_matches(" kB").parse().unwrap()
+    };
+    (kilobytes("VmRSS:") * 1024, kilobytes("VmHWM:") * 1024)
 }
 
 async fn capture(stderr: impl AsyncRead + Unpin, into: Arc<Mutex<VecDeque<String>>>) {

@@ -1,11 +1,10 @@
 //! Data directories of tests.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use crate::measure::files;
 use crate::small_disk::Mount;
 
 /// A data directory; removed with its last handle.
@@ -87,4 +86,15 @@ impl Default for DataDir {
     fn default() -> Self {
         Self::new()
     }
+}
+
+/// All files in a directory, recursively.
+#[must_use]
+pub fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+    }
+    found
 }

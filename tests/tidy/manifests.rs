@@ -86,6 +86,9 @@ const EDGES: [(&str, &[&str]); 14] = [
     ("logmill-build", &[]),
 ];
 
+/// These may depend on any package.
+const TEST_PACKAGES: [&str; 2] = ["logmill-tests", "logmill-benches"];
+
 /// Additional dependencies of tests: fakes in other packages.
 const TEST_EDGES: [(&str, &str); 1] = [("logmill-server", "logmill-log")];
 
@@ -99,7 +102,7 @@ pub(crate) fn edges(metadata: &Metadata) -> Vec<String> {
     let mut violations = Vec::new();
     for package in &metadata.packages {
         let name = package.name.as_str();
-        if name == "logmill-tests" {
+        if TEST_PACKAGES.contains(&name) {
             continue;
         }
         let dir = metadata.dir(package);

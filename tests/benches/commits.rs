@@ -1,6 +1,6 @@
 //! How fast commits become durable on an object store that takes some time for each write.
 //!
-//! `cargo bench -p logmill-cluster` prints for each latency of the store: the time to a durable commit at 2,000
+//! `cargo bench -p logmill-benches --bench commits` prints for each latency of the store: the time to a durable commit at 2,000
 //! records of 1 KB a second, and the most bytes a second in batches of 64 of them.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by a panic")]

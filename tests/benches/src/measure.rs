@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -20,11 +20,10 @@ use logmill_model::{
     Csn, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName,
     TopicPolicy,
 };
+use logmill_tests::{Rng, files, memory_of};
 use rustix::fs::{Advice, FallocateFlags};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
-
-use crate::Rng;
 
 /// Size of a record in a batch without its value.
 const RECORD_OVERHEAD: usize = logmill_model::RECORD_OVERHEAD_BYTES;
@@ -274,17 +273,6 @@ pub fn memory() -> (u64, u64) {
     memory_of(std::process::id())
 }
 
-/// Current and peak memory of a process, in bytes.
-#[must_use]
-pub fn memory_of(process: u32) -> (u64, u64) {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let kilobytes = |name: &str| -> u64 {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        line.trim().trim_end_matches(" kB").parse().unwrap()
-    };
-    (kilobytes("VmRSS:") * 1024, kilobytes("VmHWM:") * 1024)
-}
-
 /// Evicts a directory's files from the page cache.
 pub fn forget_cached(dir: &Path) {
     for path in files(dir) {
@@ -293,15 +281,4 @@ pub fn forget_cached(dir: &Path) {
         file.sync_all().unwrap();
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).unwrap();
     }
-}
-
-/// All files in a directory, recursively.
-#[must_use]
-pub fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
-    }
-    found
 }
