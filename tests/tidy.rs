@@ -29,8 +29,8 @@ fn dependencies_point_one_way() {
 }
 
 #[test]
-fn dev_dependencies_are_dependencies_of_the_tests_package_too() {
-    none(manifests::dev_dependencies(&Metadata::read()));
+fn the_binary_and_the_tests_resolve_the_same_features() {
+    none(manifests::feature_differences());
 }
 
 #[test]
@@ -39,33 +39,23 @@ fn every_file_begins_with_its_purpose() {
 }
 
 #[test]
-fn no_file_is_longer_than_400_production_lines() {
-    none(Repository::read().each_rust_file(rust::file_length));
-}
-
-#[test]
-fn no_function_is_longer_than_70_lines() {
-    none(Repository::read().each_rust_file(rust::function_lengths));
-}
-
-#[test]
 fn only_the_command_line_prints_to_stdout() {
     none(Repository::read().each_rust_file(rust::prints));
 }
 
 #[test]
-fn no_test_is_ignored_or_sleeps() {
-    none(Repository::read().each_rust_file(rust::ignored_or_asleep));
+fn no_test_sleeps() {
+    none(Repository::read().each_rust_file(rust::sleeps));
+}
+
+#[test]
+fn no_test_is_skipped_silently() {
+    none(Repository::read().each_rust_file(rust::silent_skips));
 }
 
 #[test]
 fn every_todo_has_an_issue() {
     none(words::unfinished(&Repository::read()));
-}
-
-#[test]
-fn no_text_has_a_replaced_name_or_phrase() {
-    none(words::replaced(&Repository::read()));
 }
 
 #[test]

@@ -23,19 +23,21 @@ struct Package {
 struct Dependency {
     name: String,
     kind: Option<String>,
-    features: BTreeSet<String>,
     path: Option<String>,
+}
+
+/// Runs cargo in the root of the repository, and returns its output.
+fn cargo(arguments: &str) -> String {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(arguments.split(' ')).args(["--offline", "--color=never"]);
+    let output = cargo.current_dir(logmill_tests::repository()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
 }
 
 impl Metadata {
     pub(crate) fn read() -> Self {
-        let output = Command::new(env!("CARGO"))
-            .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_slice(&output.stdout).unwrap()
+        serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).unwrap()
     }
 
     /// A package's directory, relative to the root.
@@ -118,31 +120,17 @@ pub(crate) fn edges(metadata: &Metadata) -> Vec<String> {
     violations
 }
 
-/// Cargo unifies features over the packages that one command builds, and only tests build
-/// dev-dependencies. If one of them turned on another feature, `cargo test` would rebuild wasmtime
-/// and quinn.
-pub(crate) fn dev_dependencies(metadata: &Metadata) -> Vec<String> {
-    let tests = metadata.packages.iter().find(|package| package.name == "logmill-tests").unwrap();
-    let plain: BTreeMap<&str, &BTreeSet<String>> = tests
-        .dependencies
-        .iter()
-        .filter(|it| it.kind.is_none())
-        .map(|it| (it.name.as_str(), &it.features))
-        .collect();
-    let mut violations = Vec::new();
-    for package in &metadata.packages {
-        let dev = package.dependencies.iter().filter(|it| it.kind.as_deref() == Some("dev"));
-        for needed in dev {
-            let has = plain.get(needed.name.as_str());
-            if has.is_none_or(|features| !needed.features.is_subset(features)) {
-                violations.push(format!(
-                    "`{}` needs `{}` for its tests, and tests/Cargo.toml lacks it or a feature of it",
-                    package.name, needed.name
-                ));
-            }
-        }
-    }
-    violations
+/// Cargo unifies features over the packages that one command builds. If the tests enabled another
+/// feature of a dependency of the binary, `cargo test --workspace` would rebuild all that depends on it.
+pub(crate) fn feature_differences() -> Vec<String> {
+    let resolve = |selection: &str| -> BTreeSet<String> {
+        let tree = cargo(&format!("tree {selection} --prefix none --format {{p}}[{{f}}]"));
+        tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    };
+    let binary = resolve("--edges no-dev");
+    let tests = resolve("--workspace");
+    let advice = "the tests enable more features; enable them in broker/cli/Cargo.toml too";
+    binary.difference(&tests).map(|package| format!("{package}: {advice}")).collect()
 }
 
 #[test]
@@ -153,7 +141,7 @@ fn an_edge_outside_the_table_is_found() {
             "packages": [{
                 "name": name,
                 "manifest_path": format!("/r/{dir}/Cargo.toml"),
-                "dependencies": [{ "name": needs, "kind": null, "features": [], "path": "/r/x" }],
+                "dependencies": [{ "name": needs, "kind": null, "path": "/r/x" }],
             }],
         }))
         .unwrap()

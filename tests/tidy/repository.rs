@@ -22,7 +22,7 @@ impl TextFile {
         self.path.ends_with(".rs")
     }
 
-    /// Whether the whole file is test code, which has no limits on its length.
+    /// Whether the whole file is test code.
     pub(crate) fn is_test(&self) -> bool {
         let of_tests_package = self.path.starts_with("tests/")
             && !self.path.starts_with("tests/src/")

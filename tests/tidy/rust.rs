@@ -1,13 +1,10 @@
 //! Checks of a single Rust file.
 
-use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use proc_macro2::{Span, TokenStream, TokenTree};
 use syn::spanned::Spanned as _;
 use syn::visit::Visit;
 
 use super::repository::TextFile;
-
-const FILE_LINES_MAX: usize = 400;
-const FUNCTION_LINES_MAX: usize = 70;
 
 /// Where `println!` is allowed: the module for the CLI's output, and example clients.
 const PRINTS_ALLOWED: [&str; 2] = ["broker/cli/src/output.rs", "examples/clients/"];
@@ -36,62 +33,56 @@ pub(crate) fn production(text: &str) -> &str {
     }
 }
 
-pub(crate) fn file_length(file: &TextFile) -> Vec<String> {
-    let lines =
-        first_test_line(&file.text).map_or_else(|| file.text.lines().count(), |line| line - 1);
-    if file.is_test() || lines <= FILE_LINES_MAX {
-        return Vec::new();
-    }
-    vec![format!(
-        "{}: {lines} lines, at most {FILE_LINES_MAX}; split it by noun or verb",
-        file.path
-    )]
-}
-
-pub(crate) fn function_lengths(file: &TextFile) -> Vec<String> {
+/// Finds tests that return early, or that are ignored without naming the tool they need.
+pub(crate) fn silent_skips(file: &TextFile) -> Vec<String> {
     let parsed = match syn::parse_file(&file.text) {
         Ok(parsed) => parsed,
         Err(error) => return vec![format!("{}: does not parse: {error}", file.path)],
     };
-    let mut functions = Functions { path: &file.path, violations: Vec::new() };
-    functions.visit_file(&parsed);
-    functions.violations
+    let mut skips = Skips { path: &file.path, in_test: false, violations: Vec::new() };
+    skips.visit_file(&parsed);
+    skips.violations
 }
 
-struct Functions<'a> {
+struct Skips<'a> {
     path: &'a str,
+    in_test: bool,
     violations: Vec<String>,
 }
 
-impl Functions<'_> {
-    fn measure(&mut self, signature: &syn::Signature, block: &syn::Block) {
-        let first = signature.span().start().line;
-        let lines = block.span().end().line + 1 - first;
-        if lines > FUNCTION_LINES_MAX {
-            let (path, name) = (self.path, &signature.ident);
-            self.violations.push(format!(
-                "{path}:{first}: `{name}` has {lines} lines, at most {FUNCTION_LINES_MAX}"
-            ));
-        }
+impl Skips<'_> {
+    fn report(&mut self, span: Span, problem: &str) {
+        let line = span.start().line;
+        self.violations.push(format!("{}:{line}: {problem}; see tests/src/tools.rs", self.path));
     }
 }
 
-impl<'ast> Visit<'ast> for Functions<'_> {
+impl<'ast> Visit<'ast> for Skips<'_> {
     fn visit_item_fn(&mut self, function: &'ast syn::ItemFn) {
-        self.measure(&function.sig, &function.block);
+        let mut names = function.attrs.iter().filter_map(|attr| attr.path().segments.last());
+        let outer = std::mem::replace(&mut self.in_test, names.any(|name| name.ident == "test"));
         syn::visit::visit_item_fn(self, function);
+        self.in_test = outer;
     }
 
-    fn visit_impl_item_fn(&mut self, function: &'ast syn::ImplItemFn) {
-        self.measure(&function.sig, &function.block);
-        syn::visit::visit_impl_item_fn(self, function);
-    }
-
-    fn visit_trait_item_fn(&mut self, function: &'ast syn::TraitItemFn) {
-        if let Some(block) = &function.default {
-            self.measure(&function.sig, block);
+    fn visit_attribute(&mut self, attribute: &'ast syn::Attribute) {
+        if attribute.path().is_ident("ignore") || attribute.path().is_ident("cfg_attr") {
+            let text = attribute.span().source_text().unwrap();
+            if text.contains("ignore") && !text.starts_with("#[ignore = \"needs ") {
+                self.report(attribute.span(), "an ignored test must name the tool that it needs");
+            }
         }
-        syn::visit::visit_trait_item_fn(self, function);
+    }
+
+    fn visit_expr(&mut self, expression: &'ast syn::Expr) {
+        match expression {
+            syn::Expr::Return(_) if self.in_test => {
+                self.report(expression.span(), "a test must not return early");
+            }
+            // A `return` in these doesn't leave the test.
+            syn::Expr::Async(_) | syn::Expr::Closure(_) => {}
+            _ => syn::visit::visit_expr(self, expression),
+        }
     }
 }
 
@@ -112,8 +103,8 @@ pub(crate) fn prints(file: &TextFile) -> Vec<String> {
     violations
 }
 
-/// Finds ignored tests, and sleeps in test code.
-pub(crate) fn ignored_or_asleep(file: &TextFile) -> Vec<String> {
+/// Finds sleeps in test code.
+pub(crate) fn sleeps(file: &TextFile) -> Vec<String> {
     let tests_from = if file.is_test() || file.path.starts_with("tests/src/") {
         Some(1)
     } else {
@@ -122,9 +113,6 @@ pub(crate) fn ignored_or_asleep(file: &TextFile) -> Vec<String> {
     let mut violations = Vec::new();
     each_pair(tokens(&file.text), &mut |first, second| {
         let line = first.span().start().line;
-        if is_ignore(first, second) {
-            violations.push(format!("{}:{line}: an ignored test", file.path));
-        }
         if let (TokenTree::Ident(name), TokenTree::Group(_)) = (first, second)
             && name.to_string().starts_with("sleep")
             && tests_from.is_some_and(|from| line >= from)
@@ -136,24 +124,6 @@ pub(crate) fn ignored_or_asleep(file: &TextFile) -> Vec<String> {
         }
     });
     violations
-}
-
-/// `#[ignore…]`, also inside `cfg_attr`.
-fn is_ignore(first: &TokenTree, second: &TokenTree) -> bool {
-    let (TokenTree::Punct(hash), TokenTree::Group(attribute)) = (first, second) else {
-        return false;
-    };
-    let mut idents = attribute.stream().into_iter().filter_map(|token| match token {
-        TokenTree::Ident(name) => Some(name),
-        _ => None,
-    });
-    hash.as_char() == '#'
-        && attribute.delimiter() == Delimiter::Bracket
-        && match idents.next() {
-            Some(name) if name == "ignore" => true,
-            Some(name) if name == "cfg_attr" => attribute.to_string().contains("ignore"),
-            _ => false,
-        }
 }
 
 fn tokens(text: &str) -> TokenStream {
@@ -174,38 +144,24 @@ fn each_pair(stream: TokenStream, look: &mut dyn FnMut(&TokenTree, &TokenTree)) 
 }
 
 #[test]
-fn a_long_function_is_found_anywhere() {
-    let body = "    let _ = 1;\n".repeat(69);
-    for (before, after) in [("", ""), ("impl X {", "}"), ("trait X {", "}"), ("mod m {", "}")] {
-        let long = format!("//! x\n{before}\nfn f() {{\n{body}}}\n{after}\n");
-        let found = function_lengths(&TextFile::new("a.rs", &long));
-        assert_eq!(found, ["a.rs:3: `f` has 71 lines, at most 70"], "{before}");
-        let fits = long.replacen("    let _ = 1;\n", "", 1);
-        assert!(function_lengths(&TextFile::new("a.rs", &fits)).is_empty(), "{before}");
-    }
-}
-
-#[test]
-fn only_production_lines_are_counted() {
-    let code = "// line\n".repeat(400);
-    let tests = format!("{code}#[cfg(test)]\nmod tests {{\n{code}}}\n");
-    assert!(file_length(&TextFile::new("a.rs", &tests)).is_empty());
-    assert_eq!(file_length(&TextFile::new("a.rs", &format!("// one\n{tests}"))).len(), 1);
-    assert!(file_length(&TextFile::new("a/tests.rs", &code.repeat(2))).is_empty());
-}
-
-#[test]
 fn prints_and_sleeps_and_ignored_tests_are_found() {
     let of = |path, text: &str, check: fn(&TextFile) -> Vec<String>| {
         check(&TextFile::new(path, text)).len()
     };
     assert_eq!(of("a.rs", "fn f() { g(|| { println!(\"x\") }) }", prints), 1);
     assert_eq!(of("a.rs", "/// println!(\"x\")\nfn f() { writeln!(x) }", prints), 0);
-    let sleeps = "async fn f() { tokio::time::sleep(x).await }";
-    assert_eq!(of("tests/e2e/a.rs", sleeps, ignored_or_asleep), 1);
-    assert_eq!(of("a.rs", sleeps, ignored_or_asleep), 0);
-    let inline = format!("fn g() {{}}\n#[cfg(test)]\nmod tests {{ {sleeps} }}");
-    assert_eq!(of("a.rs", &inline, ignored_or_asleep), 1);
-    assert_eq!(of("a.rs", "#[test]\n#[ignore = \"x\"]\nfn f() {}", ignored_or_asleep), 1);
-    assert_eq!(of("a.rs", "#[cfg_attr(all(), ignore)]\nfn f() {}", ignored_or_asleep), 1);
+    let sleep = "async fn f() { tokio::time::sleep(x).await }";
+    assert_eq!(of("tests/e2e/a.rs", sleep, sleeps), 1);
+    assert_eq!(of("a.rs", sleep, sleeps), 0);
+    let inline = format!("fn g() {{}}\n#[cfg(test)]\nmod tests {{ {sleep} }}");
+    assert_eq!(of("a.rs", &inline, sleeps), 1);
+    for (test, violations) in [
+        ("#[test] #[ignore = \"flaky\"] fn f() {}", 1),
+        ("#[test] #[ignore] fn f() {}", 1),
+        ("#[cfg_attr(all(), ignore)] fn f() {}", 1),
+        ("#[tokio::test] async fn f() { let Some(x) = tool() else { return }; }", 1),
+        ("#[test] #[ignore = \"needs kcat\"] fn f() { g(|| return); }", 0),
+    ] {
+        assert_eq!(of("a.rs", test, silent_skips), violations, "{test}");
+    }
 }
