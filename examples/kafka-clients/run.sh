@@ -6,8 +6,8 @@ cargo build --release
 export PATH="$PWD/target/release:$PATH" clients="$PWD/target/kafka-clients"
 
 [ -x "$clients/bin/python" ] || python3 -m venv "$clients"
-"$clients/bin/pip" install --quiet confluent-kafka
-npm install --silent --no-audit --no-fund --prefix "$clients" kafkajs
+"$clients/bin/pip" install --quiet confluent-kafka==2.16.2
+npm install --silent --no-audit --no-fund --prefix "$clients" kafkajs@2.2.4
 
 place=$(mktemp -d)
 trap 'kill "$broker" 2>/dev/null; wait 2>/dev/null; rm -rf "$place"' EXIT

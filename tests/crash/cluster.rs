@@ -18,11 +18,21 @@ const CALM: Duration = Duration::from_secs(6);
 const FROZEN: Duration = Duration::from_secs(7);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_input_has_one_outcome_although_brokers_fail() {
+    every_input_has_one_outcome(ObjectStore::directory()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SeaweedFS and curl"]
 async fn every_input_has_one_outcome_although_brokers_and_their_store_fail() {
+    every_input_has_one_outcome(ObjectStore::s3().await).await;
+}
+
+async fn every_input_has_one_outcome(store: ObjectStore) {
     let total = INPUTS.max(soak().as_secs() * INPUTS_PER_SECOND);
     let (mut rng, inputs) = (Rng::new(), Inputs::default());
     let component = guest("scripted").await;
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::s3().await, 3).await;
+    let mut cluster = Cluster::start(PROGRAM, store, 3).await;
     let broker = &cluster.brokers[&0];
     for topic in ["in", "out"] {
         broker.run(&format!("topic create {topic} --partitions 4 --shard 1")).await.ok();

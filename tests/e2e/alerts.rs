@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, get, guest, repository, until};
+use logmill_tests::{Broker, get, guest, repository, require, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -146,6 +146,7 @@ fn each_alert_has_a_section_that_says_what_to_do() {
 
 /// The panels' queries become rules, since `promtool` reads only these. JSON is YAML too.
 #[test]
+#[ignore = "needs promtool"]
 fn prometheus_accepts_the_alerts_and_the_queries_of_the_panels() {
     let rule = |query: Query| {
         let expression = query.expression.replace("$__rate_interval", "5m");
@@ -156,10 +157,8 @@ fn prometheus_accepts_the_alerts_and_the_queries_of_the_panels() {
     let panels = dir.path().join("panels.yml");
     let groups = json!({"groups": [{"name": "panels", "rules": rules}]});
     fs::write(&panels, groups.to_string()).unwrap();
-    let mut promtool = Command::new("promtool");
+    let mut promtool = Command::new(require("promtool"));
     let promtool = promtool.args(["check", "rules"]).arg(repository().join(ALERTS)).arg(panels);
-    match promtool.output() {
-        Ok(output) => assert!(output.status.success(), "{output:?}"),
-        Err(_) => eprintln!("skipped: promtool is missing; `apt-get install prometheus`"),
-    }
+    let output = promtool.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }

@@ -413,8 +413,9 @@ async fn a_file_in_place_of_a_directory_or_the_reverse_is_refused_by_name() {
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_read_only_disk_is_refused_until_it_is_writable() {
-    let Some(data) = DataDir::on_small_disk(1 << 30) else { return };
+    let data = DataDir::on_small_disk(1 << 30);
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.create_topic("t", 1).await;
     broker.run("produce t first").await.ok();
@@ -428,8 +429,9 @@ async fn a_read_only_disk_is_refused_until_it_is_writable() {
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_disk_that_is_too_full_for_a_first_start_is_reported() {
-    let Some(data) = DataDir::on_small_disk(4 << 10) else { return };
+    let data = DataDir::on_small_disk(4 << 10);
     let exit = Broker::try_start(PROGRAM, Setup::on(&data)).await.unwrap_err();
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
     assert!(exit.stderr.contains("free some space and start again"), "{}", exit.stderr);

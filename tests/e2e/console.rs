@@ -1,10 +1,9 @@
 //! The console in a real browser, and what it refuses.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, Setup, guest, http, repository, until};
+use logmill_tests::{Broker, Setup, guest, http, repository, require, until};
 
 use crate::PROGRAM;
 
@@ -30,23 +29,13 @@ async fn link(broker: &Broker) -> String {
     broker.run("console").await.ok().stdout.trim().to_owned()
 }
 
-/// Whether a program is there.
-fn found(program: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?)
-        .map(|it| it.join(program))
-        .find(|it| it.is_file())
-}
-
 #[tokio::test]
+#[ignore = "needs Chromium and Playwright"]
 async fn each_page_and_each_button_works_in_a_browser() {
-    let modules = repository().join("target/browser/node_modules");
-    let (Some(node), Some(chromium), true) = (found("node"), found("chromium"), modules.is_dir())
-    else {
-        eprintln!(
-            "skipped: this needs node, chromium, and `npm install --prefix target/browser playwright-core axe-core`"
-        );
-        return;
-    };
+    let node = require("node");
+    let chromium = require("chromium");
+    require("playwright-core");
+    let modules = repository().join("target/tools/node/node_modules");
     let broker = busy_broker().await;
     let mut browse = Command::new(node);
     browse.arg(repository().join("tests/e2e/console/browse.js")).arg(link(&broker).await);

@@ -367,8 +367,9 @@ async fn inspect_reports_why_it_can_t_read_a_directory() {
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn inspect_works_on_a_read_only_disk() {
-    let Some(data) = DataDir::on_small_disk(1 << 30) else { return };
+    let data = DataDir::on_small_disk(1 << 30);
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.create_topic("t", 1).await;
     broker.run("produce t hello").await.ok();

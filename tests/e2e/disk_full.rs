@@ -84,8 +84,9 @@ fn take_the_rest(path: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_full_disk_refuses_records_but_not_cursors_until_a_topic_is_deleted() {
-    let Some(data) = DataDir::on_small_disk(DISK_BYTES) else { return };
+    let data = DataDir::on_small_disk(DISK_BYTES);
     let component = guest("scripted").await;
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     for topic in ["t", "in", "big"] {
@@ -132,8 +133,9 @@ async fn a_full_disk_refuses_records_but_not_cursors_until_a_topic_is_deleted() 
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
-    let Some(data) = DataDir::on_small_disk(DISK_BYTES) else { return };
+    let data = DataDir::on_small_disk(DISK_BYTES);
     let component = guest("scripted").await;
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     for topic in ["t", "in", "unused"] {
@@ -176,8 +178,9 @@ async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
 
 /// Entries already assigned to a file wait for space, but don't block a stop.
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_broker_on_a_full_disk_stops_cleanly() {
-    let Some(data) = DataDir::on_small_disk(DISK_BYTES) else { return };
+    let data = DataDir::on_small_disk(DISK_BYTES);
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     broker.create_topic("t", 1).await;
     let acked = fill(&broker, "t").await;
@@ -216,8 +219,9 @@ impl Drop for SpaceFiller {
 }
 
 #[tokio::test]
+#[ignore = "needs the permission to mount"]
 async fn a_broker_restarts_repeatedly_on_a_full_disk_and_can_delete_a_topic() {
-    let Some(data) = DataDir::on_small_disk(LARGE_DISK_BYTES) else { return };
+    let data = DataDir::on_small_disk(LARGE_DISK_BYTES);
     // Large enough that the broker's own entries are in other files than the deleted topic.
     let setup = |data| with_files_of("16MiB", data);
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;

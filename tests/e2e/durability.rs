@@ -1,33 +1,28 @@
 //! Acks wait for the disk, and one sync serves many acks.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use logmill_client::ProducerOptions;
-use logmill_tests::{Broker, Setup, get, read_all, record, text};
+use logmill_tests::{Broker, Setup, get, read_all, record, require, text};
 
 use crate::PROGRAM;
 
 /// A broker under strace, which changes `fdatasync` as `inject` says and logs the calls to `trace`.
-/// None if this machine doesn't allow tracing.
-fn disk_that(inject: &str, trace: &Path) -> Option<Setup> {
-    let tries = Command::new("strace").args(["-f", "-o", "/dev/null", "true"]).output();
-    if !tries.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: strace is missing or not allowed to trace; `apt-get install strace`");
-        return None;
-    }
+fn disk_that(inject: &str, trace: &Path) -> Setup {
+    require("strace");
     let strace = "strace -f --seccomp-bpf -qq -e trace=fdatasync -e";
     let mut wrapper: Vec<String> = strace.split_whitespace().map(str::to_owned).collect();
     wrapper.extend([format!("inject=fdatasync:{inject}"), "-o".to_owned()]);
     wrapper.push(trace.to_str().expect("a path of the tests is UTF-8").to_owned());
-    Some(Setup { wrapper, ..Setup::default() })
+    Setup { wrapper, ..Setup::default() }
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn no_ack_comes_before_its_sync_returns() {
     const SYNC: Duration = Duration::from_millis(500);
-    let Some(slow) = disk_that("delay_enter=500000", Path::new("/dev/null")) else { return };
+    let slow = disk_that("delay_enter=500000", Path::new("/dev/null"));
     for (setup, is_slow) in [(slow, true), (Setup::default(), false)] {
         let broker = Broker::start_with(PROGRAM, setup).await;
         broker.create_topic("t", 1).await;
@@ -41,10 +36,11 @@ async fn no_ack_comes_before_its_sync_returns() {
 
 /// One sync fails with `EIO`; all others would succeed.
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn after_a_failed_sync_nothing_is_acknowledged_or_synced_again() {
     let dir = tempfile::tempdir().unwrap();
     let trace = dir.path().join("trace");
-    let Some(failing) = disk_that("error=EIO:when=20", &trace) else { return };
+    let failing = disk_that("error=EIO:when=20", &trace);
     let broker = Broker::start_with(PROGRAM, failing).await;
     broker.create_topic("t", 1).await;
     let client = broker.client().await;
@@ -87,11 +83,12 @@ async fn counter(broker: &Broker, name: &str) -> u64 {
 const SYNCS: &str = "logmill_journal_syncs_total";
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn two_hundred_producers_get_at_least_ten_acks_per_sync() {
     const PRODUCERS: u64 = 200;
     const EACH: u64 = 25;
     // Slow syncs make the number of acks per sync independent of the machine.
-    let Some(slow) = disk_that("delay_enter=20000", Path::new("/dev/null")) else { return };
+    let slow = disk_that("delay_enter=20000", Path::new("/dev/null"));
     let broker = Broker::start_with(PROGRAM, slow).await;
     broker.create_topic("t", 4).await;
     let mut producers = Vec::new();

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use logmill_client::Header;
-use logmill_tests::{Broker, CommandResult, Setup, guest, read_all, text, until};
+use logmill_tests::{
+    Broker, CommandResult, Setup, guest, read_all, require, require_python, text, until,
+};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -16,31 +18,10 @@ use tokio::process::{Child, Command};
 
 use crate::PROGRAM;
 
-/// A Python with confluent-kafka; None if there is none.
-fn python() -> Option<PathBuf> {
-    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/python/bin/python");
-    let has_client = |python: &str| {
-        let import = ["-c", "import confluent_kafka"];
-        let tried = std::process::Command::new(python).args(import).output();
-        tried.is_ok_and(|it| it.status.success())
-    };
-    let found = [own, "python3"].into_iter().find(|it| has_client(it)).map(PathBuf::from);
-    if found.is_none() {
-        eprintln!(
-            "skipped: confluent-kafka is missing; install it with `pip install confluent-kafka`"
-        );
-    }
-    found
-}
-
-fn kcat(broker: &Broker, args: &[&str]) -> Option<Command> {
-    if std::process::Command::new("kcat").arg("-V").output().is_err() {
-        eprintln!("skipped: kcat is missing; install it with `apt-get install kcat`");
-        return None;
-    }
-    let mut command = Command::new("kcat");
+fn kcat(broker: &Broker, args: &[&str]) -> Command {
+    let mut command = Command::new(require("kcat"));
     command.args(["-b", &address(broker)]).args(args).kill_on_drop(true);
-    Some(command)
+    command
 }
 
 fn address(broker: &Broker) -> String {
@@ -86,9 +67,10 @@ async fn produce(python: &PathBuf, broker: &str, first: u32, end: u32) {
 }
 
 #[tokio::test]
+#[ignore = "needs confluent-kafka"]
 async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
     const RECORDS: u32 = 100_000;
-    let Some(python) = python() else { return };
+    let python = require_python("confluent_kafka");
     let setup = Setup::at_one_address();
     let broker = Broker::start_with(PROGRAM, setup.clone()).await;
     broker.run("token create anonymous --allow produce --allow consume").await.ok();
@@ -132,13 +114,11 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs kcat"]
 async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow admin").await.ok();
-    let Some(mut kcat_in) = kcat(&broker, &["-P", "-t", "_in", "-K:", "-H", "a=1", "-H", "a=2"])
-    else {
-        return;
-    };
+    let mut kcat_in = kcat(&broker, &["-P", "-t", "_in", "-K:", "-H", "a=1", "-H", "a=2"]);
     let produced = CommandResult::of(&mut kcat_in, b"k:k done\n").await;
     assert_eq!(produced.code, Some(0), "{produced}");
     let record = &read_all(&broker.client().await, "_in").await[0].record;
@@ -148,33 +128,35 @@ async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
     broker.deploy("m", logmill_client::World::Consumer, &guest("hostile").await, flags).await;
     broker.settled("m").await;
     let format = ["-C", "-t", "_in", "-o", "beginning", "-e", "-q", "-f", "%k|%s|%h|%o\\n"];
-    let consumed = CommandResult::of(&mut kcat(&broker, &format).unwrap(), b"").await;
+    let consumed = CommandResult::of(&mut kcat(&broker, &format), b"").await;
     assert_eq!(consumed.stdout, "k|k done|a=1,a=2|0\n", "{consumed}");
 }
 
 #[tokio::test]
+#[ignore = "needs kcat"]
 async fn a_client_without_a_right_gets_the_protocols_error() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
-    let Some(mut denied) = kcat(&broker, &["-L", "-t", "orders"]) else { return };
+    let mut denied = kcat(&broker, &["-L", "-t", "orders"]);
     let denied = CommandResult::of(&mut denied, b"").await;
     assert!(denied.stdout.contains("Topic authorization failed"), "{denied}");
     let created: Value = broker.json("token create shop --allow consume").await;
     let password = format!("sasl.password={}", created["token"].as_str().unwrap());
     let mut sasl = vec!["-X", "security.protocol=sasl_plaintext", "-X", "sasl.mechanism=PLAIN"];
     sasl.extend(["-X", "sasl.username=shop", "-X", &password, "-L", "-t", "orders"]);
-    let allowed = CommandResult::of(&mut kcat(&broker, &sasl).unwrap(), b"").await;
+    let allowed = CommandResult::of(&mut kcat(&broker, &sasl), b"").await;
     assert!(allowed.stdout.contains("topic \"orders\" with 1 partitions"), "{allowed}");
     // The broker's own certificate: only its authority is unknown to kcat.
     sasl[1] = "security.protocol=sasl_ssl";
     sasl.extend(["-X", "enable.ssl.certificate.verification=false"]);
-    let over_tls = CommandResult::of(&mut kcat(&broker, &sasl).unwrap(), b"").await;
+    let over_tls = CommandResult::of(&mut kcat(&broker, &sasl), b"").await;
     assert!(over_tls.stdout.contains("topic \"orders\" with 1 partitions"), "{over_tls}");
 }
 
 #[tokio::test]
+#[ignore = "needs confluent-kafka"]
 async fn a_producer_continues_when_its_topic_is_created_again() {
-    let Some(python) = python() else { return };
+    let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow produce").await.ok();
     broker.create_topic("orders", 1).await;
@@ -194,8 +176,9 @@ async fn a_producer_continues_when_its_topic_is_created_again() {
 
 /// librdkafka expects that what it makes of an answer is at most four times larger.
 #[tokio::test]
+#[ignore = "needs confluent-kafka"]
 async fn a_client_lists_many_topics_with_short_names() {
-    let Some(python) = python() else { return };
+    let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow consume").await.ok();
     let admin = broker.admin().await;
@@ -209,8 +192,9 @@ async fn a_client_lists_many_topics_with_short_names() {
 }
 
 #[tokio::test]
+#[ignore = "needs confluent-kafka"]
 async fn a_token_can_not_delete_groups_of_other_topics() {
-    let Some(python) = python() else { return };
+    let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
     broker.run("consume orders --group g").await.ok();
@@ -224,6 +208,7 @@ async fn a_token_can_not_delete_groups_of_other_topics() {
 }
 
 #[tokio::test]
+#[ignore = "needs kcat"]
 async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow produce").await.ok();
@@ -237,7 +222,7 @@ async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
         "-X",
         "enable.idempotence=true",
     ]);
-    let Some(mut kcat) = kcat(&broker, &flags) else { return };
+    let mut kcat = kcat(&broker, &flags);
     let values: Vec<String> = (0..14).map(|it| it.to_string().repeat(450_000)).collect();
     for _ in 0..2 {
         let produced = CommandResult::of(&mut kcat, values.join("\n").as_bytes()).await;

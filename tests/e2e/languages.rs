@@ -1,39 +1,22 @@
 //! The examples in other languages, built and deployed as their project files say.
 
-use std::path::Path;
-
 use logmill_tests::expected::{Expected, outputs};
-use logmill_tests::{Broker, example};
+use logmill_tests::{Broker, example, require};
 
 use crate::PROGRAM;
 
 #[tokio::test]
+#[ignore = "needs componentize-py"]
 async fn the_python_example_has_its_expected_outputs() {
-    let dir = example("python-scorer");
-    if is_installed("componentize-py", &dir.join(".venv/bin")) {
-        has_its_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card")
-            .await;
-    }
+    require("componentize-py");
+    has_its_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
 }
 
 #[tokio::test]
+#[ignore = "needs componentize-js"]
 async fn the_javascript_example_has_its_expected_outputs() {
-    let dir = example("js-redactor");
-    if is_installed("componentize-js", &dir.join("node_modules/.bin")) {
-        has_its_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
-    }
-}
-
-/// Whether the project can be built without installing its toolchain.
-fn is_installed(tool: &str, project_tools: &Path) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).any(|dir| dir.join(tool).exists());
-    if !found && !project_tools.join(tool).exists() {
-        let project = project_tools.ancestors().find(|dir| dir.join("logmill.toml").exists());
-        eprintln!("skipped: {tool} is missing; `logmill module build {project:?}` installs it");
-        return false;
-    }
-    true
+    require("componentize-js");
+    has_its_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
 }
 
 async fn has_its_expected_outputs(dir: &str, deployment: &str, input: &str) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, CommandResult, DataDir, Setup, guest, repository, until};
+use logmill_tests::{Broker, CommandResult, DataDir, Setup, guest, repository, require, until};
 
 use crate::PROGRAM;
 
@@ -47,13 +47,10 @@ async fn sh(root: &Path, script: &str, broker: Option<&Broker>) -> CommandResult
 }
 
 #[tokio::test]
+#[ignore = "needs openssl and curl"]
 async fn the_operators_guide_sets_up_a_broker_on_the_network() {
-    for tool in ["openssl", "curl"] {
-        if Command::new(tool).arg("--help").output().is_err() {
-            eprintln!("skipped: {tool} is not there; `apt-get install {tool}`");
-            return;
-        }
-    }
+    require("openssl");
+    require("curl");
     let (dir, data) = (tempfile::tempdir().unwrap(), DataDir::new());
     let root = dir.path();
     for dir in ["bin", "etc/systemd/system", "usr/local/bin"] {
@@ -101,6 +98,7 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_accepts_the_unit() {
     let unit = file("logmill.service");
     let command = format!("\nExecStart=/usr/local/bin/logmill {}\n", SERVE.join(" "));
@@ -108,37 +106,33 @@ fn systemd_accepts_the_unit() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("logmill.service");
     fs::write(&path, unit.replace("/usr/local/bin/logmill", PROGRAM.path())).unwrap();
-    match Command::new("systemd-analyze").arg("verify").arg(&path).output() {
-        Ok(output) => assert!(output.status.success() && output.stderr.is_empty(), "{output:?}"),
-        Err(_) => eprintln!("skipped: systemd-analyze is missing; `apt-get install systemd`"),
-    }
+    let output =
+        Command::new(require("systemd-analyze")).arg("verify").arg(&path).output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
 /// The system calls of a set of systemd's, as strace wants them: those that this machine doesn't have are ignored.
-fn system_calls(set: &str) -> Option<Vec<String>> {
-    let output = Command::new("systemd-analyze").args(["syscall-filter", set]).output().ok()?;
+fn system_calls(set: &str) -> Vec<String> {
+    let output =
+        Command::new(require("systemd-analyze")).args(["syscall-filter", set]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let names = text.lines().skip(1).map(str::trim);
     let names = names.filter(|name| !name.is_empty() && !name.starts_with('#'));
-    let calls = names.map(|name| match name.starts_with('@') {
+    let calls = names.flat_map(|name| match name.starts_with('@') {
         true => system_calls(name),
-        false => Some(vec![format!("?{name}")]),
+        false => vec![format!("?{name}")],
     });
-    calls.collect::<Option<Vec<_>>>().map(|calls| calls.concat())
+    calls.collect()
 }
 
 #[tokio::test]
+#[ignore = "needs strace and systemd-analyze"]
 async fn a_broker_needs_no_system_call_that_the_unit_forbids() {
     let unit = file("logmill.service");
     let set = unit.lines().find_map(|line| line.strip_prefix("SystemCallFilter=")).unwrap();
-    let tries = Command::new("strace").args(["-f", "-o", "/dev/null", "true"]).output();
-    let (Some(allowed), true) = (system_calls(set), tries.is_ok_and(|it| it.status.success()))
-    else {
-        eprintln!(
-            "skipped: systemd-analyze or strace is missing; `apt-get install systemd strace`"
-        );
-        return;
-    };
+    require("strace");
+    let allowed = system_calls(set);
     let dir = tempfile::tempdir().unwrap();
     let trace = dir.path().join("trace");
     let wrapper = ["strace", "-f", "--seccomp-bpf", "-qqq", "-e", "signal=none", "-o"];

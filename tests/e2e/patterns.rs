@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use logmill_tests::{Broker, CommandResult, example, until};
+use logmill_tests::{Broker, CommandResult, example, require, until};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
@@ -57,12 +57,13 @@ async fn an_event_reaches_all_who_want_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let dev = dev(dir.path(), "transactional-outbox").await;
     let script = example("patterns/transactional-outbox/shop.py");
     let shop = async |args: &[&str]| {
-        let mut python = Command::new("python3");
+        let mut python = Command::new(require("python3"));
         python.arg(&script).args(args).current_dir(dir.path()).stdin(Stdio::null());
         CommandResult::of(&mut python, b"").await
     };
@@ -78,9 +79,10 @@ async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashe
 }
 
 #[tokio::test]
+#[ignore = "needs Python"]
 async fn an_order_ends_as_paid_or_canceled_though_the_service_fails() {
     let script = example("patterns/payment-saga/payments.py");
-    let mut service = Command::new("python3");
+    let mut service = Command::new(require("python3"));
     let mut service =
         service.arg(script).arg("0").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(service.stdout.take().unwrap()).lines();

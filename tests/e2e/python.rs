@@ -9,8 +9,9 @@ use crate::PROGRAM;
 const GUEST: &str = "python";
 
 #[tokio::test]
+#[ignore = "needs componentize-py"]
 async fn a_component_built_with_componentize_py_handles_records() {
-    let Some(component) = python_guest().await else { return };
+    let component = python_guest().await;
     let size = std::fs::metadata(&component).unwrap().len();
     assert!(size > 10 << 20, "{GUEST} includes its interpreter: {size} bytes");
     let broker = Broker::start(PROGRAM).await;

@@ -9,7 +9,8 @@ use logmill_client::{
     World,
 };
 use logmill_tests::{
-    Broker, Cluster, CommandResult, ObjectStore, guest, read_all, record, text, until, within,
+    Broker, Cluster, CommandResult, ObjectStore, guest, read_all, record, require, text, until,
+    within,
 };
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -143,17 +144,14 @@ async fn of_several_topics_with_one_name_only_one_is_created() {
 
 /// What kcat prints, which begins at this broker.
 async fn kcat(broker: &Broker, args: &str, input: &str) -> CommandResult {
-    let mut command = Command::new("kcat");
+    let mut command = Command::new(require("kcat"));
     command.args(["-b", broker.connection().kafka.as_deref().unwrap()]).args(args.split(' '));
     within("kcat ends", CommandResult::of(&mut command, input.as_bytes())).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kcat"]
 async fn kafka_clients_find_the_owner_of_each_topic() {
-    if std::process::Command::new("kcat").arg("-V").output().is_err() {
-        eprintln!("skipped: kcat is missing; install it with `apt-get install kcat`");
-        return;
-    }
     let cluster = three().await;
     let first = &cluster.brokers[&0];
     first.run("token create anonymous --allow produce --allow consume --allow admin").await.ok();

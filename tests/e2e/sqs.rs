@@ -1,31 +1,13 @@
 //! Unmodified clients of Amazon SQS use queues: boto3, and Celery.
 
-use std::path::PathBuf;
 use std::process::Stdio;
 
 use logmill_client::{DeploymentStatus, LaneState};
-use logmill_tests::{Broker, CommandResult, Setup, until};
+use logmill_tests::{Broker, CommandResult, Setup, require_python, until};
 use serde_json::Value;
 use tokio::process::Command;
 
 use crate::PROGRAM;
-
-/// A Python with this module; None if there is none.
-fn python(module: &str) -> Option<PathBuf> {
-    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/python/bin/python");
-    let has_module = |python: &str| {
-        let tried =
-            std::process::Command::new(python).args(["-c", &format!("import {module}")]).output();
-        tried.is_ok_and(|it| it.status.success())
-    };
-    let found = [own, "python3"].into_iter().find(|it| has_module(it)).map(PathBuf::from);
-    if found.is_none() {
-        eprintln!(
-            "skipped: {module} is missing; install it with `pip install boto3 'celery[sqs]'`"
-        );
-    }
-    found
-}
 
 /// The address of the API, an access key and its secret.
 async fn access(broker: &Broker, flags: &str) -> [String; 3] {
@@ -36,7 +18,7 @@ async fn access(broker: &Broker, flags: &str) -> [String; 3] {
 }
 
 async fn run(broker: &Broker, scenario: &str, flags: &str) {
-    let Some(python) = python("boto3") else { return };
+    let python = require_python("boto3");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/sqs/client.py");
     let mut command = Command::new(python);
     command.args([script, scenario]).args(access(broker, flags).await).kill_on_drop(true);
@@ -45,6 +27,7 @@ async fn run(broker: &Broker, scenario: &str, flags: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn boto3_sends_receives_and_deletes_messages() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "messages", "app --allow admin").await;
@@ -52,12 +35,14 @@ async fn boto3_sends_receives_and_deletes_messages() {
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn a_fifo_queue_keeps_the_order_of_each_group_and_removes_duplicates() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "fifo", "app --allow admin").await;
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn a_message_that_fails_too_often_is_a_dead_letter_that_can_be_moved_back() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "dead_letters", "app --allow admin").await;
@@ -65,12 +50,14 @@ async fn a_message_that_fails_too_often_is_a_dead_letter_that_can_be_moved_back(
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn a_queue_that_was_refused_or_deleted_leaves_nothing_to_the_next_of_its_name() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "refused_queue", "app --allow admin").await;
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_more() {
     let config = Some("retention_interval_ms = 20".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
@@ -84,12 +71,14 @@ async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_m
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn a_delayed_message_comes_later() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "delayed", "app --allow admin").await;
 }
 
 #[tokio::test]
+#[ignore = "needs boto3"]
 async fn bad_requests_get_the_errors_of_sqs() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "bad_input", "app --allow admin").await;
@@ -98,8 +87,9 @@ async fn bad_requests_get_the_errors_of_sqs() {
 
 /// Celery polls in its own way, with its own HTTP client.
 #[tokio::test]
+#[ignore = "needs Celery"]
 async fn celery_runs_tasks_and_retries_them() {
-    let Some(python) = python("celery, boto3, pycurl") else { return };
+    let python = require_python("celery, boto3, pycurl");
     let broker = Broker::start(PROGRAM).await;
     let [_, key, secret] = access(&broker, "celery --allow admin").await;
     let address = broker.connection().http.clone().unwrap();

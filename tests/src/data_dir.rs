@@ -25,18 +25,17 @@ impl DataDir {
         Self(Arc::new(Directory { mount: None, dir: tempfile::tempdir().unwrap() }))
     }
 
-    /// Creates an empty directory on its own file system of this size. None, with a message, if
-    /// this machine doesn't allow mounting one.
+    /// Creates an empty directory on its own file system of this size.
+    ///
+    /// # Panics
+    /// Without the permission to mount.
     #[must_use]
-    pub fn on_small_disk(bytes: u64) -> Option<Self> {
+    pub fn on_small_disk(bytes: u64) -> Self {
+        crate::require("mount");
         let dir = tempfile::tempdir().unwrap();
-        match Mount::over(dir.path(), bytes) {
-            Ok(mount) => Some(Self(Arc::new(Directory { mount: Some(mount), dir }))),
-            Err(why) => {
-                eprintln!("skipped: a small disk needs root and the permission to mount: {why}");
-                None
-            }
-        }
+        let mount =
+            Mount::over(dir.path(), bytes).expect("this test needs the permission to mount");
+        Self(Arc::new(Directory { mount: Some(mount), dir }))
     }
 
     /// Remounts its small disk writable or read-only.

@@ -36,16 +36,9 @@ pub async fn guest(name: &'static str) -> PathBuf {
     .await
 }
 
-/// Builds the Python guest; None, with a message, if componentize-py is not installed.
-pub async fn python_guest() -> Option<PathBuf> {
-    let there = std::process::Command::new("componentize-py").arg("--version").output();
-    if there.is_err() {
-        eprintln!(
-            "skipped: componentize-py is missing; install it with `pip install componentize-py`"
-        );
-        return None;
-    }
-    Some(once("python", build_python).await)
+/// Builds the Python guest. Requires componentize-py.
+pub async fn python_guest() -> PathBuf {
+    once("python", build_python).await
 }
 
 fn build_python() -> PathBuf {
@@ -56,7 +49,7 @@ fn build_python() -> PathBuf {
     let sources = tempfile::tempdir().unwrap();
     let source = repository().join("tests/guests/python/consumer.py");
     std::fs::copy(source, sources.path().join("consumer.py")).unwrap();
-    let output = std::process::Command::new("componentize-py")
+    let output = std::process::Command::new(crate::require("componentize-py"))
         .arg("-d")
         .arg(repository().join("wit"))
         .args(["-w", "consumer-module", "componentize", "consumer", "-p"])

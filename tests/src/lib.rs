@@ -31,6 +31,7 @@ mod receiver;
 mod records;
 mod rng;
 mod small_disk;
+mod tools;
 
 pub use attacks::Attack;
 pub use broker::{Broker, Exit, Setup, memory_of};
@@ -50,3 +51,4 @@ pub use raw::{RawConnection, RawStream, encoded};
 pub use receiver::{Ledger, Received, Receiver, Reply};
 pub use records::{read_all, record, text};
 pub use rng::{Rng, rounds, soak, soaks};
+pub use tools::{require, require_python};

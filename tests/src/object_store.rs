@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-use crate::{DataDir, until};
+use crate::{DataDir, require, until};
 
-const SERVER: &str = "weed";
 const BUCKET: &str = "logs";
 /// Who may do what: everybody everything, also with the credentials of the brokers.
 const IDENTITIES: &str = r#"{"identities": [
@@ -30,17 +29,6 @@ struct Server {
     program: PathBuf,
     ports: Vec<u16>,
     child: Child,
-}
-
-/// `SeaweedFS`, installed by the system or for this checkout.
-fn program() -> Option<PathBuf> {
-    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/seaweedfs/bin/weed");
-    let runs = |program: &&str| std::process::Command::new(program).arg("version").output().is_ok();
-    let found = [own, SERVER].into_iter().find(runs).map(PathBuf::from);
-    if found.is_none() {
-        eprintln!("SeaweedFS is missing, so a directory is the store; install it as .ci/run does");
-    }
-    found
 }
 
 impl Server {
@@ -75,9 +63,9 @@ impl ObjectStore {
         Self { data: DataDir::new(), server: None }
     }
 
-    /// A server that speaks S3, with an empty bucket; a directory if there is no such program.
+    /// A server that speaks S3, with an empty bucket. Requires SeaweedFS and curl.
     pub async fn s3() -> Self {
-        let Some(program) = program() else { return Self::directory() };
+        let program = require("weed");
         let data = DataDir::new();
         // Ports that are free now; all are taken before one is given back.
         let free: Vec<_> = (0..8).map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
@@ -97,7 +85,7 @@ impl ObjectStore {
         let Some(endpoint) = self.endpoint() else { return };
         let url = format!("{endpoint}/{BUCKET}/ready");
         let curl = async |args: &[&str]| {
-            let mut command = Command::new("curl");
+            let mut command = Command::new(require("curl"));
             let output = command.args(["-sf", "-m", "5", "-X"]).args(args).output().await;
             output.is_ok_and(|it| it.status.success()).then_some(())
         };

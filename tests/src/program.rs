@@ -51,7 +51,7 @@ impl Program {
                 command.env_remove(name);
             }
         }
-        command.env("LOGMILL_FREE_PORTS", "true");
+        command.env("LOGMILL_FREE_PORTS", "true").env("PATH", crate::tools::search_path());
         // The tests must not find the user's own broker, so this can't be a directory.
         command.env("XDG_RUNTIME_DIR", "/dev/null").env_remove("RUST_BACKTRACE").kill_on_drop(true);
         command

@@ -6,8 +6,8 @@
 mod support;
 
 use std::process::ExitCode;
-use std::time::Instant;
 
+use libtest_mimic::{Arguments, Trial};
 use logmill_model::World;
 use logmill_wasm::{Error, Runtime, Settings, compile_if_asked};
 use support::{component, consumer, consumer_text, limits, start};
@@ -16,19 +16,22 @@ fn main() -> ExitCode {
     if let Some(code) = compile_if_asked(std::env::args_os()) {
         return code;
     }
-    let runtime = Runtime::new(Settings { compile_apart: true, ..Settings::default() }).unwrap();
-    test("a_module_compiled_apart_runs", || a_module_compiled_apart_runs(&runtime));
-    test("code_that_the_compiler_rejects_is_invalid", || {
-        code_that_the_compiler_rejects_is_invalid(&runtime)
-    });
-    test("a_compile_bomb_is_refused", || a_compile_bomb_is_refused(&runtime));
-    ExitCode::SUCCESS
+    let tests = vec![
+        test("a_module_compiled_apart_runs", a_module_compiled_apart_runs),
+        test(
+            "code_that_the_compiler_rejects_is_invalid",
+            code_that_the_compiler_rejects_is_invalid,
+        ),
+        test("a_compile_bomb_is_refused", a_compile_bomb_is_refused),
+    ];
+    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
 }
 
-fn test(name: &str, test: impl FnOnce()) {
-    let began = Instant::now();
-    test();
-    eprintln!("test {name} ... ok in {:?}", began.elapsed());
+fn test(name: &str, run: fn(&Runtime)) -> Trial {
+    Trial::test(name, move || {
+        run(&Runtime::new(Settings { compile_apart: true, ..Settings::default() })?);
+        Ok(())
+    })
 }
 
 fn a_module_compiled_apart_runs(runtime: &Runtime) {

@@ -1,0 +1,75 @@
+//! External tools that some tests need.
+//!
+//! Such a test is marked `#[ignore = "needs …"]` and calls [`require`]. A plain `cargo test` reports
+//! it as ignored, with the reason. With `--ignored` or `--include-ignored`, as in CI, it runs, and
+//! fails if the tool is missing. It never passes by skipping.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use crate::repository;
+
+/// Where `tests/tools/install` puts programs, relative to the repository.
+const DIRECTORIES: [&str; 4] = [
+    "target/tools/python/bin",
+    "target/tools/node/node_modules/.bin",
+    "target/tools/seaweedfs/bin",
+    "examples/js-redactor/node_modules/.bin",
+];
+
+/// Returns the path of an external program, preferring the pinned version.
+///
+/// # Panics
+/// If the program is missing, or if the calling test is not marked as ignored.
+#[track_caller]
+pub fn require(program: &str) -> PathBuf {
+    let runs_ignored = std::env::args().any(|arg| arg == "--ignored" || arg == "--include-ignored");
+    assert!(runs_ignored, "mark this test with #[ignore = \"needs {program}\"]");
+    let found = std::env::split_paths(&search_path())
+        .map(|directory| directory.join(program))
+        .find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("this test needs {program}; run tests/tools/install"))
+}
+
+/// Returns the path of a Python interpreter that can import `modules`, a comma-separated list.
+///
+/// # Panics
+/// Like [`require`], and if the import fails.
+#[track_caller]
+pub fn require_python(modules: &str) -> PathBuf {
+    let python = require("python3");
+    let import = format!("import {modules}");
+    let output = std::process::Command::new(&python).args(["-c", &import]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success(),
+        "this test needs {modules}; run tests/tools/install\n{stderr}"
+    );
+    python
+}
+
+/// `PATH`, preceded by the directories of the pinned tools.
+pub(crate) fn search_path() -> OsString {
+    let pinned = DIRECTORIES.iter().map(|directory| repository().join(directory));
+    let system = std::env::var_os("PATH").unwrap_or_default();
+    std::env::join_paths(pinned.chain(std::env::split_paths(&system))).unwrap()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// CI runs this one without `--ignored`, and the next one with it.
+    #[test]
+    #[should_panic(expected = "needs no-such-tool")]
+    fn a_test_with_an_undeclared_tool_fails() {
+        require("no-such-tool");
+    }
+
+    #[test]
+    #[ignore = "needs a run with the external tools"]
+    #[should_panic(expected = "needs no-such-tool; run tests/tools/install")]
+    fn a_test_with_a_missing_tool_fails() {
+        require("no-such-tool");
+    }
+}
