@@ -23,7 +23,6 @@ use logmill_client::{
     StartPosition, Timestamp, TopicPolicy, World,
 };
 use logmill_engine::Options;
-use logmill_engine::clock::Clock;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{ExpectedState, JournalStore, accept_losses};
 use logmill_server::{Config, Server};
@@ -97,19 +96,8 @@ impl Life {
         };
         let storage = Arc::new(DiskStorage::open(data).unwrap());
         let options = Options {
-            log: Arc::new(JournalStore::new(storage, log)),
-            data_dir: data.to_owned(),
-            create_topics: true,
-            topics_on_demand: false,
-            compile_apart: false,
-            clock: Clock::machine(),
             retention_interval: Duration::from_millis(50),
-            state_history: Duration::from_secs(3600),
-            cluster: None,
-            secrets_key: None,
-            http_client: None,
-            tracer: None,
-            before_call: None,
+            ..Options::new(Arc::new(JournalStore::new(storage, log)), data.to_owned())
         };
         let server = logmill_server::serve(settings, options).await.unwrap();
         let file = ConnectionFile::load(&data.join("connection.json")).unwrap();

@@ -70,6 +70,29 @@ pub struct Options {
     pub before_call: Option<BeforeCall>,
 }
 
+impl Options {
+    /// The options of a standalone engine without secrets, outgoing HTTP or tracing, which compiles
+    /// modules in this process.
+    #[must_use]
+    pub fn new(log: Arc<dyn LogStore>, data_dir: PathBuf) -> Self {
+        Self {
+            log,
+            data_dir,
+            create_topics: true,
+            topics_on_demand: false,
+            compile_apart: false,
+            clock: Clock::machine(),
+            retention_interval: Duration::from_secs(1),
+            state_history: Duration::from_secs(3600),
+            cluster: None,
+            secrets_key: None,
+            http_client: None,
+            tracer: None,
+            before_call: None,
+        }
+    }
+}
+
 /// A handle to the engine. All clones share one engine.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);

@@ -209,21 +209,8 @@ pub fn topic() -> TopicName {
 /// Opens an engine like `serve`, without the network.
 pub async fn engine(dir: &Path) -> Engine {
     let storage = Arc::new(DiskStorage::create(dir).unwrap());
-    let options = Options {
-        log: Arc::new(JournalStore::new(storage, Settings::default())),
-        data_dir: dir.to_owned(),
-        create_topics: true,
-        topics_on_demand: false,
-        compile_apart: false,
-        clock: logmill_engine::clock::Clock::machine(),
-        retention_interval: Duration::from_secs(1),
-        state_history: Duration::from_secs(3600),
-        cluster: None,
-        secrets_key: None,
-        http_client: None,
-        tracer: None,
-        before_call: None,
-    };
+    let options =
+        Options::new(Arc::new(JournalStore::new(storage, Settings::default())), dir.to_owned());
     Engine::open(options).await.unwrap()
 }
 

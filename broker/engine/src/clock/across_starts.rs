@@ -29,19 +29,13 @@ impl Machine {
     async fn start(&self) -> Engine {
         let settings = Settings { journal_file_bytes: 64 << 10, ..Settings::default() };
         let engine = Engine::open(Options {
-            log: Arc::new(JournalStore::new(Arc::new(self.storage.clone()), settings)),
-            data_dir: self.directory.path().to_owned(),
             create_topics: false,
-            topics_on_demand: false,
-            compile_apart: false,
             clock: Clock::of(Box::new(self.hands.clone())),
             retention_interval: Duration::from_secs(3600),
-            state_history: Duration::from_secs(3600),
-            cluster: None,
-            secrets_key: None,
-            http_client: None,
-            tracer: None,
-            before_call: None,
+            ..Options::new(
+                Arc::new(JournalStore::new(Arc::new(self.storage.clone()), settings)),
+                self.directory.path().to_owned(),
+            )
         });
         engine.await.unwrap()
     }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::Options;
-use logmill_engine::clock::Clock;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::TopicName;
@@ -23,18 +22,11 @@ pub(crate) fn options(storage: &FaultyStorage, modules: &Path) -> Options {
     let settings =
         Settings { journal_file_bytes: 16 << 10, tail_bytes: 4 << 10, ..Settings::default() };
     Options {
-        log: Arc::new(JournalStore::new(Arc::new(storage.clone()), settings)),
-        data_dir: modules.to_owned(),
         create_topics: false,
-        topics_on_demand: false,
-        compile_apart: false,
-        clock: Clock::machine(),
         retention_interval: Duration::from_millis(50),
-        state_history: Duration::from_secs(3600),
-        cluster: None,
-        secrets_key: None,
-        http_client: None,
-        tracer: None,
-        before_call: None,
+        ..Options::new(
+            Arc::new(JournalStore::new(Arc::new(storage.clone()), settings)),
+            modules.to_owned(),
+        )
     }
 }

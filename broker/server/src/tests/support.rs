@@ -57,19 +57,11 @@ impl Site {
     pub(crate) fn options(&self) -> Options {
         let log = logmill_log::Settings::default();
         Options {
-            log: Arc::new(JournalStore::new(Arc::new(self.storage.clone()), log)),
-            data_dir: self.data.path().to_owned(),
-            create_topics: true,
-            topics_on_demand: false,
-            compile_apart: false,
-            clock: logmill_engine::clock::Clock::machine(),
             retention_interval: Duration::from_millis(10),
-            state_history: Duration::from_secs(3600),
-            cluster: None,
-            secrets_key: None,
-            http_client: None,
-            tracer: None,
-            before_call: None,
+            ..Options::new(
+                Arc::new(JournalStore::new(Arc::new(self.storage.clone()), log)),
+                self.data.path().to_owned(),
+            )
         }
     }
 
