@@ -11,6 +11,9 @@ use crate::storage::StorageFile;
 /// The size of one read, in bytes. Batches of recovered entries share such buffers.
 pub(crate) const CHUNK_BYTES: usize = 1024 * 1024;
 
+/// Most of a preallocated file is zeros. Comparing whole pages skips them at the speed of `memcmp`.
+static ZERO_PAGE: [u8; 4096] = [0; 4096];
+
 pub(crate) struct ReadBuffer {
     path: String,
     file: Arc<dyn StorageFile>,
@@ -93,7 +96,7 @@ impl ReadBuffer {
             let begin = end.saturating_sub(CHUNK_BYTES as u64);
             let bytes = self.at(begin, usize::try_from(end - begin).unwrap_or(CHUNK_BYTES))?;
             let length = bytes.len().min(usize::try_from(end - begin).unwrap_or(CHUNK_BYTES));
-            if let Some(last) = bytes[..length].iter().rposition(|byte| *byte != 0) {
+            if let Some(last) = last_nonzero(&bytes[..length]) {
                 return Ok(begin + last as u64 + 1);
             }
             end = begin;
@@ -110,10 +113,43 @@ impl ReadBuffer {
             if bytes.is_empty() {
                 return Ok(zeros_from);
             }
-            if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+            if let Some(last) = last_nonzero(&bytes) {
                 zeros_from = at + last as u64 + 1;
             }
             at += bytes.len() as u64;
+        }
+    }
+}
+
+/// The index of the last byte that is not zero.
+fn last_nonzero(bytes: &[u8]) -> Option<usize> {
+    let start = bytes.chunks(ZERO_PAGE.len()).rposition(|page| !is_zero(page))? * ZERO_PAGE.len();
+    let end = bytes.len().min(start + ZERO_PAGE.len());
+    bytes[..end].iter().rposition(|byte| *byte != 0)
+}
+
+/// The length of the pages at the start of `bytes` that contain only zeros.
+pub(super) fn leading_zero_pages(bytes: &[u8]) -> usize {
+    bytes.chunks_exact(ZERO_PAGE.len()).take_while(|page| is_zero(page)).count() * ZERO_PAGE.len()
+}
+
+fn is_zero(page: &[u8]) -> bool {
+    *page == ZERO_PAGE[..page.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_byte_among_zeros_is_found_at_any_position() {
+        let mut bytes = vec![0; 2 * 4096 + 100];
+        assert_eq!((last_nonzero(&bytes), leading_zero_pages(&bytes)), (None, 2 * 4096));
+        for index in 0..bytes.len() {
+            bytes[index] = 1;
+            assert_eq!(last_nonzero(&bytes), Some(index));
+            assert_eq!(leading_zero_pages(&bytes), index / 4096 * 4096);
+            bytes[index] = 0;
         }
     }
 }

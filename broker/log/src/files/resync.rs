@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use super::read_buffer::ReadBuffer;
+use super::read_buffer::{ReadBuffer, leading_zero_pages};
 use crate::Error;
 use crate::format::{ALIGNMENT, ENTRY_HEADER_BYTES, EntryHeader, MAGIC, Salt, array_at};
 
@@ -21,6 +21,9 @@ pub(crate) fn find_headers<B>(
         if bytes.len() < ENTRY_HEADER_BYTES {
             return Ok(None);
         }
+        let zeros = leading_zero_pages(&bytes);
+        position += zeros as u64;
+        let bytes = &bytes[zeros..];
         let places = bytes.len() / ALIGNMENT;
         let found = bytes.chunks_exact(ALIGNMENT).position(|word| word[..MAGIC.len()] == MAGIC);
         position += (found.unwrap_or(places) * ALIGNMENT) as u64;

@@ -297,7 +297,8 @@ impl StorageFile for FaultyFile {
     }
 
     fn write_at(&self, parts: &[io::IoSlice<'_>], position: u64) -> io::Result<()> {
-        let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
+        let mut bytes = Vec::new();
+        parts.iter().for_each(|part| bytes.extend_from_slice(part));
         let mut disk = self.shared.disk();
         disk.check_power(self.generation)?;
         disk.write(self.inode, &bytes, position)
