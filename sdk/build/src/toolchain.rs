@@ -36,7 +36,9 @@ impl Toolchain {
                     .env("RUSTC", rustc)
                     .env("RUSTC_BOOTSTRAP", "1")
                     .env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", linker)
-                    .args(["-Z", "build-std=std,panic_abort"]);
+                    .args(["-Z", "build-std=std,panic_abort"])
+                    // Modules can't unwind or capture backtraces, whose crates are slow to build.
+                    .args(["-Z", "build-std-features="]);
             }
         }
     }
