@@ -23,8 +23,9 @@ use crate::runtime::{Compiling, engine};
 const ARGUMENT: &str = "__compile-module";
 /// Maximum memory of a compiler, in bytes. CPython takes a fifth of it.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// Maximum CPU time of a compiler over all cores, in seconds. CPython takes 15.
-const CPU_SECONDS_MAX: u64 = 120;
+/// Maximum CPU time of a compiler over all cores, in seconds. CPython takes 15, and up to four times
+/// as long in an unoptimized build.
+const CPU_SECONDS_MAX: u64 = if cfg!(debug_assertions) { 480 } else { 120 };
 /// Maximum threads of a compiler.
 const THREADS_MAX: u32 = 4;
 /// Maximum size of the code.
