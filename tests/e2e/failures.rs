@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use logmill_client::{Error, ErrorCode, World};
-use logmill_tests::{Broker, get, guest, read_all, record, until};
+use logmill_tests::{Broker, get, guest, read_all, record, soaks};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -43,7 +43,8 @@ async fn each_violation_is_stopped_with_its_reason() {
         ("8 reserved", "invalid-output"),
         ("9 elsewhere", "not-granted"),
     ];
-    let innocent = ["a fine", "b flood", "c until 2", "d fine"];
+    // Several times the log limit of a call, and within the deadline of an unoptimized host.
+    let innocent = ["a fine", "b flood 10000", "c until 2", "d fine"];
     let values: Vec<&str> = offences.iter().map(|(value, _)| *value).chain(innocent).collect();
     broker.produce("in", &values).await;
     let flags = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms \
@@ -189,14 +190,15 @@ async fn excessive_logging_is_truncated_and_uses_limited_memory() {
     let component = guest(HOSTILE).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
-    let floods: Vec<String> = (0..20).map(|number| format!("{number} flood")).collect();
+    let lines = |number| if number == 0 || soaks() { 1_000_000 } else { 20_000 };
+    let floods: Vec<String> =
+        (0..20).map(|number| format!("{number} flood {}", lines(number))).collect();
     let floods: Vec<&str> = floods.iter().map(String::as_str).collect();
     broker.produce("in", &floods).await;
-    broker.deploy("h", World::Consumer, &component, "--on in --from earliest --deadline 5s").await;
-    until("all floods are done", async || {
-        (broker.describe("h").await.counts.done == 20).then_some(())
-    })
-    .await;
+    broker.deploy("h", World::Consumer, &component, "--on in --from earliest --deadline 30s").await;
+    for done in 1..=20 {
+        broker.described("h", |flooder| flooder.counts.done >= done).await;
+    }
     let logs = broker.run("module logs h").await.ok();
     assert!(logs.stdout.len() < 4 << 20, "{} bytes of log", logs.stdout.len());
     let memory = broker.peak_memory();
