@@ -89,7 +89,7 @@ const EDGES: [(&str, &[&str]); 14] = [
 ];
 
 /// These may depend on any package.
-const TEST_PACKAGES: [&str; 2] = ["logmill-tests", "logmill-benches"];
+const TEST_PACKAGES: [&str; 3] = ["logmill-tests", "logmill-benches", "logmill-fuzz"];
 
 /// Additional dependencies of tests: fakes in other packages.
 const TEST_EDGES: [(&str, &str); 1] = [("logmill-server", "logmill-log")];

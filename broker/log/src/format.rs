@@ -8,11 +8,11 @@ mod layout;
 mod mark;
 
 pub(crate) use coverage::Coverage;
-pub use entry::entry_bytes;
 pub(crate) use entry::{
     ALIGNMENT, DecodedHead, ENTRY_HEADER_BYTES, EntryHeader, Head, Kind, MAGIC, ROW_BYTES, Row,
     SealReason, Table,
 };
+pub use entry::{entry_bytes, fuzzing};
 pub(crate) use file_header::{
     DecodedFileHeader, FILE_HEADER_BYTES, FORMAT_VERSION, FileHeader, FileKind, Salt,
     StartIdentity, random_bytes,

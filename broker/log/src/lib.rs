@@ -49,6 +49,8 @@ pub use damage::inspect::{
 pub use damage::scrubber::Scrubber;
 pub use error::{Error, Stopped};
 pub use format::entry_bytes;
+#[doc(hidden)]
+pub use format::fuzzing;
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};

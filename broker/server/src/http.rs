@@ -58,6 +58,7 @@ use crate::{Error, limits, metrics};
 use failure::Failure;
 
 pub(crate) use guard::Exposure;
+pub use records::fuzzing;
 
 /// The HTTP endpoint: open before the engine recovers, and until everything else has stopped.
 pub(crate) struct HttpServer {

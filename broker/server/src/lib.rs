@@ -64,6 +64,8 @@ pub use connection_file::ConnectionFile;
 pub use credentials::Reloader;
 pub use error::Error;
 pub use events::add_warning;
+#[doc(hidden)]
+pub use http::fuzzing;
 pub use raw::{RawConnection, RawEndpoint};
 pub use server::{Server, ServerFuture, create_data_directory, serve, serve_cluster};
 

@@ -48,6 +48,7 @@
 //! have the entry CRC of the commit before those files. A segment counts only once it is durable.
 
 mod batches;
+pub mod fuzzing;
 
 use logmill_model::{
     Csn, ENVELOPE_BYTES, Envelope, Epoch, PartitionId, ShardId, Timestamp, TopicId, limits,

@@ -7,6 +7,7 @@
 //! | read a range, or wait for new records | `records/read.rs`, `records/scan.rs` |
 
 mod cloud_events;
+pub mod fuzzing;
 mod posted;
 mod produce;
 mod read;

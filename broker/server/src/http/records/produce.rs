@@ -148,13 +148,13 @@ struct Produced<'a> {
 }
 
 /// The records of a request: a batch for each partition that gets some.
-struct Batches {
-    batches: Vec<Produce>,
+pub(super) struct Batches {
+    pub(super) batches: Vec<Produce>,
     is_list: bool,
 }
 
 impl Batches {
-    fn of(
+    pub(super) fn of(
         head: &Parts,
         body: &Bytes,
         signed: Vec<Header>,

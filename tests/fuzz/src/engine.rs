@@ -1,0 +1,52 @@
+//! An engine on an in-memory log, for targets that also run the request that they decode.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use logmill_engine::{Engine, Options};
+use logmill_log::MemoryStore;
+use logmill_model::TopicPolicy;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+/// Starting an engine takes far longer than a request, so the fuzzer reuses it. A replay doesn't.
+const INPUTS_PER_ENGINE: u32 = if cfg!(fuzzing) { 500 } else { 1 };
+/// Cancels requests that wait by design, such as long polls.
+const TIMEOUT: Duration = Duration::from_millis(if cfg!(fuzzing) { 20 } else { 20_000 });
+
+struct Fixture {
+    engine: Engine,
+    runtime: Runtime,
+    inputs: u32,
+    _data: TempDir,
+}
+
+impl Fixture {
+    fn start() -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let data = tempfile::tempdir().unwrap();
+        let options = Options::new(Arc::new(MemoryStore::default()), data.path().to_owned());
+        let engine = runtime.block_on(async {
+            let engine = Engine::open(options).await.unwrap();
+            engine.create_topic(&"t".parse().unwrap(), 2, TopicPolicy::default()).await.unwrap();
+            engine
+        });
+        Self { engine, runtime, inputs: 0, _data: data }
+    }
+}
+
+/// Runs a request on an engine that started with the topic `t`. Returns false after a timeout.
+pub(crate) fn with_engine(request: impl AsyncFnOnce(Engine) -> bool) -> bool {
+    static IDLE: Mutex<Option<Fixture>> = Mutex::new(None);
+    let idle = IDLE.lock().unwrap().take();
+    let mut fixture = idle.unwrap_or_else(Fixture::start);
+    let request = request(fixture.engine.clone());
+    let accepted = fixture.runtime.block_on(async { tokio::time::timeout(TIMEOUT, request).await });
+    fixture.inputs += 1;
+    if fixture.inputs == INPUTS_PER_ENGINE {
+        fixture.runtime.block_on(fixture.engine.shutdown()).unwrap();
+    } else {
+        *IDLE.lock().unwrap() = Some(fixture);
+    }
+    accepted.unwrap_or(false)
+}
