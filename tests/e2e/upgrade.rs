@@ -1,6 +1,8 @@
 //! Data directories of earlier versions: the broker reads them as they were written, and continues.
 //! `tests/golden/make.rs` creates them.
 
+mod features;
+
 use std::path::PathBuf;
 
 use logmill_client::{ConsumedRecord, LaneState};
@@ -8,13 +10,13 @@ use logmill_tests::{Broker, DataDir, Setup, listing, read_all, repository, text}
 
 use crate::PROGRAM;
 
-/// The directories of all versions.
-fn golden() -> Vec<PathBuf> {
-    let dirs = |dir: PathBuf| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        entries.filter(|path| path.is_dir()).collect()
-    };
-    dirs(repository().join("tests/golden")).into_iter().flat_map(dirs).collect()
+/// The golden directories with this name, of all versions.
+fn golden(name: &str) -> Vec<PathBuf> {
+    let versions = repository().join("tests/golden").read_dir().unwrap();
+    let paths = versions.map(|version| version.unwrap().path().join(name));
+    let found: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
+    assert!(!found.is_empty(), "there is no golden directory named {name}");
+    found
 }
 
 async fn start(data: &DataDir) -> Broker {
@@ -75,9 +77,7 @@ async fn work(broker: &Broker) {
 
 #[tokio::test]
 async fn data_directories_of_every_version_are_read_unchanged_and_continue() {
-    let golden = golden();
-    assert!(golden.len() >= 2, "{golden:?}");
-    for golden in golden {
+    for golden in ["stopped", "killed"].into_iter().flat_map(golden) {
         let expected = std::fs::read_to_string(golden.with_extension("txt")).unwrap();
         for derived in [true, false] {
             let what = format!("{}, with what is derived: {derived}", golden.display());

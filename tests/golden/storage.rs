@@ -1,16 +1,5 @@
-//! Creates the golden data directories of a format version, for all later versions to read.
-//!
-//! ```text
-//! cargo run --release -p logmill-tests --example golden -- tests/golden/v2
-//! ```
-//!
-//! It creates two: `stopped`, from a broker that was stopped, and `killed`, from one that was
-//! killed. A text file next to each lists its content. **Create a version's directories only once,
-//! when the format changes**: they stand for users' data.
-#![expect(
-    clippy::unwrap_used,
-    reason = "it fails as a test does: where something is not as it should be"
-)]
+//! Writes data directories with every kind of file and of damage: `stopped`, from a broker that was
+//! stopped, and `killed`, from one that was killed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,18 +15,25 @@ use logmill_engine::Options;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{ExpectedState, JournalStore, accept_losses};
 use logmill_server::{Config, Server};
-use logmill_tests::{DataDir, guest, listing, until};
+use logmill_tests::{DataDir, files, guest, listing, until};
 
 const JOURNAL_FILE_BYTES: u64 = 16 * 1024;
-/// The state in a data directory; the rest is secrets and caches.
-const KEPT: [&str; 5] = ["journal", "segments", "views", "modules", "cluster"];
+/// The state in a data directory or a bucket; the rest is secrets and caches.
+const KEPT: [&str; 9] = [
+    "journal",
+    "segments",
+    "views",
+    "modules",
+    "cluster",
+    "cluster.json",
+    "brokers",
+    "contents",
+    "shards",
+];
 /// A hundred years: no record becomes so old.
 const LONG_MS: u64 = 100 * 365 * 24 * 3600 * 1000;
 
-#[tokio::main]
-async fn main() {
-    let to = PathBuf::from(std::env::args_os().nth(1).expect("the directory to create"));
-    assert!(!to.exists(), "{} is there; a golden directory is never made again", to.display());
+pub(crate) async fn write(to: &Path) {
     let component = Bytes::from(std::fs::read(guest("scripted").await).unwrap());
 
     let data = DataDir::new();
@@ -56,7 +52,7 @@ async fn main() {
     life.end().await;
 
     let life = Life::begin(stopped.path()).await;
-    let torn = walk(stopped.path()).into_iter().filter(|it| ends_with(it, ".torn"));
+    let torn = files(stopped.path()).into_iter().filter(|it| ends_with(it, ".torn"));
     assert!(torn.count() > 0, "something was torn");
     life.put("plain", 0, &[record("k", "after a kill")]).await;
     for value in ["third", "this rots", "fifth"] {
@@ -366,20 +362,17 @@ async fn keep(data: &DataDir, to: &Path) {
     life.end().await;
 }
 
-fn copy_kept(from: &Path, to: &Path) {
-    for path in walk(from) {
+pub(crate) fn copy_kept(from: &Path, to: &Path) {
+    for path in files(from) {
         let within = path.strip_prefix(from).unwrap();
-        if KEPT.iter().any(|kept| within.starts_with(kept)) {
+        // Spare files are megabytes of zeros.
+        let is_spare = within.to_string_lossy().contains("ahead-spare");
+        if !is_spare && KEPT.iter().any(|kept| within.starts_with(kept)) {
             let to = to.join(within);
             std::fs::create_dir_all(to.parent().unwrap()).unwrap();
             std::fs::copy(&path, to).unwrap();
         }
     }
-}
-
-fn walk(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { walk(&path) } else { vec![path] }).collect()
 }
 
 fn ends_with(path: &Path, end: &str) -> bool {
@@ -388,7 +381,7 @@ fn ends_with(path: &Path, end: &str) -> bool {
 
 /// Flips a bit in the only occurrence of these bytes in the journal.
 fn flip(data: &Path, bytes: &[u8]) {
-    for path in walk(&data.join("journal")) {
+    for path in files(&data.join("journal")) {
         let mut file = std::fs::read(&path).unwrap();
         if let Some(at) = file.windows(bytes.len()).position(|window| window == bytes) {
             file[at] ^= 1;
@@ -400,7 +393,7 @@ fn flip(data: &Path, bytes: &[u8]) {
 
 /// Removes the second half of the newest entry, like a power cut.
 fn tear_last_entry(data: &Path) {
-    let files = walk(&data.join("journal")).into_iter().filter(|it| ends_with(it, ".journal"));
+    let files = files(&data.join("journal")).into_iter().filter(|it| ends_with(it, ".journal"));
     let path = files.max_by_key(|it| (epoch(it), it.clone())).unwrap();
     let mut file = std::fs::read(&path).unwrap();
     let (mut at, mut last) = (4096, None);

@@ -18,6 +18,9 @@ use crate::{Connector, DataDir, KillAt, Program, kill_at, lifeline, within};
 
 const STDERR_LINES_MAX: usize = 2000;
 
+/// The environment variable with the time at which a broker's clock starts, in Unix milliseconds.
+pub const START_TIME_VARIABLE: &str = "HARNESS_START_TIME";
+
 /// How to start a broker.
 #[derive(Debug, Clone, Default)]
 pub struct Setup {

@@ -14,6 +14,7 @@ mod data_dir;
 mod deadline;
 mod deployments;
 pub mod expected;
+pub mod golden;
 mod guests;
 mod http;
 pub mod kill_at;
@@ -34,7 +35,7 @@ mod small_disk;
 mod tools;
 
 pub use attacks::Attack;
-pub use broker::{Broker, Exit, Setup, memory_of};
+pub use broker::{Broker, Exit, START_TIME_VARIABLE, Setup, memory_of};
 pub use cluster::Cluster;
 pub use connector::Connector;
 pub use data_dir::{DataDir, files};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use logmill_engine::BeforeCall;
+use logmill_engine::clock::Clock;
 use logmill_log::storage::Storage;
 use logmill_model::{Message, Verdict};
 
@@ -12,6 +13,7 @@ type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Syn
 #[derive(Clone, Default)]
 pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
+    pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
 }
 
@@ -24,6 +26,12 @@ impl Hooks {
         wrap: impl Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Sync + 'static,
     ) -> Self {
         Self { storage: Some(Arc::new(wrap)), ..self }
+    }
+
+    /// Replaces the engine's clock, so that a test can open old data at the time it was written.
+    #[must_use]
+    pub fn with_clock(self, clock: Clock) -> Self {
+        Self { clock: Some(clock), ..self }
     }
 
     /// Runs a function before each call of a consumer, so that a test can kill the broker at a

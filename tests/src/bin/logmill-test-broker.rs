@@ -2,11 +2,36 @@
 //! the tests.
 
 use std::process::ExitCode;
+use std::time::Instant;
+
+use logmill_engine::clock::{Clock, TimeSource};
+use logmill_model::Timestamp;
 
 fn main() -> ExitCode {
     logmill_tests::lifeline::hold();
-    let hooks = logmill_cli::Hooks::default()
+    let mut hooks = logmill_cli::Hooks::default()
         .wrap_storage(logmill_tests::kill_at::wrap)
         .call_before(logmill_tests::lethal::strike);
+    if let Ok(millis) = std::env::var(logmill_tests::START_TIME_VARIABLE) {
+        let origin = Timestamp(millis.parse().expect("the start time is a number"));
+        hooks =
+            hooks.with_clock(Clock::of(Box::new(ShiftedClock { origin, started: Instant::now() })));
+    }
     logmill_cli::run(std::env::args_os(), hooks)
+}
+
+/// Runs at normal speed from a chosen time.
+struct ShiftedClock {
+    origin: Timestamp,
+    started: Instant,
+}
+
+impl TimeSource for ShiftedClock {
+    fn wall(&self) -> Timestamp {
+        self.origin.plus_ms(self.since_boot_ms())
+    }
+
+    fn since_boot_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
 }

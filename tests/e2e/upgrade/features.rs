@@ -1,0 +1,208 @@
+//! Golden data with every internal topic and deployment kind, as a data directory and as a bucket.
+//!
+//! The broker's clock starts at the time the data was written. Otherwise claims, groups and tokens
+//! would expire, and these tests would fail some weeks later.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use logmill_log::storage::{DiskStorage, Storage};
+use logmill_model::{Answer, Timestamp, World};
+use logmill_tests::golden::{
+    Manifest, SECRET, Store, hmac_sha256, post_delivery, produce, settle_next,
+};
+use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, until};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+
+use super::{golden, has};
+use crate::PROGRAM;
+
+const HOUR_MS: u64 = 3_600_000;
+
+#[tokio::test]
+async fn every_feature_continues_from_a_golden_data_directory() {
+    for path in golden(Store::Directory.name()) {
+        let copy = DataDir::copy_of(&path);
+        continues(Store::Directory, &path, &copy.copy_of_log()).await;
+        continues(Store::Directory, &path, &copy).await;
+    }
+}
+
+#[tokio::test]
+async fn every_feature_continues_from_a_golden_bucket() {
+    for path in golden(Store::Bucket.name()) {
+        continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
+    }
+}
+
+/// Fails when an internal topic or a deployment kind is added without golden data.
+#[tokio::test]
+async fn golden_data_has_every_internal_topic_and_deployment_kind() {
+    macro_rules! ids_and_names {
+        ($($group:ident { $($(#[$doc:meta])* $id:literal $constant:ident $name:literal $($field:ident)+ : $value:tt,)* })*) => {
+            [$($(($id, $name),)*)*]
+        };
+    }
+    for store in [Store::Directory, Store::Bucket] {
+        let mut topics = BTreeSet::new();
+        let mut kinds = Vec::new();
+        for path in golden(store.name()) {
+            let log = DataDir::copy_of(&path);
+            let broker = start(store, &log, read_manifest(&path).time).await;
+            let deployments = broker.admin().await.deployments().await.unwrap();
+            kinds.extend(deployments.iter().map(|deployment| deployment.world));
+            // A backup has the format of a data directory, whatever the store.
+            let backup = DataDir::new();
+            broker.run(&format!("backup {} --shard 0", backup.path().display())).await.ok();
+            let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(backup.path()).unwrap());
+            let dumped = logmill_log::dump(&storage, &mut |entry| {
+                topics.extend(entry.batches.iter().map(|batch| batch.partition.topic.0));
+                ControlFlow::Continue(())
+            });
+            dumped.unwrap();
+        }
+        let advice = "see tests/golden/README.md";
+        for (id, name) in logmill_model::internal_topics!(ids_and_names) {
+            assert!(topics.contains(&id), "no golden {store:?} has {name}; {advice}");
+        }
+        for kind in World::ALL {
+            assert!(kinds.contains(&kind), "no golden {store:?} has a {kind}; {advice}");
+        }
+    }
+}
+
+fn read_manifest(golden: &Path) -> Manifest {
+    serde_json::from_slice(&std::fs::read(golden.with_extension("json")).unwrap()).unwrap()
+}
+
+async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broker {
+    let mut setup = store.setup(log);
+    setup.variables.push((START_TIME_VARIABLE.to_owned(), time.0.to_string()));
+    let broker = Broker::start_with(PROGRAM, setup).await;
+    for name in ["counter", "filter", "mailer", "notifier", "router", "sqs.fifo"] {
+        broker.running(name).await;
+    }
+    broker
+}
+
+async fn continues(store: Store, golden: &Path, log: &DataDir) {
+    eprintln!("opening {}", golden.display());
+    let manifest = read_manifest(golden);
+    let address = store.receiver();
+    until("no other test run has the address", async || TcpListener::bind(address).await.ok())
+        .await;
+    let reply = Arc::new(|_: &_, _| Reply::Status(200, "", "reply".to_owned()));
+    let receiver = Receiver::start_at(address, Arc::default(), reply).await;
+
+    let broker = start(store, log, manifest.time).await;
+    has(&broker, &std::fs::read_to_string(golden.with_extension("txt")).unwrap(), "listing").await;
+    for (query, expected) in &manifest.outputs {
+        let found = Value::Array(broker.run(&format!("{query} -o json")).await.ok().json());
+        assert_includes(&found, expected, query);
+    }
+    routing_continues(&broker).await;
+    consumers_continue(&broker).await;
+    queues_continue(&broker, &manifest).await;
+    assert!(post_delivery(&broker).await, "the deduplication window was lost");
+    let bearer = format!("Bearer {}", manifest.credentials.token);
+    for (topic, status) in [("sqs.fifo", 200), ("orders", 403)] {
+        let request = format!("GET /topics/{topic}/records");
+        assert_eq!(
+            http(&broker, &request, &[("authorization", &bearer)], b"").await.status,
+            status
+        );
+    }
+    assert!(broker.values("jobs").await.is_empty() && receiver.ledger.borrow().is_empty());
+    broker.kill().await;
+
+    let broker = start(store, log, manifest.time.plus_ms(3 * HOUR_MS)).await;
+    ends_with(&broker, "counts.out", &["edited 1", "parked 1", "parked 2"]).await;
+    until("the delayed record and the cron schedule fire", async || {
+        let mut jobs = broker.values("jobs").await;
+        jobs.sort();
+        (jobs == ["cron", "delayed"]).then_some(())
+    })
+    .await;
+    requests_are_retried(&broker, &receiver, &manifest).await;
+}
+
+/// Compares JSON, allowing for fields that later versions have added.
+fn assert_includes(found: &Value, expected: &Value, path: &str) {
+    match (found, expected) {
+        (Value::Object(_), Value::Object(fields)) => {
+            for (name, expected) in fields {
+                assert_includes(&found[name], expected, &format!("{path}/{name}"));
+            }
+        }
+        (Value::Array(found), Value::Array(items)) if found.len() == items.len() => {
+            for (index, expected) in items.iter().enumerate() {
+                assert_includes(&found[index], expected, &format!("{path}/{index}"));
+            }
+        }
+        _ => assert_eq!(found, expected, "{path}"),
+    }
+}
+
+async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
+    let expected: Vec<String> = expected.iter().map(ToString::to_string).collect();
+    let what = format!("{topic} ends with {expected:?}");
+    until(&what, async || broker.values(topic).await.ends_with(&expected).then_some(())).await;
+}
+
+async fn routing_continues(broker: &Broker) {
+    produce(broker, "routed", "k", &["3 to routed.out", "4 none"]).await;
+    assert_eq!(broker.values("routed.out").await, ["1 to routed.out", "3 to routed.out"]);
+    assert_eq!(broker.values("routed.rest").await, ["2 none", "4 none"]);
+    assert_eq!(broker.run("consume routed --filter filter").await.ok().stdout.lines().count(), 2);
+    produce(broker, "orders", "eu.b", &[r#"{"amount":2}"#, r#"{"amount":102}"#]).await;
+    produce(broker, "orders", "us.b", &[r#"{"amount":103}"#]).await;
+    assert_eq!(broker.values("orders.large").await, [r#"{"amount":101}"#, r#"{"amount":102}"#]);
+}
+
+async fn consumers_continue(broker: &Broker) {
+    let unread = broker.run("consume orders --group readers").await.ok();
+    assert_eq!(unread.stdout.lines().count(), 3, "{unread}");
+    let replay = broker.run("replay counter --from earliest --to 5").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
+    produce(broker, "counts", "k", &["9 count a", "10 once x", "11 get b"]).await;
+    ends_with(broker, "counts.out", &["a 3", "b -"]).await;
+    broker.run("dlq redrive counter --offset 4").await.ok();
+    ends_with(broker, "counts.out", &["b -", "edited 1"]).await;
+}
+
+async fn queues_continue(broker: &Broker, manifest: &Manifest) {
+    assert_eq!(settle_next(broker, Answer::Ack).await, "waiting");
+    let sqs = async |operation, mut body: Value| {
+        body["QueueUrl"] = "sqs.fifo".into();
+        manifest.credentials.sqs(broker, manifest.time, operation, body).await
+    };
+    let attributes = sqs("GetQueueAttributes", json!({"AttributeNames": ["All"]})).await;
+    assert_includes(&attributes, &manifest.sqs_attributes, "GetQueueAttributes");
+    assert_eq!(sqs("ListQueueTags", json!({})).await["Tags"], json!({"team": "a"}));
+    sqs("DeleteMessage", json!({"ReceiptHandle": manifest.receipt_handle})).await;
+    let next =
+        sqs("ReceiveMessage", json!({"WaitTimeSeconds": 20, "MessageAttributeNames": ["All"]}))
+            .await;
+    let expected = json!([{"Body": "waiting", "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "7"}}}]);
+    assert_includes(&next["Messages"], &expected, "ReceiveMessage");
+}
+
+async fn requests_are_retried(broker: &Broker, receiver: &Receiver, manifest: &Manifest) {
+    let request = &receiver.received(1).await[0];
+    assert_eq!(request.key(), manifest.pending_request);
+    let key = BASE64_STANDARD.decode(manifest.webhook_secret.trim_start_matches("whsec_")).unwrap();
+    let headers = &request.headers;
+    let signed = format!("{}.{}.pending", headers["webhook-id"], headers["webhook-timestamp"]);
+    let signature = BASE64_STANDARD.encode(hmac_sha256(&key, &signed));
+    assert_eq!(headers["webhook-signature"], format!("v1,{signature}"));
+
+    broker.run("module resume caller").await.ok();
+    ends_with(broker, "replies", &["reply"]).await;
+    assert_eq!(receiver.received(2).await[1].headers["authorization"], format!("Bearer {SECRET}"));
+    produce(broker, "calls", "k", &["a duplicate key"]).await;
+    broker.described("caller", |caller| caller.counts.duplicates == 1).await;
+}

@@ -1,0 +1,214 @@
+//! Writes a log with every internal topic and every deployment kind, each with unfinished work.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use logmill_engine::clock;
+use logmill_model::{Answer, World};
+use logmill_tests::golden::{
+    Credentials, Manifest, SECRET, Store, post_delivery, produce, settle_next,
+};
+use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, guest, listing, until};
+use serde_json::{Value, json};
+
+use crate::storage::copy_kept;
+
+/// The commands whose output every later version must reproduce.
+const QUERIES: [&str; 12] = [
+    "cron ls",
+    "dlq show counter --all",
+    "dlq show mailer --all",
+    "group describe readers",
+    "module ls",
+    "module state counter ls",
+    "module versions counter",
+    "replay show 1",
+    "schedule ls",
+    "token ls",
+    "topic ls",
+    "trace --of counter",
+];
+
+/// Fields of these outputs that describe the process or the disk instead of the log.
+const VOLATILE: [&str; 3] = ["bytes", "elapsed_ms", "waiting"];
+
+pub(crate) async fn write(program: Program, store: Store, to: &Path) {
+    let log = DataDir::new();
+    let broker = Broker::start_with(program, store.setup(&log)).await;
+    if store == Store::Bucket {
+        broker.run("topic create routed --shard 1").await.ok();
+    }
+    add_routing(&broker).await;
+    add_consumers(&broker).await;
+    add_queue(&broker).await;
+    add_topics(&broker).await;
+    let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
+    let credentials =
+        broker.json("token create app --allow admin --topic sqs* --expires 30d --aws").await;
+    let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
+
+    let mut outputs = BTreeMap::new();
+    for query in QUERIES {
+        let mut output = Value::Array(broker.run(&format!("{query} -o json")).await.ok().json());
+        remove_volatile(&mut output);
+        outputs.insert(query.to_owned(), output);
+    }
+    let records = listing(&broker.client().await).await;
+    assert!(broker.terminate().await.0.success());
+
+    copy_kept(log.path(), to);
+    let time = clock::now();
+    let manifest = Manifest {
+        time,
+        credentials,
+        webhook_secret,
+        pending_request,
+        receipt_handle,
+        sqs_attributes,
+        outputs,
+    };
+    let manifest = serde_json::to_string_pretty(&manifest).unwrap() + "\n";
+    std::fs::write(to.with_extension("json"), manifest).unwrap();
+    std::fs::write(to.with_extension("txt"), records).unwrap();
+}
+
+fn remove_volatile(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_volatile),
+        Value::Object(fields) => {
+            fields.retain(|name, _| !VOLATILE.contains(&name.as_str()));
+            fields.values_mut().for_each(remove_volatile);
+        }
+        _ => {}
+    }
+}
+
+/// A router, a filter and a binding.
+async fn add_routing(broker: &Broker) {
+    let module = guest("scripted").await;
+    broker
+        .deploy(
+            "router",
+            World::Router,
+            &module,
+            "--on routed --out routed.out --alternate routed.rest",
+        )
+        .await;
+    broker.deploy("filter", World::Filter, &module, "--on routed --config keep=to").await;
+    produce(broker, "routed", "k", &["1 to routed.out", "2 none"]).await;
+    let binding = "binding create large --on orders --to orders.large --pattern eu.# --where value.amount>100";
+    broker.run(binding).await.ok();
+    produce(broker, "orders", "eu.a", &[r#"{"amount":1}"#, r#"{"amount":101}"#]).await;
+}
+
+/// State, claims, dead letters of each status, a parked record, versions and a replay.
+async fn add_consumers(broker: &Broker) {
+    let module = guest("stateful").await;
+    let flags =
+        "--on counts --out counts.out --order key --backoff fixed:1h --idempotency-window 7d";
+    broker.deploy("counter", World::Consumer, &module, flags).await;
+    let values = ["1 count a", "2 count a", "3 count b", "4 delete b", "5 once x"];
+    produce(broker, "counts", "k", &values).await;
+    produce(broker, "counts", "k", &["6 count a reject"; 3]).await;
+    broker.settled("counter").await;
+    let edit = broker.data().path().join("edit");
+    std::fs::write(&edit, "6 count edited").unwrap();
+    broker.run("dlq purge counter --offset 0 --yes").await.ok();
+    broker.run("dlq redrive counter --offset 1").await.ok();
+    broker.described("counter", |counter| counter.counts.dead_lettered == 4).await;
+    broker.run(&format!("dlq edit counter 2 --value-file {}", edit.display())).await.ok();
+
+    // Another module decides differently, so that the replay has differences.
+    broker.deploy("counter", World::Consumer, &guest("scripted").await, "--note broken").await;
+    broker.run("module rollback counter").await.ok();
+    let replay = broker.run("replay counter --from earliest --version 2").await;
+    assert!(replay.stdout.contains("differences"), "{replay}");
+    produce(broker, "counts", "parked", &["7 count parked flaky", "8 count parked"]).await;
+    broker.described("counter", |counter| counter.lanes[0].parked == 2).await;
+}
+
+/// A queue with an acknowledged record, a dead letter and a waiting record.
+async fn add_queue(broker: &Broker) {
+    broker.run("queue create mailer --on mails --lease 1m --max-attempts 3 --order key").await.ok();
+    produce(broker, "mails", "k", &["sent", "rejected", "waiting"]).await;
+    for answer in [Answer::Ack, Answer::Reject { reason: "no address".to_owned() }] {
+        settle_next(broker, answer).await;
+    }
+}
+
+/// Topic settings, a consumer group, a delayed record and a cron schedule.
+async fn add_topics(broker: &Broker) {
+    let secret = broker.data().path().join("secret");
+    std::fs::write(&secret, SECRET).unwrap();
+    for line in [
+        "topic create hooks --dedupe-window 1h",
+        &format!("topic alter hooks --webhook-secret github:file:{}", secret.display()),
+        "topic create jobs --ttl 30d --on-expired dead-letter",
+        "produce jobs delayed --delay 1h --header idempotency-key=1",
+        "consume orders --group readers",
+        "topic create trimmed --retention-time 1ms",
+        "produce trimmed removed",
+    ] {
+        broker.run(line).await.ok();
+    }
+    let is_trimmed = async || broker.values("trimmed").await.is_empty().then_some(());
+    until("retention records a new start offset in _segments", is_trimmed).await;
+    assert!(!post_delivery(broker).await);
+    // Daily, and first due in one to two hours: not before the test advances the clock.
+    let daily = format!("0 {} * * *", (clock::now().0 / 3_600_000 + 2) % 24);
+    broker.logmill(&["cron", "create", "daily", "--on", "jobs", &daily, "cron"]).await.ok();
+}
+
+/// A webhook and a module, each with a request that awaits its retry. Returns the webhook's secret and
+/// the idempotency key of its request.
+async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
+    let address = store.receiver();
+    let receiver =
+        Receiver::start_at(address, Arc::default(), Arc::new(|_, _| Reply::status(500))).await;
+    let url = receiver.url("/");
+    let create = format!(
+        "webhook create notifier --on events --url {url} --allow-private --backoff fixed:1h"
+    );
+    let created: Value = broker.json(&create).await;
+    produce(broker, "events", "k", &["pending"]).await;
+    let key = receiver.received(1).await[0].key().to_owned();
+    broker
+        .described("notifier", |webhook| webhook.counts.retried + webhook.counts.errors > 0)
+        .await;
+
+    let flags = format!(
+        "--on calls --out replies --idempotency key --allow-private --allow-http {address} --secret token=env:GOLDEN_SECRET"
+    );
+    broker.deploy("caller", World::Consumer, &guest("stateful").await, &flags).await;
+    produce(broker, "calls", "k", &[&format!("1 http {url} replies")]).await;
+    receiver.received(2).await;
+    broker.run("module pause caller").await.ok();
+    (created["secret"].as_str().unwrap().to_owned(), key)
+}
+
+/// A FIFO queue with a leased message and a waiting one. Returns the receipt handle and the queue's
+/// attributes.
+async fn add_sqs_queue(broker: &Broker, credentials: &Credentials) -> (String, Value) {
+    let sqs = async |operation, body| credentials.sqs(broker, clock::now(), operation, body).await;
+    let attributes = json!({"FifoQueue": "true", "ContentBasedDeduplication": "true", "VisibilityTimeout": "3600"});
+    sqs(
+        "CreateQueue",
+        json!({"QueueName": "sqs.fifo", "Attributes": attributes, "tags": {"team": "a"}}),
+    )
+    .await;
+    for body in ["leased", "waiting"] {
+        let message = json!({
+            "QueueUrl": "sqs.fifo", "MessageBody": body, "MessageGroupId": "g",
+            "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "7"}},
+        });
+        sqs("SendMessage", message).await;
+    }
+    let received =
+        sqs("ReceiveMessage", json!({"QueueUrl": "sqs.fifo", "WaitTimeSeconds": 20})).await;
+    let handle = received["Messages"][0]["ReceiptHandle"].as_str().unwrap().to_owned();
+    (
+        handle,
+        sqs("GetQueueAttributes", json!({"QueueUrl": "sqs.fifo", "AttributeNames": ["All"]})).await,
+    )
+}

@@ -1,0 +1,168 @@
+//! Golden data with every internal topic and deployment kind: what its generator
+//! (`tests/golden/features.rs`) and its test (`tests/e2e/upgrade/features.rs`) share.
+
+use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+
+use bytes::Bytes;
+use logmill_client::LeasedRecord;
+use logmill_model::{Answer, QueuePoll, Timestamp};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use crate::{Connector, DataDir, Setup, http, text};
+
+/// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
+pub const SECRET: &str = "golden-secret";
+
+/// Where the log is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    /// In the data directory of a standalone broker.
+    Directory,
+    /// In a `file://` bucket, with two shards.
+    Bucket,
+}
+
+impl Store {
+    /// The name of the golden directory.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Directory => "directory",
+            Self::Bucket => "bucket",
+        }
+    }
+
+    /// The receiver of webhooks and module requests. Its URL is in the log, so it can't use a free
+    /// port; it has a loopback address of its own instead.
+    #[must_use]
+    pub fn receiver(self) -> SocketAddr {
+        SocketAddr::from(([127, 74, 60, 250 + self as u8], 17460))
+    }
+
+    /// The setup of a broker whose data directory or bucket is `log`.
+    #[must_use]
+    pub fn setup(self, log: &DataDir) -> Setup {
+        let (data, store) = match self {
+            Self::Directory => (log.clone(), None),
+            Self::Bucket => (DataDir::new(), Some(format!("file://{}", log.path().display()))),
+        };
+        let key = data.path().join("golden.key");
+        std::fs::write(&key, "ab".repeat(32)).unwrap();
+        std::fs::set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
+        Setup {
+            config: Some(format!("journal_file_bytes = \"1MiB\"\nsecrets_key = {key:?}\n")),
+            flags: store.into_iter().flat_map(|url| ["--store".to_owned(), url]).collect(),
+            variables: vec![("GOLDEN_SECRET".to_owned(), SECRET.to_owned())],
+            ..Setup::on(&data)
+        }
+    }
+}
+
+/// What the broker that wrote golden data reported about it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    /// When the broker stopped.
+    pub time: Timestamp,
+    /// The token `app`, which has all rights on the topics `sqs*`.
+    pub credentials: Credentials,
+    /// The signing secret of the webhook.
+    pub webhook_secret: String,
+    /// The idempotency key of the webhook's pending request.
+    pub pending_request: String,
+    /// The receipt handle of the leased SQS message.
+    pub receipt_handle: String,
+    /// The response to `GetQueueAttributes`.
+    pub sqs_attributes: Value,
+    /// Commands, and their JSON output without the fields that a restart changes.
+    pub outputs: BTreeMap<String, Value>,
+}
+
+/// The output of `token create --aws`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Credentials {
+    /// The bearer token.
+    pub token: String,
+    access_key: String,
+    secret_key: String,
+}
+
+impl Credentials {
+    /// Sends an SQS request, signed at `time` with AWS Signature Version 4, and returns its response.
+    pub async fn sqs(
+        &self,
+        broker: &Connector,
+        time: Timestamp,
+        operation: &str,
+        body: Value,
+    ) -> Value {
+        let body = body.to_string();
+        let date = time.to_rfc3339()[..19].replace(['-', ':'], "") + "Z";
+        let target = format!("AmazonSQS.{operation}");
+        let scope = format!("{}/us-east-1/sqs/aws4_request", &date[..8]);
+        let names = "host;x-amz-date;x-amz-target";
+        let canonical = format!(
+            "POST\n/sqs\n\nhost:localhost\nx-amz-date:{date}\nx-amz-target:{target}\n\n{names}\n{:x}",
+            Sha256::digest(&body)
+        );
+        let signed = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{:x}", Sha256::digest(canonical));
+        let secret = format!("AWS4{}", self.secret_key).into();
+        let key = scope.split('/').fold(secret, |key: Bytes, part| hmac_sha256(&key, part));
+        let authorization = format!(
+            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={:x}",
+            self.access_key,
+            hmac_sha256(&key, &signed)
+        );
+        let headers = [
+            ("authorization", authorization.as_str()),
+            ("content-type", "application/x-amz-json-1.0"),
+            ("host", "localhost"),
+            ("x-amz-date", &date),
+            ("x-amz-target", &target),
+        ];
+        http(broker, "POST /sqs", &headers, body.as_bytes()).await.json(200).remove(0)
+    }
+}
+
+/// Posts a signed GitHub delivery to the topic `hooks`, and returns whether it was a duplicate.
+pub async fn post_delivery(broker: &Connector) -> bool {
+    let signature = format!("sha256={:x}", hmac_sha256(SECRET.as_bytes(), "{}"));
+    let headers = [
+        ("x-github-event", "ping"),
+        ("x-github-delivery", "1"),
+        ("x-hub-signature-256", &signature),
+    ];
+    let response = http(broker, "POST /topics/hooks/records", &headers, b"{}").await;
+    response.json::<Value>(200)[0]["duplicate"].as_bool().unwrap()
+}
+
+/// Produces records with this key.
+pub async fn produce(broker: &Connector, topic: &str, key: &str, values: &[&str]) {
+    for value in values {
+        broker.logmill(&["produce", topic, value, "--key", key]).await.ok();
+    }
+}
+
+/// Leases the next record of the queue `mailer`, settles it, and returns its value.
+pub async fn settle_next(broker: &Connector, answer: Answer) -> String {
+    let admin = broker.admin().await;
+    let poll = QueuePoll::new("mailer".parse().unwrap());
+    let reply = admin.poll_queue(QueuePoll { wait_ms: 20_000, ..poll.clone() }).await.unwrap();
+    let leased = LeasedRecord::all_of(reply.records.unwrap()).unwrap().remove(0);
+    admin
+        .poll_queue(QueuePoll { answers: vec![(leased.lease, answer)], max: 0, ..poll })
+        .await
+        .unwrap();
+    text(&leased.record).to_owned()
+}
+
+/// HMAC-SHA-256 (RFC 2104).
+#[must_use]
+pub fn hmac_sha256(key: &[u8], message: &str) -> Bytes {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message.as_bytes()).as_ref().to_vec().into()
+}
