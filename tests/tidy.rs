@@ -45,7 +45,7 @@ fn only_the_command_line_prints_to_stdout() {
 
 #[test]
 fn no_test_sleeps() {
-    none(Repository::read().each_rust_file(rust::sleeps));
+    none(Repository::read().each_rust_file(rust::find_sleeps));
 }
 
 #[test]

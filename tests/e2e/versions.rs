@@ -65,16 +65,16 @@ async fn limits_change_at_once_and_have_to_fit_the_machine() {
     assert_eq!(broker.settled("m").await.state, DeploymentStatus::Running);
     broker.run("module limits m --memory 1KiB").await.refused(1, "memory is 64 KiB to 4 GiB");
     let component = guest("scripted").await;
-    for number in 0..100 {
+    for number in 0..=100 {
+        assert!(number < 100, "400 GiB fit this machine");
         let flags = "--on in --out out --memory 4GiB --paused";
         let result =
             broker.try_deploy(&format!("m{number}"), World::Consumer, &component, flags).await;
         if result.stderr.contains("but the machine has") {
-            return;
+            break;
         }
         result.ok();
     }
-    panic!("400 GiB fit this machine");
 }
 
 #[tokio::test]

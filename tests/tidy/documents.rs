@@ -42,7 +42,8 @@ fn missing(path: &str) -> Vec<String> {
 pub(crate) fn paths(repository: &Repository) -> Vec<String> {
     let mut violations = Vec::new();
     let is_document = |file: &&TextFile| {
-        file.path == README || (file.path.starts_with("broker/") && file.path.ends_with(".md"))
+        let is_checked = ["broker/", "tests/"].iter().any(|dir| file.path.starts_with(dir));
+        file.path == README || (is_checked && file.path.ends_with(".md"))
     };
     for document in repository.files.iter().filter(is_document) {
         for named in paths_in(repository, document) {

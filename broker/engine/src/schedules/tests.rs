@@ -48,19 +48,10 @@ impl Machine {
 
     async fn open(&self, log: JournalStore, clock: Clock) -> Engine {
         let engine = Engine::open(Options {
-            log: Arc::new(log),
-            data_dir: self.directory.path().to_owned(),
             create_topics: false,
-            topics_on_demand: false,
-            compile_apart: false,
             clock,
             retention_interval: Duration::from_secs(3600),
-            state_history: Duration::from_secs(3600),
-            cluster: None,
-            before_call: None,
-            secrets_key: None,
-            http_client: None,
-            tracer: None,
+            ..Options::new(Arc::new(log), self.directory.path().to_owned())
         });
         engine.await.unwrap()
     }
