@@ -2,8 +2,8 @@
 # Runs the example: a broker, a module, a producer in Python and a group in JavaScript.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-cargo build --release
-export PATH="$PWD/target/release:$PATH" clients="$PWD/target/kafka-clients"
+cargo build
+export PATH="$PWD/target/debug:$PATH" clients="$PWD/target/kafka-clients"
 
 [ -x "$clients/bin/python" ] || python3 -m venv "$clients"
 "$clients/bin/pip" install --quiet confluent-kafka==2.16.2

@@ -1,7 +1,7 @@
 //! Reads a topic from its first record to its durable end, and prints key and value of each.
 //!
 //! ```text
-//! $ cargo run --release --bin example-consume -- orders
+//! $ cargo run -p logmill-example-clients --bin example-consume -- orders
 //! 0/0 customer-0 {"order":0,"amount":0}
 //! 0/1 customer-1 {"order":1,"amount":3}
 //! …

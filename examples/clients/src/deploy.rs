@@ -1,7 +1,7 @@
 //! Uploads a component, deploys it as a consumer, and prints where it starts.
 //!
 //! ```text
-//! $ cargo run --release --bin example-deploy -- shout.wasm orders loud
+//! $ cargo run -p logmill-example-clients --bin example-deploy -- shout.wasm orders loud
 //! shout version 1 reads orders from partition 0, offset 100
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! Produces a hundred orders and waits until all are durable.
 //!
 //! ```text
-//! $ cargo run --release --bin example-produce -- orders
+//! $ cargo run -p logmill-example-clients --bin example-produce -- orders
 //! 100 orders are durable in orders; the last one is at partition 0, offset 99
 //! ```
 //!
