@@ -45,7 +45,15 @@ fn each_disabled_sync_causes_a_loss() {
             let lost = scenario(&|storage| storage.switch_off(*site)).err()?;
             Some(format!("{site}: missed by {name}: {lost}"))
         };
-        match SCENARIOS.iter().find_map(missed) {
+        // A scenario that loses nothing runs to its end, so try the likely one first.
+        let likely = match *site {
+            SyncSite::SEGMENT | SyncSite::SEGMENT_FOLDER => "cuts of cleanings",
+            SyncSite::COPIES | SyncSite::COMPLETION => "cuts of recoveries",
+            _ => "cuts at every sync",
+        };
+        let mut scenarios = SCENARIOS;
+        scenarios[3..].sort_by_key(|(name, _)| *name != likely);
+        match scenarios.iter().find_map(missed) {
             Some(missed) => eprintln!("{missed}"),
             None => panic!("nobody misses the sync of the {site}"),
         }
