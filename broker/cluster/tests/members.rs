@@ -1,7 +1,5 @@
 //! Brokers that agree on an owner, without their engines.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

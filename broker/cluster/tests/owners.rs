@@ -1,17 +1,11 @@
 //! Brokers that take a log from one another, over a store that loses requests and answers.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
-
-mod harness;
-#[path = "../../log/tests/harness/mod.rs"]
-mod log;
-
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use harness::faulty_store::{Faults, FaultyStore};
-use log::reference::wait;
-use log::{batch, mix, partition, stored};
+use crate::harness::faulty_store::{Faults, FaultyStore};
+use crate::log::reference::wait;
+use crate::log::{batch, mix, partition, stored};
 use logmill_cluster::{Bucket, Ownership, Sizes, SlateStore};
 use logmill_log::{
     Durability, Error, ExpectedState, Log, LogStore as _, LogWriter, NewEntry, OpenLog,
@@ -118,7 +112,7 @@ fn run(seed: u64) {
 
 #[test]
 fn what_an_owner_has_acknowledged_survives_all_take_overs() {
-    log::seeds(3).for_each(run);
+    crate::log::seeds(3).for_each(run);
 }
 
 #[test]

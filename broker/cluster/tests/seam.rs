@@ -1,15 +1,9 @@
 //! The log on an object store against the reference of all logs.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
-
-mod harness;
-#[path = "../../log/tests/harness/mod.rs"]
-mod log;
-
 use std::sync::Arc;
 
-use harness::faulty_store::FaultyStore;
-use log::reference::{Subject, wait};
+use crate::harness::faulty_store::FaultyStore;
+use crate::log::reference::{Subject, wait};
 use logmill_cluster::{Bucket, Ownership, Sizes, SlateStore};
 use logmill_log::{ExpectedState, LogStore as _, OpenLog};
 use logmill_model::ShardId;
@@ -29,5 +23,5 @@ fn in_a_bucket(seed: u64) -> Subject {
 
 #[test]
 fn a_log_in_a_bucket_behaves_as_the_reference() {
-    log::seeds(20).for_each(|seed| in_a_bucket(seed).run(seed));
+    crate::log::seeds(20).for_each(|seed| in_a_bucket(seed).run(seed));
 }
