@@ -9,6 +9,7 @@ use tokio::process::{Child, Command};
 
 use crate::{DataDir, require, until};
 
+const LOG_FILE: &str = "server.log";
 const BUCKET: &str = "logs";
 /// Who may do what: everybody everything, also with the credentials of the brokers.
 const IDENTITIES: &str = r#"{"identities": [
@@ -46,11 +47,12 @@ impl Server {
         command
             .args(["server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-filer", "-s3"])
             .args(["-master.volumeSizeLimitMB=64", "-volume.max=20", "-s3.port.iceberg=0"])
+            .arg("-master.peers=none")
             .arg(format!("-dir={}", data.path().display()))
             .arg(format!("-s3.config={}", config.display()))
             .args(flags.iter().enumerate().flat_map(port))
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stderr(std::fs::File::create(data.path().join(LOG_FILE)).unwrap())
             .kill_on_drop(true);
         command.spawn().unwrap()
     }
@@ -67,10 +69,10 @@ impl ObjectStore {
     pub async fn s3() -> Self {
         let program = require("weed");
         let data = DataDir::new();
-        // Ports that are free now; all are taken before one is given back.
-        let free: Vec<_> = (0..8).map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
-        let ports: Vec<u16> = free.iter().map(|it| it.local_addr().unwrap().port()).collect();
-        drop(free);
+        // Free ports below the ephemeral range, so that no connection takes one during a restart.
+        let first = 20_000 + u16::try_from(std::process::id() % 1000).unwrap() * 10;
+        let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+        let ports: Vec<u16> = (first..32_768).filter(is_free).take(8).collect();
         let child = Server::spawn(&program, &data, &ports);
         let store = Self { data, server: Some(Server { program, ports, child }) };
         store.create_bucket().await;
@@ -124,5 +126,15 @@ impl ObjectStore {
         let Some(server) = &mut self.server else { return };
         server.child.kill().await.unwrap();
         server.child = Server::spawn(&server.program, &self.data, &server.ports);
+    }
+}
+
+impl Drop for ObjectStore {
+    fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Ok(log) = std::fs::read_to_string(self.data.path().join(LOG_FILE))
+        {
+            eprintln!("the object store's log:\n{log}");
+        }
     }
 }
