@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use logmill_build::{Options, Progress, build};
 use tokio::sync::Mutex;
@@ -20,21 +19,6 @@ pub fn example(path: &str) -> PathBuf {
     assert!(dir.exists(), "{} exists", dir.display());
     dir
 }
-
-/// The cache directory of commands under test. Modules outside the repository are built there; a
-/// link lets them reuse the dependencies of the repository's modules.
-pub(crate) static CACHE_HOME: LazyLock<PathBuf> = LazyLock::new(|| {
-    let target = repository().join("target");
-    for directory in ["guests", "cache/logmill"] {
-        std::fs::create_dir_all(target.join(directory)).unwrap();
-    }
-    if let Err(error) =
-        std::os::unix::fs::symlink("../../guests", target.join("cache/logmill/guests"))
-    {
-        assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists, "{error}");
-    }
-    target.join("cache")
-});
 
 /// Builds a guest of `tests/guests` if necessary, and returns its component. Builds of several
 /// processes take turns.
