@@ -40,6 +40,9 @@ async fn commands_find_the_users_broker() {
     status(user).await.refused(1, "no broker found: start one");
     let mut first = serve(user, "first").await;
     status(user).await.ok();
+    let mut other_token = logmill(user, &["status"]);
+    let warned = CommandResult::of(other_token.env("LOGMILL_TOKEN", "other"), b"").await.ok();
+    assert!(warned.stderr.contains("LOGMILL_TOKEN is ignored"), "{warned}");
     let mut second = serve(user, "second").await;
     let several =
         status(user).await.refused(1, "you are running several brokers; select one with --connect");

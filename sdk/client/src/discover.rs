@@ -113,7 +113,16 @@ impl Surroundings<'_> {
     }
 
     fn of_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
-        file.token = file.token.or_else(|| (self.variable)(TOKEN));
+        let from_environment = (self.variable)(TOKEN);
+        if file.token.is_some() && from_environment.is_some() && file.token != from_environment {
+            tracing::warn!(
+                "{TOKEN} is ignored because {} has a token; to use it, connect to {SCHEME}{} with {FINGERPRINT}={}",
+                file.path,
+                file.address,
+                file.fingerprint
+            );
+        }
+        file.token = file.token.or(from_environment);
         if file.token.is_none() {
             let what = format!("it has no token; set {TOKEN} to one that the broker accepts");
             return Err(Error::ConnectionFile { path: file.path, what });
