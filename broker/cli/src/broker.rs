@@ -23,7 +23,7 @@ const CLUSTER_FILE: &str = "cluster.json";
 /// The warning of a binary from the dev profile, for commands whose speed matters.
 pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     Some(
-        "this build is unoptimized and many times slower; for production and benchmarks, use `cargo build --release`",
+        "this build is unoptimized and many times slower; for production and benchmarks, run target/release/logmill from `cargo build --release`",
     )
 } else {
     None
@@ -59,7 +59,7 @@ pub(crate) async fn start(
     logmill_server::create_data_directory(&data_dir)?;
     if let Some(store) = &settings.store {
         let restore_from = settings.restore_from.as_deref();
-        let cluster = cluster::join(store, &data_dir, restore_from, false).await?;
+        let cluster = Box::pin(cluster::join(store, &data_dir, restore_from, false)).await?;
         let options = options(&settings, cluster.store(ShardId::FIRST), missing_topics, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }

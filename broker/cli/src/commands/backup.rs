@@ -48,7 +48,7 @@ impl Args {
             );
         }
         std::fs::create_dir(&data)?;
-        cluster::join(&store, &data, Some(&copy), true).await?;
+        Box::pin(cluster::join(&store, &data, Some(&copy), true)).await?;
         let report = serde_json::json!({"store": store});
         session.output.show(&report, format_args!("and from there to {store}"))
     }

@@ -37,8 +37,15 @@ pub(crate) struct Args {
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
     /// Use free ports even if the standard HTTP and Kafka ports are available
-    #[arg(long, env = "LOGMILL_FREE_PORTS")]
-    free_ports: bool,
+    #[arg(
+        long,
+        env = "LOGMILL_FREE_PORTS",
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    free_ports: Option<bool>,
 }
 
 impl Args {
@@ -55,7 +62,7 @@ impl Args {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        let mut config = match self.free_ports {
+        let mut config = match self.free_ports.unwrap_or(false) {
             true => Config::with_free_ports(data.clone()),
             false => Config::with_ports(data.clone(), standard_port_if_free),
         };

@@ -15,6 +15,9 @@ pub(super) struct Flags {
     #[arg(long, value_name = "D")]
     pub(super) data: Option<PathBuf>,
     /// Use a free loopback port for every listener without an explicit address
+    ///
+    /// The ports change at each start; the ready line and connection.json list them. Other commands
+    /// don't discover such a broker: give them its data directory with --connect.
     #[arg(
         long,
         value_name = "true|false",
