@@ -194,11 +194,18 @@ async fn excessive_logging_is_truncated_and_uses_limited_memory() {
     let floods: Vec<String> =
         (0..20).map(|number| format!("{number} flood {}", lines(number))).collect();
     let floods: Vec<&str> = floods.iter().map(String::as_str).collect();
-    broker.produce("in", &floods).await;
     broker.deploy("h", World::Consumer, &component, "--on in --from earliest --deadline 30s").await;
-    for done in 1..=20 {
+    broker.produce("in", &["warm-up flood 1"]).await;
+    broker.settled("h").await;
+    let before = broker.peak_memory();
+    broker.produce("in", &floods).await;
+    for done in 2..=21 {
         broker.described("h", |flooder| flooder.counts.done >= done).await;
     }
+    // Keeping the lines of the first flood alone would take 48 MB.
+    let growth = broker.peak_memory().saturating_sub(before);
+    eprintln!("memory grew by {} MiB", growth >> 20);
+    assert!(growth < 40 << 20);
     let logs = broker.run("module logs h").await.ok();
     assert!(logs.stdout.len() < 4 << 20, "{} bytes of log", logs.stdout.len());
     let memory = broker.peak_memory();
