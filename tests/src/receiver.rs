@@ -93,7 +93,11 @@ impl Receiver {
 
     /// Starts one at this address, for example after another one has ended there.
     pub async fn start_at(address: SocketAddr, ledger: Ledger, decide: Arc<Decide>) -> Self {
-        let listener = TcpListener::bind(address).await.unwrap();
+        Self::start_on(TcpListener::bind(address).await.unwrap(), ledger, decide)
+    }
+
+    /// Starts one on this listener.
+    pub fn start_on(listener: TcpListener, ledger: Ledger, decide: Arc<Decide>) -> Self {
         let (address, to) = (listener.local_addr().unwrap(), Arc::clone(&ledger));
         let mut serving = JoinSet::new();
         serving.spawn(async move {

@@ -93,10 +93,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     eprintln!("opening {}", golden.display());
     let manifest = read_manifest(golden);
     let address = store.receiver();
-    until("no other test run has the address", async || TcpListener::bind(address).await.ok())
-        .await;
+    let listener =
+        until("no other test run has the address", async || TcpListener::bind(address).await.ok())
+            .await;
     let reply = Arc::new(|_: &_, _| Reply::Status(200, "", "reply".to_owned()));
-    let receiver = Receiver::start_at(address, Arc::default(), reply).await;
+    let receiver = Receiver::start_on(listener, Arc::default(), reply);
 
     let broker = start(store, log, manifest.time).await;
     has(&broker, &std::fs::read_to_string(golden.with_extension("txt")).unwrap(), "listing").await;
