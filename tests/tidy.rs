@@ -54,6 +54,11 @@ fn no_test_is_skipped_silently() {
 }
 
 #[test]
+fn every_test_file_is_compiled() {
+    none(layout::undeclared_tests(&Repository::read(), &Metadata::read()));
+}
+
+#[test]
 fn every_todo_has_an_issue() {
     none(words::unfinished(&Repository::read()));
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use super::manifests::Metadata;
 use super::repository::Repository;
 
 /// What the root may have. Tool settings are dot files, and `target` is not committed.
@@ -46,5 +47,20 @@ pub(crate) fn guests(repository: &Repository) -> Vec<String> {
             !tests.iter().any(|text| text.contains(&quoted))
         })
         .map(|guest| format!("tests/guests/{guest}: no test names it"))
+        .collect()
+}
+
+/// The tests of a file that no module declares never run.
+pub(crate) fn undeclared_tests(repository: &Repository, metadata: &Metadata) -> Vec<String> {
+    let is_declared = |path: &str| {
+        let module = path.trim_end_matches(".rs").trim_end_matches("/mod");
+        let (directory, name) = module.rsplit_once('/').unwrap();
+        let mut nearby = repository.files.iter().filter(|file| file.path.starts_with(directory));
+        nearby.any(|file| file.text.contains(&format!("mod {name};")))
+    };
+    let tests = repository.files.iter().filter(|file| file.is_rust() && file.is_test());
+    tests
+        .filter(|file| !metadata.is_target(&file.path) && !is_declared(&file.path))
+        .map(|file| format!("{}: no module declares it", file.path))
         .collect()
 }

@@ -17,6 +17,13 @@ struct Package {
     name: String,
     manifest_path: String,
     dependencies: Vec<Dependency>,
+    #[serde(default)]
+    targets: Vec<Target>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    src_path: String,
 }
 
 #[derive(Deserialize)]
@@ -38,6 +45,15 @@ fn cargo(arguments: &str) -> String {
 impl Metadata {
     pub(crate) fn read() -> Self {
         serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).unwrap()
+    }
+
+    /// Whether this file, relative to the root, is the root of a crate.
+    pub(crate) fn is_target(&self, path: &str) -> bool {
+        let path = format!("{}/{path}", self.workspace_root);
+        self.packages
+            .iter()
+            .flat_map(|package| &package.targets)
+            .any(|target| target.src_path == path)
     }
 
     /// A package's directory, relative to the root.
