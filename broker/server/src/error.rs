@@ -23,7 +23,7 @@ pub enum Error {
     Create(String),
     /// An address could not be listened on.
     #[error(
-        "can't listen on {address}: {cause}; if another server uses it, stop that one, choose another address, or use `logmill serve --free-ports`"
+        "can't listen on {address}: {cause}; if another server uses it, stop that one or choose another address (`logmill serve --free-ports` replaces the default ones)"
     )]
     Listen { address: SocketAddr, cause: io::Error },
     /// The engine failed to start or to stop.
