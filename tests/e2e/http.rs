@@ -1,8 +1,8 @@
 //! Records over HTTP: as `curl` sends them, as events, and as signed webhooks; and what careless and hostile clients do.
 
+use logmill_tests::golden::hmac_sha256;
 use logmill_tests::{Broker, DataDir, HttpAnswer, Setup, example, get, http, until, within};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -159,19 +159,9 @@ async fn endless_bodies_and_silent_clients_block_nobody() {
     ask(&broker, "POST /topics/t/records", &[], "v").await.refused(200, "offset");
 }
 
-/// HMAC-SHA-256 (RFC 2104), in hexadecimal.
-fn signature(key: &str, message: &[u8]) -> String {
-    let pad = |byte: u8| -> Vec<u8> {
-        (0..64).map(|at| key.as_bytes().get(at).copied().unwrap_or(0) ^ byte).collect()
-    };
-    let inner = Sha256::new().chain_update(pad(0x36)).chain_update(message).finalize();
-    let outer = Sha256::new().chain_update(pad(0x5c)).chain_update(inner).finalize();
-    format!("sha256={outer:x}")
-}
-
 async fn deliver(broker: &Broker, line: &Value, key: &str) -> HttpAnswer {
     let body = line["payload"].to_string();
-    let signature = signature(key, body.as_bytes());
+    let signature = format!("sha256={:x}", hmac_sha256(key.as_bytes(), &body));
     let headers = [
         ("content-type", "application/json"),
         ("x-github-event", line["event"].as_str().unwrap()),
