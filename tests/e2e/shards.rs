@@ -228,6 +228,7 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     of_group.sort_unstable();
     let all: Vec<u32> = (0..sent).collect();
     assert_eq!(count(&client, "moving").await, all.len(), "none lost, none twice");
-    assert!(followed == all && of_group == all, "subscribers and groups see each once");
+    assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
+    assert!(of_group == all, "the group read {} of {sent} records", of_group.len());
     broker.run("topic move moving --shard 0").await.refused(1, "it is in shard 0 already");
 }

@@ -91,6 +91,26 @@ impl Directory {
         told.ok_or(Error::NoAnswer(shard))
     }
 
+    /// Waits until the first shard has recorded that a topic is in `shard`.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`]; [`Error::NoAnswer`] after a timeout.
+    pub(crate) async fn wait_for_place(
+        &self,
+        topic: &TopicName,
+        shard: ShardId,
+    ) -> Result<(), Error> {
+        let mut contents = self.cluster.as_ref().ok_or(Error::NoCluster)?.contents();
+        let name = PlacedName::Topic(topic.clone());
+        let is_placed = |all: &Arc<Contents>| {
+            all.get(&ShardId::FIRST).is_some_and(|first| shard_of(&name, first) == Some(shard))
+        };
+        match timeout(CLAIM_WAIT, contents.wait_for(is_placed)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Error::NoAnswer(ShardId::FIRST)),
+        }
+    }
+
     /// Makes sure that there is a shard with this number.
     pub(crate) fn add_shard(&self, shard: ShardId) -> Result<(), Error> {
         let cluster = self.cluster.as_ref().ok_or(Error::NoCluster)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use logmill_log::Contents;
 use logmill_model::internal::{
-    CatalogRecord, PlaceRecord, PlacedName, ShardContents, TokensRecord,
+    CatalogRecord, Moving, PlaceRecord, PlacedName, ShardContents, TokensRecord,
 };
 use logmill_model::{
     Append, Commit, CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy,
@@ -27,6 +27,11 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, known: &Contents) {
     let told = &known[&shard];
     let has = |shard: &ShardId, name: &PlacedName| known.get(shard).is_some_and(|it| it.has(name));
+    let is_sealed = |shard: &ShardId, name: &PlacedName| {
+        let PlacedName::Topic(name) = name else { return false };
+        let topic = known.get(shard).and_then(|contents| contents.topics.get(name));
+        topic.is_some_and(|topic| matches!(topic.moving, Some(Moving::Sealed(_))))
+    };
     let topics = told.topics.iter();
     let topics = topics.map(|(name, it)| (PlacedName::Topic(name.clone()), it.partitions));
     let deployments = told.deployments.iter().map(|it| (PlacedName::Deployment(it.clone()), 0));
@@ -35,9 +40,11 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
     let claims = claims.map(|(name, it)| (name.clone(), Some(it.claim), it.partitions));
     for (name, claim, partitions) in existing.chain(claims) {
         let place = catalog.place(&name);
-        // A topic that has moved is in both for a while, and then in the new one alone.
-        let is_elsewhere =
-            |it: &PlaceRecord| it.shard != shard && (claim.is_some() || has(&it.shard, &name));
+        // A moving topic is in both shards for a while. It belongs to the one that has not sealed it.
+        let is_elsewhere = |place: &PlaceRecord| {
+            let is_live_there = has(&place.shard, &name) && !is_sealed(&place.shard, &name);
+            place.shard != shard && (claim.is_some() || is_live_there || is_sealed(&shard, &name))
+        };
         if catalog.has(&name) || place.is_some_and(is_elsewhere) {
             continue;
         }
@@ -231,6 +238,20 @@ mod tests {
         let again = places(&mut catalog, shard(&[], &[("a", 10)]), nothing());
         assert_eq!(again, ["topic a: 1 for 10"], "another claim");
         assert!(places(&mut catalog, nothing(), nothing()).is_empty());
+    }
+
+    #[test]
+    fn a_sealed_topic_changes_its_place_before_the_old_shard_deletes_it() {
+        let mut catalog = CatalogCopy::default();
+        let mut sealed = shard(&["a"], &[]);
+        for topic in sealed.topics.values_mut() {
+            topic.moving = Some(Moving::Sealed(ShardId(2)));
+        }
+        assert_eq!(places(&mut catalog, sealed.clone(), shard(&[], &[])), ["topic a: 1 for 0"]);
+        for _ in 0..2 {
+            let moved = places(&mut catalog, sealed.clone(), shard(&["a"], &[]));
+            assert_eq!(moved, ["topic a: 2 for 0"]);
+        }
     }
 
     #[test]

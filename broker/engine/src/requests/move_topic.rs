@@ -183,6 +183,11 @@ impl Engine {
         let services = self.services();
         let before = services.describe(name, &*services.topic(name)?);
         services.directory.wait_for_topic(shard, name, |it| it.moving.is_none()).await?;
+        if services.directory.needs_claims() {
+            // If the first shard saw the deletion before the arrival, it would treat the topic as
+            // deleted and drop its group offsets.
+            services.directory.wait_for_place(name, shard).await?;
+        }
         let plan = |catalog: &CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if topic.moving != Some(Moving::Sealed(shard)) {
