@@ -57,6 +57,7 @@ mod e2e {
     mod shards;
     mod sqs;
     mod state;
+    mod tenants;
     mod tokens;
     mod trace;
     mod triage;

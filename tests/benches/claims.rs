@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use logmill_benches::measure;
-use logmill_engine::Engine;
+use logmill_engine::{Engine, Principal};
 use logmill_model::{
     DeployRequest, DeploymentName, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition,
     TopicName, TopicPolicy, World,
@@ -62,7 +62,7 @@ impl Side {
             paused: true,
             ..DeployRequest::new(DeploymentName::clone(&name), digest)
         };
-        engine.deploy(request).await.unwrap();
+        engine.deploy(&Principal::Operator, request).await.unwrap();
         Self { engine: engine.clone(), name, topic, given: 0 }
     }
 

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use logmill_benches::measure;
-use logmill_engine::Engine;
+use logmill_engine::{Engine, Principal};
 use logmill_model::{DeployRequest, DeploymentName, RecordBatch, StartPosition, World};
 use logmill_tests::guest;
 use tokio::task::JoinSet;
@@ -132,7 +132,7 @@ async fn deployments() {
                 paused: true,
                 ..DeployRequest::new(name.clone(), module.digest)
             };
-            engine.deploy(request).await.unwrap();
+            engine.deploy(&Principal::Operator, request).await.unwrap();
         }
         let started = Instant::now();
         for name in &names {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use logmill_client::{Admin, Client, ConnectOptions, ConnectionFile};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::{CommandResult, Program};
 
@@ -33,6 +34,18 @@ impl Connector {
     #[must_use]
     pub fn token(&self) -> &str {
         self.connection.token.as_deref().expect("a broker without a token file makes a token")
+    }
+
+    /// Creates a token with these flags, and returns a connector that uses it.
+    pub async fn with_token(&self, name: &str, flags: &str) -> Self {
+        let created: Value = self.json(&format!("token create {name} {flags}")).await;
+        let mut file = serde_json::to_value(&self.connection).unwrap();
+        file["token"] = created["token"].clone();
+        let path = self.connection.path.with_file_name(format!("{name}.json"));
+        // The copy has the private mode of the original.
+        std::fs::copy(&self.connection.path, &path).unwrap();
+        std::fs::write(&path, file.to_string()).unwrap();
+        Self::new(self.program, &path)
     }
 
     /// Connects to it.

@@ -1,6 +1,7 @@
 //! A minimal HTTP client, which can also send what no other client would.
 
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -38,6 +39,14 @@ impl HttpAnswer {
 pub async fn get(broker: &Connector, path: &str) -> (u16, String) {
     let answer = http(broker, &format!("GET {path}"), &[], b"").await;
     (answer.status, answer.body)
+}
+
+/// Sends a request to the SQS API with the connector's token.
+pub async fn sqs(broker: &Connector, operation: &str, body: &Value) -> HttpAnswer {
+    let target = format!("AmazonSQS.{operation}");
+    let bearer = format!("Bearer {}", broker.token());
+    let headers = [("x-amz-target", target.as_str()), ("authorization", &bearer)];
+    http(broker, "POST /sqs", &headers, body.to_string().as_bytes()).await
 }
 
 /// Sends a request, such as `GET /healthz`, with these headers. `host` and `content-length` are added if they are missing.

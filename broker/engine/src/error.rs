@@ -4,7 +4,8 @@ use std::fmt;
 
 use logmill_model::internal::PlacedName;
 use logmill_model::{
-    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Refusal, ShardId, TopicName,
+    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Refusal, Right, ShardId,
+    TopicName,
 };
 
 use crate::{CorruptRange, modules};
@@ -148,6 +149,18 @@ pub enum Error {
     /// The group has members.
     #[error("group {0} has members; stop them first (`logmill group describe {0}` lists them)")]
     GroupInUse(GroupName),
+    /// The client's token lacks a right. Nothing was changed.
+    #[error(
+        "token {token} has no right to {right} on {resource}; `logmill token ls` lists what tokens allow"
+    )]
+    Forbidden {
+        /// The token's name.
+        token: String,
+        /// The missing right.
+        right: Right,
+        /// What the right is required on, such as `topic orders`.
+        resource: String,
+    },
     /// A token can't be created or revoked.
     #[error("{0}")]
     TokenRefused(String),

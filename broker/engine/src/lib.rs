@@ -26,7 +26,7 @@
 //! | list module state | `requests/deploy/state.rs` |
 //! | handle each idempotency key once | `lanes/claims.rs` |
 //! | share partitions in groups, and keep their offsets | `groups.rs`, `groups/`, `requests/groups.rs` |
-//! | limit what clients may do | `requests/tokens.rs` |
+//! | limit what clients may do | `requests/tokens.rs`, `principal.rs` |
 //! | encrypt secrets | `secrets_key.rs` |
 //! | trace a record | `requests/trace.rs` |
 //! | list, redrive, edit and purge dead letters | `requests/dead_letters.rs`, `lanes/redrive.rs` |
@@ -58,6 +58,7 @@ mod limits;
 mod matching;
 mod modules;
 mod outbox;
+mod principal;
 mod queues;
 mod recovery;
 mod replay;
@@ -89,6 +90,7 @@ pub use corrupt::CorruptRange;
 pub use engine::{BeforeCall, Engine, Options};
 pub use error::Error;
 pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents};
+pub use principal::Principal;
 pub use secrets_key::{SecretsKey, SecretsKeyError};
 pub use spans::{Span, Tracer, Work};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, Engine, Error, Options, Produce, Subscribe};
+use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Compression, DeployRequest, DuplicateRecord, Header, ModuleDigest, Offset, OutputGrant,
@@ -162,7 +162,7 @@ async fn copies_of_duplicates_are_left_out() {
         out: Some(vec![OutputGrant { alias: None, topic: copies.clone() }]),
         ..DeployRequest::new("b".parse().unwrap(), ModuleDigest::NONE)
     };
-    engine.deploy(binding).await.unwrap();
+    engine.deploy(&Principal::Operator, binding).await.unwrap();
     for (first, second, stored, copied) in [
         (&["a", "b", "a"][..], &["b", "c"][..], 3, "of a of b of c"),
         (&["c", "d"], &["a", "", "d", "e"], 6, "of a of b of c of d of  of e"),

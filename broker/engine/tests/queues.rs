@@ -1,7 +1,7 @@
 //! Tests that a queue gives each record to one worker at a time, and counts attempts exactly.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Options, Polled};
+use logmill_engine::{Engine, Options, Polled, Principal};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Answer, AnswerOutcome, Backoff, BuiltIn, DeployRequest, DeploymentName, LaneDescription,
@@ -44,7 +44,7 @@ impl Bench {
         let hands = Hands::new();
         let engine = open(&storage, &modules, &hands).await;
         engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.deploy(request).await.unwrap();
+        engine.deploy(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, hands, engine }
     }
 

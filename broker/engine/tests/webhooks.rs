@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::{
-    Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, SecretsKey,
+    Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal, SecretsKey,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
@@ -110,7 +110,7 @@ impl Bench {
         let (storage, modules) = (FaultyStorage::default(), tempfile::tempdir().unwrap());
         let (engine, sent) = open(&storage, &modules, answer).await;
         engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.create_webhook(request).await.unwrap();
+        engine.create_webhook(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, engine, sent }
     }
 
@@ -239,7 +239,7 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     bench.produce(&[("a", "1")]).await;
     // Otherwise it would be sent again.
     assert_eq!(bench.outcomes(1).await, (1, 0));
-    let rotated = bench.engine.rotate_webhook(hook()).await.unwrap();
+    let rotated = bench.engine.rotate_webhook(&Principal::Operator, hook()).await.unwrap();
     assert!(rotated.version == 2 && rotated.previous_until.is_some());
     bench.produce(&[("a", "2")]).await;
     let sent = bench.sent(2).await;
@@ -249,9 +249,15 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     assert_eq!(described.state, DeploymentStatus::Running);
     let text = format!("{described:?} {:?}", bench.engine.versions(&hook()).unwrap());
     assert!(!text.contains("sealed") && !text.contains("whsec"), "{text}");
-    assert!(bench.engine.create_webhook(request()).await.is_err(), "the name is in use");
+    assert!(
+        bench.engine.create_webhook(&Principal::Operator, request()).await.is_err(),
+        "the name is in use"
+    );
     let (name, url) = ("other".parse().unwrap(), "https://user:pw@example.com/".to_owned());
-    let refused = bench.engine.create_webhook(CreateWebhook { name, url, ..request() }).await;
+    let refused = bench
+        .engine
+        .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })
+        .await;
     assert!(refused.unwrap_err().to_string().contains("belong in a header"));
 }
 
@@ -269,7 +275,7 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     let url = "https://other.example/hook".to_owned();
     let name = "other".parse().unwrap();
     let request = CreateWebhook { name, url, on: vec![other.clone()], ..request() };
-    bench.engine.create_webhook(request).await.unwrap();
+    bench.engine.create_webhook(&Principal::Operator, request).await.unwrap();
     let record = Record { value: Some("fast".into()), ..Record::default() };
     let batch = RecordBatch::of([&record]).unwrap();
     bench.engine.produce(&other, 0, batch).await.unwrap().await.unwrap();

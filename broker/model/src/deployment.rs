@@ -79,6 +79,11 @@ impl DeploymentSettings {
         self.out.iter().map(|it| &it.topic).chain(self.unrouted.alternate())
     }
 
+    /// Every topic that it reads or writes, including its dead-letter topic. May repeat topics.
+    pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.on.iter().chain(self.outputs()).chain(self.world.has_lanes().then_some(&self.dlq))
+    }
+
     /// The settings as people see them: without secrets, which are encrypted here.
     pub fn without_secrets(&self) -> Self {
         let mut settings = self.clone();

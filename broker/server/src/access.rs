@@ -1,15 +1,13 @@
 //! What a client may do. Each request needs a right on the topics that it is about.
 
-use logmill_engine::{Engine, Grant};
-use logmill_model::{
-    BuiltIn, DeployRequest, DeploymentName, ReplayDescription, Right, ScheduleId, TopicName,
-};
-use logmill_wire::{ErrorCode, Fault, Request, Request as R};
+use logmill_engine::{Engine, Grant, Principal};
+use logmill_model::{DeploymentName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName};
+use logmill_wire::{Fault, Request, Request as R};
 use tokio::time::{Instant, sleep};
 
 use crate::broker::Broker;
-use crate::limits;
 use crate::token::{self, TokenHash};
+use crate::{fault, limits};
 
 /// The rights of a client.
 #[derive(Debug, Clone)]
@@ -48,6 +46,14 @@ impl Access {
         match self {
             Self::Operator(token) => broker.wait_until_removed(token).await,
             Self::Granted(grant) => broker.engine.grant_ended(grant).await,
+        }
+    }
+
+    /// The identity that the engine authorizes.
+    pub(crate) fn principal(&self) -> Principal {
+        match self {
+            Self::Operator(_) => Principal::Operator,
+            Self::Granted(grant) => Principal::Token(grant.clone()),
         }
     }
 
@@ -122,22 +128,6 @@ impl Access {
         topics.into_iter().try_for_each(|topic| self.require(Right::Consume, topic))
     }
 
-    /// What reaches beyond topics: private addresses lead to services that trust the broker's machine, and a
-    /// secret may be any file that the broker can read.
-    fn require_risky(&self, is_risky: bool) -> Result<(), Fault> {
-        if is_risky { self.require_everywhere(Right::Admin) } else { Ok(()) }
-    }
-
-    fn check_deploy(&self, engine: &Engine, deploy: &DeployRequest) -> Result<(), Fault> {
-        let is_private = match &deploy.built_in {
-            Some(BuiltIn::Webhook(webhook)) => webhook.allow_private,
-            _ => deploy.allow_private == Some(true),
-        };
-        self.require_risky(is_private || deploy.secrets.is_some())?;
-        let topics = deploy.on.iter().flatten().chain(deploy.outputs()).chain(&deploy.dlq);
-        self.require_deploy(topics.chain(&engine.topics_of(&deploy.name)))
-    }
-
     pub(crate) fn require_deploy<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a TopicName>,
@@ -146,21 +136,20 @@ impl Access {
         topics.into_iter().try_for_each(|topic| self.require(Right::Deploy, topic))
     }
 
-    /// Requires the rights that a replay needs: it shows records of the topics that it reads and writes.
-    pub(crate) fn check_replay(
-        &self,
-        engine: &Engine,
-        replay: &ReplayDescription,
-    ) -> Result<(), Fault> {
-        let topics = engine.topics_of(&replay.name);
-        let replayed = replay.partitions.iter().map(|it| it.topic.parse::<TopicName>());
-        match replayed.collect::<Result<Vec<_>, _>>() {
-            Ok(replayed) if !topics.is_empty() => {
-                self.require_deploy(topics.iter().chain(&replayed))
+    /// Removes recorded outputs that the client may not read: an earlier version may have written to
+    /// other topics than the replayed one.
+    pub(crate) fn redact(&self, mut replay: ReplayDescription) -> ReplayDescription {
+        for recorded in replay.examples.iter_mut().map(|example| &mut example.before) {
+            let count = recorded.outputs.len();
+            recorded.outputs.retain(|output| {
+                output.topic.as_str() == HttpOutput::TOPIC
+                    || self.allows(Right::Deploy, &output.topic)
+            });
+            if recorded.outputs.len() < count {
+                recorded.missing = Some("outputs outside the token's topics are hidden".to_owned());
             }
-            // Nobody knows any more what a deleted deployment has written to.
-            _ => self.require_everywhere(Right::Deploy),
         }
+        replay
     }
 
     /// Requires a right on the topic of a delayed record.
@@ -195,16 +184,12 @@ impl Access {
             | R::TokenCreate { .. }
             | R::TokenLs
             | R::TokenRevoke { .. } => self.require_everywhere(Right::Admin),
-            R::WebhookCreate(webhook) => {
-                self.require_risky(webhook.allow_private)?;
-                self.require_deploy(webhook.on.iter().chain(&engine.topics_of(&webhook.name)))
-            }
-            R::ModuleDeploy(deploy) => self.check_deploy(engine, deploy),
-            R::ReplayShow { replay, .. } | R::ReplaySet { replay, .. } => {
-                let all = engine.describe_replays();
-                let found = all.iter().find(|it| it.replay == *replay);
-                found.map_or(Ok(()), |it| self.check_replay(engine, it))
-            }
+            // For these, and for rollbacks and new replays, the engine also authorizes the resolved settings.
+            R::WebhookCreate(webhook) => self.require_deploy(&webhook.on),
+            R::ModuleDeploy(deploy) => self.require_deploy(&engine.topics_of(&deploy.name)),
+            R::ReplayShow { replay, .. } | R::ReplaySet { replay, .. } => engine
+                .authorize_replay(&self.principal(), *replay)
+                .map_err(|error| fault::of_engine(&error)),
             R::GroupPoll(poll) => self.require_consume(&poll.topics),
             R::GroupCommit { offsets, .. } => {
                 self.require_consume(offsets.iter().map(|(partition, _)| &partition.topic))
@@ -235,18 +220,14 @@ impl Access {
             | R::ModuleLimits { name, .. }
             | R::ModuleDelete { name }
             | R::ModuleLogs { name, .. }
-            | R::WebhookRotate { name }
-            | R::DlqLs { name, .. }
-            | R::DlqRedrive { name, .. }
-            | R::DlqPurge { name, .. } => self.require_deploy(&engine.topics_of(name)),
+            | R::WebhookRotate { name } => self.require_deploy(&engine.topics_of(name)),
+            R::DlqLs { name, .. } | R::DlqRedrive { name, .. } | R::DlqPurge { name, .. } => {
+                self.require_deploy(&engine.topics_with_dlq(name))
+            }
         }
     }
 }
 
 fn denied(grant: &Grant, right: Right, what: &str) -> Fault {
-    let text = format!(
-        "token {} has no right to {right} on {what}; `logmill token ls` lists what tokens allow",
-        grant.name()
-    );
-    Fault::new(ErrorCode::Forbidden, text)
+    fault::of_engine(&Principal::Token(grant.clone()).denial(right, what))
 }

@@ -84,6 +84,7 @@ pub(crate) fn of_engine(error: &EngineError) -> Fault {
             ErrorCode::BadRequest
         }
         EngineError::Member(_) => ErrorCode::NotMember,
+        EngineError::Forbidden { .. } => ErrorCode::Forbidden,
         EngineError::UnknownGroup(_) => ErrorCode::UnknownGroup,
         EngineError::GroupInUse(_)
         | EngineError::OffsetOfMany { .. }

@@ -43,7 +43,7 @@ impl HttpAccess {
     /// # Errors
     /// What is wrong with the grants.
     pub(crate) fn new(grants: &HttpGrants) -> Result<Self, String> {
-        let HttpGrants { hosts, allow_private, secrets } = grants;
+        let HttpGrants { hosts, allow_private, secrets, .. } = grants;
         if hosts.len() > HOSTS_MAX || secrets.len() > SECRETS_MAX {
             return Err(format!("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets"));
         }
@@ -75,6 +75,14 @@ impl HttpAccess {
             }
         }
         Ok(access)
+    }
+
+    /// Whether `grants` allow a host or port that `before` do not. Invalid grants count as wider.
+    pub(crate) fn adds_hosts(grants: &HttpGrants, before: &HttpGrants) -> bool {
+        match (Self::new(grants), Self::new(before)) {
+            (Ok(access), Ok(before)) => !access.hosts.is_subset(&before.hosts),
+            _ => true,
+        }
     }
 
     /// Refuses grants of hosts that no request will reach.
@@ -138,6 +146,7 @@ mod tests {
 
     fn grants(hosts: &[&str]) -> HttpGrants {
         HttpGrants {
+            has_unapproved_hosts: false,
             hosts: hosts.iter().map(ToString::to_string).collect(),
             allow_private: false,
             secrets: vec![("token".to_owned(), "env:TOKEN".to_owned())],

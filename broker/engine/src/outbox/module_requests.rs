@@ -146,6 +146,7 @@ mod tests {
 
     fn grants(secret: &str) -> HttpGrants {
         HttpGrants {
+            has_unapproved_hosts: false,
             hosts: vec!["a.com".to_owned()],
             allow_private: false,
             secrets: vec![("token".to_owned(), secret.to_owned())],

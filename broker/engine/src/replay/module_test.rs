@@ -9,7 +9,6 @@ use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 
 use super::runner::{Handled, Runner};
 use super::store::{ReplayStore, Source};
-use crate::Error;
 use crate::lanes::call::Consumer;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
@@ -17,6 +16,7 @@ use crate::modules::outputs::{Grants, RecordWrite};
 use crate::requests::deploy::settings::ResolvedSettings;
 use crate::seed::{mix, seed};
 use crate::views::catalog::Catalog;
+use crate::{Error, Principal};
 
 /// When the tests run, for the module: 2026-01-01. Each record is a millisecond later.
 const BEGIN: u64 = 1_767_225_600_000;
@@ -61,7 +61,12 @@ impl ModuleTest {
     /// # Errors
     /// [`Error::DeploymentRefused`] if a deploy would be refused.
     pub fn new(request: &DeployRequest, module: Module) -> Result<Self, Error> {
-        let resolved = ResolvedSettings::of(request, Some(&module), &Catalog::default())?;
+        let resolved = ResolvedSettings::of(
+            &Principal::Operator,
+            request,
+            Some(&module),
+            &Catalog::default(),
+        )?;
         let settings = resolved.settings;
         let world = settings.world;
         let guest = Guest {

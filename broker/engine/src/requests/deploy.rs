@@ -25,7 +25,7 @@ use crate::modules::handler::Guest;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::services::CatalogChange;
 use crate::views::cursors::LaneCursor;
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 pub use lag::Lag;
 
 pub(crate) use breaker::pause_broken;
@@ -40,11 +40,17 @@ impl Engine {
     /// same, the active version stays.
     ///
     /// # Errors
-    /// [`Error::UnknownModule`]; [`Error::DeploymentRefused`] with the reason. Nothing has changed then.
-    pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
+    /// [`Error::UnknownModule`]; [`Error::Forbidden`]; [`Error::DeploymentRefused`] with the reason.
+    /// Nothing has changed then.
+    pub async fn deploy(
+        &self,
+        principal: &Principal,
+        request: DeployRequest,
+    ) -> Result<Deployed, Error> {
+        let principal = principal.clone();
         let engine = self.clone();
         to_its_end(async move {
-            let deployed = engine.prepare_deploy(&request).await?;
+            let deployed = engine.prepare_deploy(&principal, &request).await?;
             engine.remove_unused_modules().await;
             Ok(deployed)
         })
@@ -53,7 +59,11 @@ impl Engine {
 
     /// Compiles the module and tries its `init` before it locks the deployment, so that other changes of it
     /// don't wait for the module. Prepares again if the deployment has changed meanwhile.
-    async fn prepare_deploy(&self, request: &DeployRequest) -> Result<Deployed, Error> {
+    async fn prepare_deploy(
+        &self,
+        principal: &Principal,
+        request: &DeployRequest,
+    ) -> Result<Deployed, Error> {
         let topics = request.on.iter().flatten().chain(request.outputs()).chain(&request.dlq);
         self.require_deployment(&request.name, topics)?;
         let (control, name) = (&self.deployments().control, &request.name);
@@ -62,8 +72,14 @@ impl Engine {
             ModuleDigest::NONE => None,
             digest => Some(self.shared_modules().get(digest).await?),
         };
-        let resolve =
-            || ResolvedSettings::of(request, module.as_ref(), &self.services().views.catalog());
+        let resolve = || {
+            ResolvedSettings::of(
+                principal,
+                request,
+                module.as_ref(),
+                &self.services().views.catalog(),
+            )
+        };
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
             if !plan.settings.http.is_empty() {

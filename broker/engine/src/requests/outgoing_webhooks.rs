@@ -10,14 +10,18 @@ use crate::matching::Expression;
 use crate::outbox::signature::new_secret;
 use crate::outbox::url;
 use crate::outbox::webhook::purpose;
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 
 impl Engine {
     /// Creates a webhook with a new secret. Only this answer has the secret.
     ///
     /// # Errors
     /// [`Error::DeploymentRefused`] with the reason, [`Error::Secret`]; nothing has changed then.
-    pub async fn create_webhook(&self, request: CreateWebhook) -> Result<WebhookSecret, Error> {
+    pub async fn create_webhook(
+        &self,
+        principal: &Principal,
+        request: CreateWebhook,
+    ) -> Result<WebhookSecret, Error> {
         let CreateWebhook { name, on, url, filter, expression, allow_private, .. } = request;
         if self.services().views.catalog().deployment(&name).is_some() {
             let what = format!("{name} already exists; delete it, or use another name");
@@ -37,14 +41,17 @@ impl Engine {
         let (secret, key) = self.new_key(&name)?;
         let settings = WebhookSettings { url, keys: vec![key], filter, expression, allow_private };
         let deployed = self
-            .deploy(DeployRequest {
-                on: Some(on),
-                from: request.from,
-                max_attempts: request.max_attempts,
-                backoff: request.backoff,
-                order: request.order,
-                ..deploy_request(name.clone(), settings)
-            })
+            .deploy(
+                principal,
+                DeployRequest {
+                    on: Some(on),
+                    from: request.from,
+                    max_attempts: request.max_attempts,
+                    backoff: request.backoff,
+                    order: request.order,
+                    ..deploy_request(name.clone(), settings)
+                },
+            )
             .await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }
@@ -53,7 +60,11 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`] if it is no webhook; [`Error::Secret`].
-    pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
+    pub async fn rotate_webhook(
+        &self,
+        principal: &Principal,
+        name: DeploymentName,
+    ) -> Result<WebhookSecret, Error> {
         let catalog = self.services().views.catalog();
         let unknown = || self.services().quarantine.no_deployment(&name);
         let version = catalog.active_version(&name).ok_or_else(unknown)?;
@@ -69,7 +80,7 @@ impl Engine {
         let previous_until = previous.is_some().then_some(until);
         let keys = [key].into_iter().chain(previous).collect();
         let settings = WebhookSettings { keys, ..*settings };
-        let deployed = self.deploy(deploy_request(name.clone(), settings)).await?;
+        let deployed = self.deploy(principal, deploy_request(name.clone(), settings)).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until })
     }
 

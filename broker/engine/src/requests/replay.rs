@@ -5,8 +5,8 @@ use std::sync::Arc;
 use logmill_model::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_model::{
     DeploymentId, LaneId, PartitionId, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
-    ReplayMode, ReplayPartition, ReplayRequest, ReplayState, StartPosition, TopicName, TopicPolicy,
-    World,
+    ReplayMode, ReplayPartition, ReplayRequest, ReplayState, Right, StartPosition, TopicName,
+    TopicPolicy, World,
 };
 
 use crate::lanes::deployment_store::DeploymentStore;
@@ -17,7 +17,7 @@ use crate::requests::deploy::versions::unknown_version;
 use crate::services::CatalogChange;
 use crate::views::catalog::Catalog;
 use crate::views::replays::Replay;
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 
 fn refused(why: impl Into<String>) -> Error {
     Error::ReplayRefused(why.into())
@@ -27,8 +27,13 @@ impl Engine {
     /// Starts a replay, and returns its description at once.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::ReplayRefused`] with the reason. Nothing has changed then.
-    pub async fn replay(&self, request: ReplayRequest) -> Result<ReplayDescription, Error> {
+    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRefused`] with the reason.
+    /// Nothing has changed then.
+    pub async fn replay(
+        &self,
+        principal: &Principal,
+        request: ReplayRequest,
+    ) -> Result<ReplayDescription, Error> {
         let name = &request.name;
         let services = self.services();
         let catalog = services.views.catalog();
@@ -42,12 +47,13 @@ impl Engine {
         if request.rate == Some(0) {
             return Err(refused("a rate of 0 never ends; use at least 1/s"));
         }
-        let version = self.replayed_version(&request, &catalog).await?;
+        let version = self.replayed_version(principal, &request, &catalog).await?;
         let baseline = match request.compare {
             ReplayBaseline::Recorded => None,
             ReplayBaseline::Version(number) => Some(version_of(&request, &catalog, Some(number))?),
         };
         for used in std::iter::once(&version).chain(&baseline) {
+            principal.require(Right::Deploy, used.version.settings.topics())?;
             self.shared_modules().get(used.version.digest).await.map_err(|error| {
                 refused(format!("the module of version {} can't be used: {error}", used.number))
             })?;
@@ -88,6 +94,7 @@ impl Engine {
             )));
         }
         let id = replays.next_id(self.shard());
+        authorize(principal, id, &record)?;
         if mode == ReplayMode::Shadow {
             self.create_shadow_topics(id, &record).await?;
         }
@@ -99,13 +106,21 @@ impl Engine {
     /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
     async fn replayed_version(
         &self,
+        principal: &Principal,
         request: &ReplayRequest,
         catalog: &Catalog,
     ) -> Result<ReplayedVersion, Error> {
         match &request.deploy {
+            Some(deploy) if deploy.name != request.name => Err(refused(format!(
+                "the candidate version is named {}, but the replayed deployment is {}",
+                deploy.name, request.name
+            ))),
+            Some(_) if request.version.is_some() => {
+                Err(refused("the request has both a version number and a candidate; choose one"))
+            }
             Some(deploy) => {
                 let module = self.shared_modules().get(deploy.digest).await?;
-                let resolved = ResolvedSettings::of(deploy, Some(&module), catalog)?;
+                let resolved = ResolvedSettings::of(principal, deploy, Some(&module), catalog)?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
                 let (digest, created_ts) = (deploy.digest, self.services().clock.now());
@@ -230,6 +245,15 @@ impl Engine {
         )
     }
 
+    /// Authorizes reading or controlling an existing replay.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`].
+    pub fn authorize_replay(&self, principal: &Principal, id: ReplayId) -> Result<(), Error> {
+        let replays = self.services().views.replays();
+        replays.get(id).map_or(Ok(()), |(record, _)| authorize(principal, id, record))
+    }
+
     /// All replays, oldest first.
     #[must_use]
     pub fn describe_replays(&self) -> Vec<ReplayDescription> {
@@ -347,6 +371,19 @@ impl Engine {
         }
         self.describe_replay(id, false)
     }
+}
+
+/// Requires the `deploy` right on every topic that a replay reads or writes.
+fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
+    for used in std::iter::once(&record.version).chain(&record.baseline) {
+        principal.require(Right::Deploy, used.version.settings.topics())?;
+    }
+    if record.mode == ReplayMode::Shadow {
+        for topic in written_topics(record) {
+            principal.require(Right::Deploy, [&shadow_topic(&topic, id)?])?;
+        }
+    }
+    Ok(())
 }
 
 fn version_of(

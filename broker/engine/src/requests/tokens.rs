@@ -205,6 +205,14 @@ impl Engine {
         }
     }
 
+    /// The topics that a deployment reads and writes, including its dead-letter topic.
+    #[must_use]
+    pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
+        let catalog = self.services().views.catalog();
+        let version = catalog.active_version(name).into_iter();
+        version.flat_map(|version| version.settings.topics()).cloned().collect()
+    }
+
     /// The topics that a deployment reads and writes.
     #[must_use]
     pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {

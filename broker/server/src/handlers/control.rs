@@ -187,6 +187,7 @@ async fn handle_apart(session: &Arc<Session>, request: Request) -> Result<Respon
 async fn handle(session: &Session, request: Request) -> Result<Response, Error> {
     use {Request as R, Response as A};
     let engine = session.engine();
+    let principal = &session.access.principal();
     Ok(match request {
         R::TopicCreate { topic, partitions, policy, shard } => {
             A::Topic(engine.create_topic_in(shard, &topic, partitions, policy).await?)
@@ -203,14 +204,14 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::Status => lists::status(session).await?,
         R::Backup { to } => A::Backup(engine.backup(to.into()).await?),
         R::ClockAccept => done(engine.accept_clock().await?),
-        R::ModuleDeploy(deploy) => A::Deployed(engine.deploy(*deploy).await?),
+        R::ModuleDeploy(deploy) => A::Deployed(engine.deploy(principal, *deploy).await?),
         R::ModuleLs => lists::deployments(session).await?,
         R::ModuleDescribe { name } => A::Deployment(Box::new(engine.describe_deployment(&name)?)),
         R::ModulePause { name } => done(engine.pause(&name).await?),
         R::ModuleResume { name, skip_lost } => resume(engine, &name, skip_lost).await?,
         R::ModuleVersions { name } => A::Versions(engine.versions(&name)?),
         R::ModuleDiff { name, from, to } => A::Changes(engine.compare_versions(&name, from, to)?),
-        R::ModuleRollback { name, to } => A::Deployed(engine.rollback(&name, to).await?),
+        R::ModuleRollback { name, to } => A::Deployed(engine.rollback(principal, &name, to).await?),
         R::ModuleLimits { name, memory_bytes, deadline_ms } => {
             A::Limits(engine.set_limits(&name, memory_bytes, deadline_ms).await?)
         }
@@ -219,9 +220,11 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
             A::Trace(engine.trace(&topic, partition, offset).await?)
         }
         R::TraceOf(query) => A::Decisions(engine.decisions(&query).await?),
-        R::ReplayStart(request) => replay(engine.replay(request).await?),
+        R::ReplayStart(request) => replay(engine.replay(principal, request).await?),
         R::ReplayLs => lists::replays(session),
-        R::ReplayShow { replay: id, examples } => replay(engine.describe_replay(id, examples)?),
+        R::ReplayShow { replay: id, examples } => {
+            replay(session.access.redact(engine.describe_replay(id, examples)?))
+        }
         R::ReplaySet { replay: id, state } => replay(engine.change_replay(id, state).await?),
         R::ModuleDelete { name } => done(engine.delete_deployment(&name).await?),
         R::ModuleState(query) => A::State(engine.module_state(&query).await?),
@@ -241,8 +244,8 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::TokenLs => A::Tokens(engine.tokens()),
         R::ClusterStatus => A::Cluster(session.broker.describe_cluster()?),
         R::TokenRevoke { name } => done(engine.revoke_token(&name).await?),
-        R::WebhookCreate(webhook) => A::Webhook(engine.create_webhook(*webhook).await?),
-        R::WebhookRotate { name } => A::Webhook(engine.rotate_webhook(name).await?),
+        R::WebhookCreate(webhook) => A::Webhook(engine.create_webhook(principal, *webhook).await?),
+        R::WebhookRotate { name } => A::Webhook(engine.rotate_webhook(principal, name).await?),
         R::DlqLs { name, partition, from, to, max } => {
             A::DeadLetters(engine.dead_letters(&name, partition, from..end(to), max).await?)
         }

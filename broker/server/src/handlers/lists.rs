@@ -30,7 +30,8 @@ pub(super) async fn deployments(session: &Session) -> Result<Response, Error> {
 
 pub(super) fn replays(session: &Session) -> Response {
     let mut replays = session.engine().describe_replays();
-    replays.retain(|it| session.access.check_replay(session.engine(), it).is_ok());
+    let principal = session.access.principal();
+    replays.retain(|replay| session.engine().authorize_replay(&principal, replay.replay).is_ok());
     Response::Replays(replays)
 }
 

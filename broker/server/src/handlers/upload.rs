@@ -49,7 +49,7 @@ async fn receive_upload(
     }
     client.access.require_some(Right::Deploy)?;
     if let Some(edit) = edit {
-        client.access.require_deploy(&engine.topics_of(&edit.name))?;
+        client.access.require_deploy(&engine.topics_with_dlq(&edit.name))?;
         let length = checked(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
         let value = receive(reader, length, client.memory.permit());
         let (value, _memory) = broker.unless_stopping(value).await??;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_engine::{Engine, Error as EngineError};
+use logmill_engine::{Engine, Error as EngineError, Principal};
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName, ModuleDigest,
     ResetRequest, Right, StartPosition, TopicName, World,
@@ -64,7 +64,7 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
     }
     attributes.set_tags(tags)?;
     // Bad attributes are refused before there is a topic.
-    request_of(caller, &name, &attributes)?;
+    caller.require(Right::Produce, &request_of(caller, &name, &attributes)?.dlq)?;
     let engine = caller.engine_for(&topic)?;
     match engine.create_topic(&topic, 1, attributes.policy(&name)).await {
         Ok(_) => attributes.own_topic(),
@@ -74,7 +74,7 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
     }
     let on = Some(vec![topic.clone()]);
     let request = DeployRequest { on, ..request_of(caller, &name, &attributes)? };
-    if let Err(error) = engine.deploy(request).await {
+    if let Err(error) = engine.deploy(&Principal::Operator, request).await {
         if attributes.has_own_topic() {
             // Else, a later queue of this name would begin with what is left in it.
             let _ = engine.delete_topic(&topic).await;
@@ -163,7 +163,8 @@ pub(super) async fn deploy(caller: &Caller, engine: &Engine, queue: Queue) -> Re
         // One of `logmill queue create` keeps what it was created with.
         (request.max_attempts, request.backoff, request.order, request.dlq) = Default::default();
     }
-    engine.deploy(request).await?;
+    caller.require(Right::Produce, request.dlq.iter().filter(|dlq| **dlq != queue.settings.dlq))?;
+    engine.deploy(&Principal::Operator, request).await?;
     Ok(())
 }
 
@@ -197,7 +198,8 @@ pub(crate) async fn delete(caller: &Caller, request: OfQueue) -> Result<(), Erro
     let is_empty = |topic: &TopicName| {
         engine.topic(topic).is_ok_and(|it| it.partitions.iter().all(|it| it.end.0 == 0))
     };
-    let own_dlq = (queue.settings.dlq == dlq && is_empty(&dlq)).then_some(&dlq);
+    let is_own = queue.settings.dlq == dlq && (caller.allows)(Right::Admin, &dlq);
+    let own_dlq = (is_own && is_empty(&dlq)).then_some(&dlq);
     for topic in own_dlq.into_iter().chain([queue.topic()?]) {
         match engine.delete_topic(topic).await {
             Ok(()) | Err(EngineError::TopicInUse { .. } | EngineError::UnknownTopic(_)) => {}

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use clap::value_parser;
-use logmill_engine::Engine;
+use logmill_engine::{Engine, Principal};
 use logmill_model::{
     DeployRequest, DeploymentName, Message, ModuleLimits, Offset, OutputGrant, StartPosition,
     Timestamp, TopicName, TopicPolicy, Verdict, World,
@@ -299,7 +299,7 @@ async fn consume(
         paused: true,
         ..DeployRequest::new(name.clone(), module.digest)
     };
-    engine.deploy(request).await?;
+    engine.deploy(&Principal::Operator, request).await?;
     let started = Instant::now();
     engine.resume(&name).await?;
     loop {

@@ -71,7 +71,7 @@ pub(super) fn by_name((digest, settings, limits): Content<'_>) -> BTreeMap<Strin
     }
     if !settings.http.is_empty() {
         named.remove("http");
-        let HttpGrants { hosts, allow_private, secrets } = &*settings.http;
+        let HttpGrants { hosts, allow_private, secrets, .. } = &*settings.http;
         let secrets = secrets.iter().map(|(name, source)| format!("{name}={source}"));
         named.insert("allow_http".to_owned(), hosts.join(", "));
         named.insert("allow_private".to_owned(), allow_private.to_string());

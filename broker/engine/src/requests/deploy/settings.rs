@@ -3,13 +3,12 @@
 
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
-    Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions, StartOffset,
-    StartPosition, TopicName, Unrouted, World,
+    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions,
+    Right, StartOffset, StartPosition, TopicName, Unrouted, World,
 };
 use logmill_wasm::Module;
 
 use super::previous::Previous;
-use crate::Error;
 use crate::limits::{LEASE_MS, LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
@@ -17,6 +16,7 @@ use crate::outbox::access::HttpAccess;
 use crate::outbox::url;
 use crate::requests::deploy::BY_HAND;
 use crate::views::catalog::Catalog;
+use crate::{Error, Principal};
 
 const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
@@ -40,7 +40,9 @@ pub(super) fn refused(why: impl Into<String>) -> Error {
 }
 
 impl ResolvedSettings {
+    /// Resolves a request, and authorizes the result.
     pub(crate) fn of(
+        principal: &Principal,
         request: &DeployRequest,
         module: Option<&Module>,
         catalog: &Catalog,
@@ -60,6 +62,9 @@ impl ResolvedSettings {
         overlay(&mut settings, request);
         change_config(&mut settings.config, request)?;
         check(&settings)?;
+        let active = before.map(|version| &version.settings);
+        principal.authorize_version(&settings, active)?;
+        approve_hosts(principal, request, &mut settings.http, active)?;
         let mut limits = existing.map(|it| it.limits).unwrap_or_default();
         limits.memory_bytes = request.memory_bytes.unwrap_or(limits.memory_bytes);
         limits.deadline_ms = request.deadline_ms.unwrap_or(limits.deadline_ms);
@@ -111,11 +116,7 @@ impl ResolvedSettings {
 
     /// The topics that must exist.
     pub(super) fn topics(&self) -> Vec<&TopicName> {
-        let mut topics: Vec<_> = self.settings.on.iter().collect();
-        topics.extend(self.settings.outputs());
-        if self.settings.world.has_lanes() {
-            topics.push(&self.settings.dlq);
-        }
+        let mut topics: Vec<_> = self.settings.topics().collect();
         topics.sort_unstable();
         topics.dedup();
         topics
@@ -131,6 +132,30 @@ impl ResolvedSettings {
         let sources = self.settings.on.iter().filter_map(|source| catalog.topic(source));
         sources.map(|source| source.partitions).max().unwrap_or(1)
     }
+}
+
+/// Records whether an admin chose the hosts, so that an admin's secret never goes to an inherited host
+/// that another token chose.
+fn approve_hosts(
+    principal: &Principal,
+    request: &DeployRequest,
+    grants: &mut HttpGrants,
+    active: Option<&DeploymentSettings>,
+) -> Result<(), Error> {
+    let is_named_by_admin =
+        request.allow_http.is_some() && principal.allows_everywhere(Right::Admin);
+    if is_named_by_admin || grants.hosts.is_empty() {
+        grants.has_unapproved_hosts = false;
+    } else if active.is_none_or(|active| HttpAccess::adds_hosts(grants, &active.http)) {
+        grants.has_unapproved_hosts = true;
+    }
+    if grants.has_unapproved_hosts && grants.is_privileged() {
+        return Err(refused(format!(
+            "a token without admin rights chose its hosts ({}); name the hosts that may get secrets or private-network access with --allow-http",
+            grants.hosts.join(", ")
+        )));
+    }
+    Ok(())
 }
 
 /// The world of the deployment. `exported` are those of its module; None if it has no module.

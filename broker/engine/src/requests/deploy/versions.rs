@@ -11,7 +11,7 @@ use super::settings::{check_limits, refused};
 use super::to_its_end;
 use crate::services::CatalogChange;
 use crate::views::catalog::{Catalog, CatalogCopy};
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 
 impl Engine {
     /// The versions of a deployment that are kept, newest first.
@@ -65,15 +65,18 @@ impl Engine {
     /// As for a deploy; [`Error::DeploymentRefused`] if the version is not kept.
     pub async fn rollback(
         &self,
+        principal: &Principal,
         name: &DeploymentName,
         to: Option<u32>,
     ) -> Result<Deployed, Error> {
         let (engine, name) = (self.clone(), name.clone());
-        to_its_end(async move { engine.rollback_in_turn(&name, to).await }).await
+        let principal = principal.clone();
+        to_its_end(async move { engine.rollback_in_turn(&principal, &name, to).await }).await
     }
 
     async fn rollback_in_turn(
         &self,
+        principal: &Principal,
         name: &DeploymentName,
         to: Option<u32>,
     ) -> Result<Deployed, Error> {
@@ -90,6 +93,10 @@ impl Engine {
             false => None,
         };
         let _control = self.deployments().control.lock(name).await;
+        let catalog = self.services().views.catalog();
+        let target = &version(&catalog, name, to)?.settings;
+        let active = catalog.active_version(name).map(|version| &version.settings);
+        principal.authorize_version(target, active)?;
         if let Some(running) = self.deployments().get(name) {
             running.stop_lanes().await;
         }
