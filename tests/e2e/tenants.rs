@@ -1,8 +1,10 @@
 //! A restricted token cannot reach other topics or secrets through the effects of its requests.
 
-use logmill_client::{ErrorCode, StartPosition, World};
+use bytes::Buf as _;
+use logmill_client::{ErrorCode, ProducerOptions, StartPosition, World};
 use logmill_model::{DeployRequest, OutputGrant, ReplayRequest};
-use logmill_tests::{Broker, Connector, Setup, guest, sqs};
+use logmill_tests::kafka::{Api, Connection, fields};
+use logmill_tests::{Broker, Connector, Setup, guest, record, sqs};
 use serde_json::json;
 
 use crate::PROGRAM;
@@ -103,4 +105,61 @@ async fn secrets_and_private_access_are_bound_to_approved_hosts() {
         }
         deploy(&tenant, &format!("--allow-http api.example {grant} --max-attempts 2")).await.ok();
     }
+}
+
+const GROUP_AUTHORIZATION_FAILED: i16 = 30;
+
+#[tokio::test]
+async fn a_group_with_foreign_members_or_offsets_is_denied() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("a.in", 1).await;
+    broker.create_topic("b.in", 1).await;
+    let tenant = broker.with_token("a", "--allow consume --topic a.*").await;
+    let owner = broker.with_token("b", "--allow consume --topic b.*").await;
+    let mut member = Connection::authenticated(&owner, "b").await;
+    let (_, id) = member.join("live", "b.in", b"").await.unwrap();
+    member.join("no-topics", "", b"").await.unwrap();
+    owner.run("group reset idle --topic b.in --to earliest --yes").await.ok();
+
+    let mut intruder = Connection::authenticated(&tenant, "a").await;
+    for group in ["idle", "live", "no-topics"] {
+        assert_eq!(intruder.join(group, "a.in", b"").await, Err(GROUP_AUTHORIZATION_FAILED));
+        let leave = fields().string(group).string(&id);
+        assert_eq!(
+            intruder.call(Api::LeaveGroup, 0, &leave).await.get_i16(),
+            GROUP_AUTHORIZATION_FAILED
+        );
+        tenant.run(&format!("consume a.in --group {group}")).await.refused(1, "no right");
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_joined_first_cannot_lead_readers_of_foreign_topics() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow consume --topic a.*").await;
+    let mut squatter = Connection::authenticated(&tenant, "a").await;
+    let (generation, id) = squatter.join("g", "a.in", b"").await.unwrap();
+    Connection::authenticated(&broker, "").await.join("g", "b.in", b"").await.unwrap();
+    let heartbeat = fields().string("g").i32(generation).string(&id);
+    assert_eq!(
+        squatter.call(Api::Heartbeat, 0, &heartbeat).await.get_i16(),
+        GROUP_AUTHORIZATION_FAILED
+    );
+}
+
+#[tokio::test]
+async fn a_named_producer_of_foreign_topics_cannot_be_fenced() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow produce --topic a.*").await;
+    let produce = async |client: &Connector, topic: &str| {
+        broker.create_topic(topic, 1).await;
+        let options = ProducerOptions {
+            name: Some("billing".parse().unwrap()),
+            ..ProducerOptions::default()
+        };
+        let producer = client.client().await.producer_with(topic.parse().unwrap(), options).await?;
+        producer.send(record("k", "v")).await?.wait().await
+    };
+    produce(&broker, "b.in").await.unwrap();
+    assert_eq!(produce(&tenant, "a.in").await.unwrap_err().code(), Some(ErrorCode::Forbidden));
 }

@@ -39,11 +39,12 @@ impl Connector {
     /// Creates a token with these flags, and returns a connector that uses it.
     pub async fn with_token(&self, name: &str, flags: &str) -> Self {
         let created: Value = self.json(&format!("token create {name} {flags}")).await;
-        let mut file = serde_json::to_value(&self.connection).unwrap();
+        let original = Path::new(&self.connection.path);
+        let mut file: Value = serde_json::from_slice(&std::fs::read(original).unwrap()).unwrap();
         file["token"] = created["token"].clone();
-        let path = self.connection.path.with_file_name(format!("{name}.json"));
+        let path = original.with_file_name(format!("{name}.json"));
         // The copy has the private mode of the original.
-        std::fs::copy(&self.connection.path, &path).unwrap();
+        std::fs::copy(original, &path).unwrap();
         std::fs::write(&path, file.to_string()).unwrap();
         Self::new(self.program, &path)
     }

@@ -17,6 +17,7 @@ pub mod expected;
 pub mod golden;
 mod guests;
 mod http;
+pub mod kafka;
 pub mod kill_at;
 pub mod ledger;
 pub mod lethal;

@@ -18,13 +18,13 @@ mod register;
 mod time;
 mod validator;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     Commit, CommitClass, Committed, Csn, Epoch, Offset, Outcome, PartitionId, ProducerIdentity,
-    Refusal,
+    ProducerName, Refusal, TopicId,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -122,6 +122,14 @@ impl Sequencer {
         let (answer, handle) = CommitHandle::new();
         let identity = self.next(|order| order.register(registrant, answer))?;
         Ok((handle.await, identity))
+    }
+
+    /// The topics that the holder of a producer name has written to.
+    pub(crate) fn topics_of_producer(
+        &self,
+        name: &ProducerName,
+    ) -> Result<BTreeSet<TopicId>, Error> {
+        self.next(|order| order.validator.producers().topics(name))
     }
 
     /// Writes changed producers to `_producers`, and waits until that is durable.

@@ -4,7 +4,7 @@
 //! activates old ones, and a group has other members. The engine authorizes those after it has
 //! resolved them.
 
-use logmill_model::{BuiltIn, DeploymentSettings, Right, TopicName};
+use logmill_model::{BuiltIn, DeploymentSettings, Right, TopicName, TopicPattern};
 
 use crate::outbox::access::HttpAccess;
 use crate::{Error, Grant};
@@ -35,6 +35,14 @@ impl Principal {
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
         self.grant().is_none_or(|grant| grant.rights().has(right))
+    }
+
+    /// Whether its topic pattern is `*` or equals that of `other`.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let pattern = |principal: &Self| {
+            principal.grant().map_or_else(TopicPattern::all, |grant| grant.rights().topic.clone())
+        };
+        [TopicPattern::all(), pattern(other)].contains(&pattern(self))
     }
 
     fn grant(&self) -> Option<&Grant> {

@@ -20,4 +20,4 @@ mod requests;
 mod session;
 
 pub use codec::Malformed;
-pub use session::{Access, Answer, Broker, Frame, Later, Node, Reserved, Session};
+pub use session::{Answer, Broker, Frame, Later, Node, Reserved, Session};

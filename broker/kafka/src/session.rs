@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_engine::{Contents, Engine, Error};
+use logmill_engine::{Contents, Engine, Error, Principal};
 use logmill_model::internal::TopicRecord;
 use logmill_model::{Right, ShardId, TopicDescription, TopicName};
 use tokio::sync::watch;
@@ -17,14 +17,6 @@ use crate::codec::Malformed;
 /// The number of a broker without others.
 const BROKER: i32 = 1;
 
-/// What a client may do.
-pub trait Access: Send + Sync {
-    /// Whether it has a right on a topic.
-    fn allows(&self, right: Right, topic: &TopicName) -> bool;
-    /// Whether it has a right on some topic.
-    fn has(&self, right: Right) -> bool;
-}
-
 /// The broker, as it appears to Kafka's clients.
 pub trait Broker: Send + Sync {
     /// The engines of the shards that are served here; that of the first shard is the first one, if it is among them.
@@ -34,7 +26,7 @@ pub trait Broker: Send + Sync {
     /// All brokers of the cluster that Kafka's clients can reach; none if there is only this one.
     fn nodes(&self) -> Vec<Node>;
     /// The rights that belong to a token, by its name and its secret. None if it is not accepted.
-    fn sign_in(&self, name: &str, token: &str) -> Option<Arc<dyn Access>>;
+    fn sign_in(&self, name: &str, token: &str) -> Option<Principal>;
     /// Waits for memory for the records of an answer.
     fn reserve(&self, bytes: usize) -> Later<'_, Box<dyn Reserved>>;
 }
@@ -88,7 +80,8 @@ pub struct Session {
     pub(crate) broker: Arc<dyn Broker>,
     /// Those that can answer the current request; at least one.
     engines: Vec<Engine>,
-    pub(crate) access: Arc<dyn Access>,
+    /// None until the client has authenticated.
+    pub(crate) principal: Option<Principal>,
     /// The host and port at which clients reach the broker.
     pub(crate) address: (String, u16),
     /// The name that the client gave itself in its last request.
@@ -106,17 +99,17 @@ impl Session {
     pub fn new(
         broker: Arc<dyn Broker>,
         engine: Engine,
-        access: Arc<dyn Access>,
+        principal: Option<Principal>,
         address: (String, u16),
     ) -> Self {
         let (client, engines, reserved) = (String::new(), vec![engine], None);
-        Self { broker, engines, access, address, client, reserved, has_shaken_hands: false }
+        Self { broker, engines, principal, address, client, reserved, has_shaken_hands: false }
     }
 
-    /// The client's rights now.
+    /// Whether the client has authenticated. Anonymous access counts, if it is enabled.
     #[must_use]
-    pub fn access(&self) -> &Arc<dyn Access> {
-        &self.access
+    pub fn is_authenticated(&self) -> bool {
+        self.principal.is_some()
     }
 
     /// Handles a request, without its length. When this returns, the order of its records is fixed; the answer may
@@ -193,7 +186,12 @@ impl Session {
     }
 
     pub(crate) fn allows(&self, right: Right, topic: &TopicName) -> bool {
-        self.access.allows(right, topic)
+        self.principal.as_ref().is_some_and(|principal| principal.allows(right, topic))
+    }
+
+    /// Whether the client has a right on at least one topic.
+    pub(crate) fn has(&self, right: Right) -> bool {
+        self.principal.as_ref().is_some_and(|principal| principal.has(right))
     }
 
     /// Whether the client may know of a topic.

@@ -1,7 +1,9 @@
 //! What a client may do. Each request needs a right on the topics that it is about.
 
 use logmill_engine::{Engine, Grant, Principal};
-use logmill_model::{DeploymentName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName};
+use logmill_model::{
+    DeploymentName, GroupName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName,
+};
 use logmill_wire::{Fault, Request, Request as R};
 use tokio::time::{Instant, sleep};
 
@@ -152,6 +154,17 @@ impl Access {
         replay
     }
 
+    /// Requires the right to use a group with these topics.
+    fn check_group<'a>(
+        &self,
+        engine: &Engine,
+        group: &GroupName,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Fault> {
+        self.require_consume(topics)?;
+        engine.authorize_group(&self.principal(), group).map_err(|error| fault::of_engine(&error))
+    }
+
     /// Requires a right on the topic of a delayed record.
     fn check_schedule(&self, engine: &Engine, id: ScheduleId, right: Right) -> Result<(), Fault> {
         match engine.topic_of_schedule(id) {
@@ -177,7 +190,13 @@ impl Access {
             }
             // Only what the client may know of is listed.
             R::TopicLs | R::ModuleLs | R::ReplayLs | R::GroupLs => Ok(()),
-            R::ProducerRegister { .. } => self.require_some(Right::Produce),
+            R::ProducerRegister { name } => {
+                self.require_some(Right::Produce)?;
+                // Registering a name fences its current holder.
+                let topics = name.as_ref().map(|name| engine.topics_of_producer(name)).transpose();
+                let topics = topics.map_err(|error| fault::of_engine(&error))?;
+                topics.iter().flatten().try_for_each(|topic| self.require(Right::Produce, topic))
+            }
             R::Status | R::ClusterStatus => self.require_everywhere(Right::Consume),
             R::Backup { .. }
             | R::ClockAccept
@@ -190,15 +209,16 @@ impl Access {
             R::ReplayShow { replay, .. } | R::ReplaySet { replay, .. } => engine
                 .authorize_replay(&self.principal(), *replay)
                 .map_err(|error| fault::of_engine(&error)),
-            R::GroupPoll(poll) => self.require_consume(&poll.topics),
-            R::GroupCommit { offsets, .. } => {
-                self.require_consume(offsets.iter().map(|(partition, _)| &partition.topic))
-            }
-            R::GroupReset(reset) => self.require(Right::Consume, &reset.topic),
-            R::GroupLeave { .. } => self.require_some(Right::Consume),
+            R::GroupPoll(poll) => self.check_group(engine, &poll.group, &poll.topics),
+            R::GroupCommit { group, offsets, .. } => self.check_group(
+                engine,
+                group,
+                offsets.iter().map(|(partition, _)| &partition.topic),
+            ),
+            R::GroupReset(reset) => self.check_group(engine, &reset.group, [&reset.topic]),
+            R::GroupLeave { group, .. } => self.check_group(engine, group, []),
             R::GroupDescribe { group } | R::GroupDelete { group } => {
-                self.require_some(Right::Consume)?;
-                self.require_consume(&engine.topics_of_group(group))
+                self.check_group(engine, group, &engine.topics_of_group(group))
             }
             R::QueuePoll(poll) => self.require_consume(&engine.topics_of(&poll.queue)),
             R::ScheduleLs { .. } | R::CronLs => Ok(()),

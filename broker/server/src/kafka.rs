@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_engine::{BrokerView, Contents, Engine};
+use logmill_engine::{BrokerView, Contents, Engine, Principal};
 use logmill_kafka::{Answer, Later, Node, Reserved, Session};
-use logmill_model::{Right, ShardId, TopicName};
+use logmill_model::ShardId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, watch};
@@ -136,19 +136,6 @@ async fn relay(
     Ok(())
 }
 
-/// The rights of a client, and of what it does.
-struct Rights(Option<Access>);
-
-impl logmill_kafka::Access for Rights {
-    fn allows(&self, right: Right, topic: &TopicName) -> bool {
-        self.0.as_ref().is_some_and(|access| access.allows(right, topic))
-    }
-
-    fn has(&self, right: Right) -> bool {
-        self.0.as_ref().is_some_and(|access| access.require_some(right).is_ok())
-    }
-}
-
 /// The broker as a client sees it.
 struct Host {
     broker: Arc<Broker>,
@@ -176,13 +163,13 @@ impl logmill_kafka::Broker for Host {
         self.broker.brokers().into_iter().filter_map(node).collect()
     }
 
-    fn sign_in(&self, name: &str, token: &str) -> Option<Arc<dyn logmill_kafka::Access>> {
+    fn sign_in(&self, name: &str, token: &str) -> Option<Principal> {
         let Some(access) = Access::of(&self.broker, token).filter(|it| it.is_of(name)) else {
             info!(name, "a Kafka client has an unknown or revoked token");
             return None;
         };
         self.access.send_replace(Some(access.clone()));
-        Some(Arc::new(Rights(Some(access))))
+        Some(access.principal())
     }
 
     fn reserve(&self, bytes: usize) -> Later<'_, Box<dyn Reserved>> {
@@ -214,8 +201,8 @@ impl KafkaClient {
         let (access, changes) = watch::channel(anonymous.clone());
         let (memory, answers) = broker.memory_of(admission::host(peer.ip()));
         let host = Arc::new(Host { broker: Arc::clone(&broker), access, answers });
-        let access_now = Arc::new(Rights(anonymous));
-        let session = Session::new(host, broker.engine.clone(), access_now, address);
+        let principal = anonymous.as_ref().map(Access::principal);
+        let session = Session::new(host, broker.engine.clone(), principal, address);
         Self { broker, session, access: changes, memory }
     }
 

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use logmill_engine::{Contents, Engine};
-use logmill_kafka::{Access, Broker, Later, Node, Reserved, Session};
-use logmill_model::{Right, TopicName};
+use logmill_engine::{Contents, Engine, Principal};
+use logmill_kafka::{Broker, Later, Node, Reserved, Session};
 use tokio::sync::watch;
 
 use crate::engine::with_engine;
@@ -40,7 +39,7 @@ pub fn kafka_batch(input: &[u8]) -> bool {
 async fn respond(engine: Engine, request: &[u8]) -> Option<Bytes> {
     let address = ("localhost".to_owned(), 9092);
     let broker = Arc::new(Standalone(engine.clone()));
-    let mut session = Session::new(broker, engine, Arc::new(Unrestricted), address);
+    let mut session = Session::new(broker, engine, Some(Principal::Operator), address);
     let mut response = session.handle(Bytes::copy_from_slice(request)).await.ok()?.await?.bytes;
     assert_eq!(response.get_u32() as usize, response.len());
     assert_eq!(response.split_to(4), request[4..8]);
@@ -62,8 +61,8 @@ impl Broker for Standalone {
         Vec::new()
     }
 
-    fn sign_in(&self, _: &str, _: &str) -> Option<Arc<dyn Access>> {
-        Some(Arc::new(Unrestricted))
+    fn sign_in(&self, _: &str, _: &str) -> Option<Principal> {
+        Some(Principal::Operator)
     }
 
     fn reserve(&self, _: usize) -> Later<'_, Box<dyn Reserved>> {
@@ -73,16 +72,6 @@ impl Broker for Standalone {
 
 /// All rights, and any amount of memory.
 struct Unrestricted;
-
-impl Access for Unrestricted {
-    fn allows(&self, _: Right, _: &TopicName) -> bool {
-        true
-    }
-
-    fn has(&self, _: Right) -> bool {
-        true
-    }
-}
 
 impl Reserved for Unrestricted {
     fn shrink(&mut self, _: usize) {}

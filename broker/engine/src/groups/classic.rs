@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use logmill_model::GroupState;
+use logmill_model::{GroupState, Right, TopicName};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::member::{ClassicMember, Join, Joined, MemberError};
+use crate::Principal;
 use crate::limits::GROUP_MEMBERS_MAX;
 
 /// How long the first members wait for others.
@@ -49,6 +50,9 @@ enum Phase {
 
 #[derive(Debug)]
 struct Member {
+    principal: Principal,
+    /// The topics that it subscribes to.
+    topics: BTreeSet<TopicName>,
     instance: Option<String>,
     client: String,
     protocols: Vec<(String, Bytes)>,
@@ -80,6 +84,8 @@ impl Classic {
         if !SESSIONS.contains(&join.session) {
             return Err(MemberError::Session);
         }
+        let topics = join.topics();
+        self.evict_unauthorized(now, &topics);
         let id = self.identify(now, &join, new_id)?;
         let others = || self.members.iter().filter(|(it, _)| **it != id).map(|(_, member)| member);
         let is_known =
@@ -96,6 +102,8 @@ impl Classic {
         let before = self.members.remove(&id);
         let is_unchanged = before.as_ref().is_some_and(|it| it.protocols == join.protocols);
         let member = Member {
+            principal: join.principal,
+            topics,
             instance: join.instance,
             client: join.client,
             protocols: join.protocols,
@@ -124,6 +132,26 @@ impl Classic {
         }
         self.advance(now);
         Ok(id)
+    }
+
+    /// Removes the members that may not consume these topics: as leaders, they could withhold them.
+    fn evict_unauthorized(&mut self, now: Instant, topics: &BTreeSet<TopicName>) {
+        let foreign = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.principal.require(Right::Consume, topics).is_err());
+        let foreign: Vec<String> = foreign.map(|(id, _)| id.clone()).collect();
+        self.remove(now, &foreign);
+    }
+
+    /// Whether a client may consume the topics of all members. If they have none, as in Kafka Connect,
+    /// its token must cover that of a member.
+    pub(crate) fn admits(&self, principal: &Principal) -> bool {
+        let mut topics = self.members.values().flat_map(|member| &member.topics).peekable();
+        if topics.peek().is_some() {
+            return topics.all(|topic| principal.allows(Right::Consume, topic));
+        }
+        self.is_empty() || self.members.values().any(|member| principal.covers(&member.principal))
     }
 
     /// The id of a member that wants to join.

@@ -1,8 +1,12 @@
 //! What members of groups ask and are told.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use logmill_model::{Right, TopicName};
+
+use crate::Principal;
 
 /// Why a member's request is refused. Clients know what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,6 +42,8 @@ pub enum MemberError {
 /// A request to join.
 #[derive(Debug, Clone)]
 pub struct Join {
+    /// The client that joins.
+    pub principal: Principal,
     /// Its id; empty for a new member.
     pub member: String,
     /// The id of a static member, which keeps its partitions over a restart.
@@ -54,6 +60,20 @@ pub struct Join {
     pub rebalance: Duration,
     /// Whether a new member gets its id first, and then joins.
     pub asks_for_id: bool,
+}
+
+impl Join {
+    /// The topics that the member subscribes to and may consume. In the protocol type `consumer`, the
+    /// metadata starts with a version and an array of topics; that of other types is opaque.
+    pub(super) fn topics(&self) -> BTreeSet<TopicName> {
+        let protocols = self.protocols.iter().filter(|_| self.protocol_type == "consumer");
+        let topics = protocols.flat_map(|(_, metadata)| {
+            let mut rest = metadata.clone();
+            let count = rest.try_get_i16().and_then(|_| rest.try_get_i32()).unwrap_or(0);
+            (0..count).map_while(move |_| read_topic(&mut rest))
+        });
+        topics.filter(|topic| self.principal.allows(Right::Consume, topic)).collect()
+    }
 }
 
 /// A generation, for one of its members.
@@ -89,21 +109,26 @@ pub struct ClassicMember {
 }
 
 /// The partitions in an assignment of the protocol type `consumer`: a version, then topics with their partitions.
-pub(crate) fn assigned_partitions(mut assignment: Bytes) -> Vec<(String, u32)> {
+pub(crate) fn assigned_partitions(mut assignment: Bytes) -> Vec<(TopicName, u32)> {
     let mut partitions = Vec::new();
+    // Assignments of other protocol types are opaque.
     let _ = read_assignment(&mut assignment, &mut partitions);
     partitions
 }
 
-fn read_assignment(from: &mut Bytes, partitions: &mut Vec<(String, u32)>) -> Option<()> {
+fn read_assignment(from: &mut Bytes, partitions: &mut Vec<(TopicName, u32)>) -> Option<()> {
     from.try_get_i16().ok()?;
     for _ in 0..from.try_get_i32().ok()? {
-        let bytes = usize::try_from(from.try_get_i16().ok()?).ok()?;
-        let name = (from.len() >= bytes).then(|| from.split_to(bytes))?;
-        let name = std::str::from_utf8(&name).ok()?.to_owned();
+        let name = read_topic(from)?;
         for _ in 0..from.try_get_i32().ok()? {
             partitions.push((name.clone(), from.try_get_u32().ok()?));
         }
     }
     Some(())
+}
+
+fn read_topic(from: &mut Bytes) -> Option<TopicName> {
+    let length = usize::try_from(from.try_get_i16().ok()?).ok()?;
+    let name = (from.len() >= length).then(|| from.split_to(length))?;
+    std::str::from_utf8(&name).ok()?.parse().ok()
 }

@@ -207,6 +207,11 @@ impl Shares {
         }
     }
 
+    /// The topics that its members subscribe to, with repetitions.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> + '_ {
+        self.members.values().flat_map(|member| member.readable.keys().copied())
+    }
+
     /// Each member: its id and client.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
         self.members.iter().map(|(id, it)| (id, &it.client))

@@ -6,12 +6,12 @@ use std::time::Instant;
 use logmill_model::internal::{CommittedRecord, GroupsRecord};
 use logmill_model::{
     GroupDescription, GroupMember, GroupName, GroupPartition, GroupReset, GroupState, MovedOffset,
-    Offset, PartitionId, StartPosition, TopicName, TopicPartition,
+    Offset, PartitionId, Right, StartPosition, TopicName, TopicPartition,
 };
 
 use crate::groups::member::{ClassicMember, MemberError, assigned_partitions};
 use crate::groups::{Members, commit_records};
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 
 impl Engine {
     /// The names of all groups: those with committed offsets, and those with members.
@@ -35,6 +35,38 @@ impl Engine {
         let members = self.describe_members(name).map(|(_, members)| members).unwrap_or_default();
         let read = members.into_iter().flat_map(|it| it.partitions).map(|it| it.topic);
         committed.chain(read).collect()
+    }
+
+    /// Authorizes any use of a group. It requires the `consume` right on every topic in which the group
+    /// has offsets or subscriptions.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`].
+    pub fn authorize_group(&self, principal: &Principal, name: &GroupName) -> Result<(), Error> {
+        if principal.allows_everywhere(Right::Consume) {
+            return Ok(());
+        }
+        let catalog = self.services().views.catalog();
+        let allows =
+            |id| catalog.topic_name(id).is_none_or(|topic| principal.allows(Right::Consume, topic));
+        let is_admitted = self.groups().find(name).is_none_or(|group| {
+            let mut members = group.members();
+            members.expire(Instant::now());
+            match &*members {
+                Members::None => true,
+                Members::Shares(shares) => shares.topics().all(allows),
+                Members::Classic(classic) => classic.admits(principal),
+            }
+        });
+        let groups = self.services().views.groups();
+        let mut offsets = groups.by_name.get(name).into_iter().flatten();
+        if principal.has(Right::Consume)
+            && is_admitted
+            && offsets.all(|(partition, _)| allows(partition.topic))
+        {
+            return Ok(());
+        }
+        Err(principal.denial(Right::Consume, &format!("the topics of group {name}")))
     }
 
     /// Describes a group.
@@ -81,9 +113,8 @@ impl Engine {
             Members::Classic(classic) => {
                 let describe = |member: ClassicMember| {
                     let partitions = assigned_partitions(member.assignment).into_iter();
-                    let named = partitions.filter_map(|(topic, partition)| {
-                        Some(TopicPartition { topic: topic.parse().ok()?, partition })
-                    });
+                    let named =
+                        partitions.map(|(topic, partition)| TopicPartition { topic, partition });
                     GroupMember {
                         id: member.id,
                         client: member.client,

@@ -76,6 +76,16 @@ impl Engine {
         self.register(Registrant::New(name)).await
     }
 
+    /// The topics that the holder of a producer name has written to.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub fn topics_of_producer(&self, name: &ProducerName) -> Result<Vec<TopicName>, Error> {
+        let catalog = self.services().views.catalog();
+        let topics = self.services().sequencer.topics_of_producer(name)?.into_iter();
+        Ok(topics.filter_map(|id| catalog.topic_name(id).cloned()).collect())
+    }
+
     /// Registers a producer again that has expired, under its old id. Its sequences begin at 0.
     ///
     /// # Errors

@@ -118,6 +118,13 @@ impl Producers {
         ProducerIdentity { id, epoch }
     }
 
+    /// The topics that the holder of a name has written to.
+    pub(crate) fn topics(&self, name: &ProducerName) -> BTreeSet<TopicId> {
+        let producer = self.by_name.get(name).and_then(|id| self.by_id.get(id));
+        let partitions = producer.into_iter().flat_map(|producer| producer.partitions.keys());
+        partitions.map(|partition| partition.topic).collect()
+    }
+
     /// Checks a batch of `count` records against the earlier ones. Changes nothing.
     pub(crate) fn standing(
         &self,

@@ -156,7 +156,7 @@ pub(crate) async fn find_coordinator(
         let text = "Logmill has no transactions; use an idempotent producer";
         return refused(CLUSTER_AUTHORIZATION_FAILED, text);
     }
-    if !session.access.has(Right::Consume) {
+    if !session.has(Right::Consume) {
         return refused(GROUP_AUTHORIZATION_FAILED, "the token has no right to consume any topic");
     }
     let mut nodes = session.nodes().into_iter();

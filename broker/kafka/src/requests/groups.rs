@@ -19,11 +19,11 @@ use crate::session::Session;
 
 /// A group that the client may use, or the number of the error.
 pub(super) fn group(session: &Session, name: &str) -> Result<GroupName, i16> {
-    if !session.access.has(Right::Consume) {
-        return Err(GROUP_AUTHORIZATION_FAILED);
-    }
+    let principal = session.principal.as_ref().ok_or(GROUP_AUTHORIZATION_FAILED)?;
     session.engine().require_first_shard().map_err(|_| NOT_COORDINATOR)?;
-    name.parse().map_err(|_| INVALID_GROUP_ID)
+    let group = name.parse().map_err(|_| INVALID_GROUP_ID)?;
+    session.engine().authorize_group(principal, &group).map_err(|_| GROUP_AUTHORIZATION_FAILED)?;
+    Ok(group)
 }
 
 /// A group of which the client may consume all topics.
@@ -60,7 +60,14 @@ pub(crate) async fn join_group(
     request: JoinGroupRequest,
 ) -> JoinGroupResponse {
     let session_time = duration(request.session_ms);
+    let Some(principal) = session.principal.clone() else {
+        return JoinGroupResponse {
+            error: GROUP_AUTHORIZATION_FAILED,
+            ..JoinGroupResponse::default()
+        };
+    };
     let join = Join {
+        principal,
         member: request.member.clone(),
         instance: request.instance,
         client: session.client.clone(),
@@ -181,7 +188,7 @@ pub(crate) async fn list_groups(
     _: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    if !session.access.has(Right::Consume) {
+    if !session.has(Right::Consume) {
         let error = GROUP_AUTHORIZATION_FAILED;
         return ListGroupsResponse { error, ..ListGroupsResponse::default() };
     }

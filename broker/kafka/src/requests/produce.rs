@@ -137,7 +137,7 @@ pub(crate) async fn init_producer_id(
     if request.transaction.is_some() {
         return refused(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
     }
-    if !session.access.has(Right::Produce) {
+    if !session.has(Right::Produce) {
         return refused(error::CLUSTER_AUTHORIZATION_FAILED);
     }
     match session.engine().register_producer(None).await {

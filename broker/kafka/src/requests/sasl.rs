@@ -51,7 +51,7 @@ fn sign_in(session: &mut Session, credentials: &[u8]) -> bool {
     let text = std::str::from_utf8(credentials).unwrap_or_default();
     let mut parts = text.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else { return false };
-    let Some(access) = session.broker.sign_in(name, token) else { return false };
-    session.access = access;
+    let Some(principal) = session.broker.sign_in(name, token) else { return false };
+    session.principal = Some(principal);
     true
 }

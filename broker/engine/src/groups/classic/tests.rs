@@ -10,6 +10,7 @@ const SESSION: Duration = Duration::from_secs(6);
 
 fn request(member: &str) -> Join {
     Join {
+        principal: Principal::Operator,
         member: member.to_owned(),
         instance: None,
         client: "c".to_owned(),

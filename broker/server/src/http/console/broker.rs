@@ -140,7 +140,7 @@ impl Pages for ConsoleBroker {
         let mut result = Err(refusal(fault::shutting_down()));
         for Session { broker, access } in self.sessions.iter().map(|it| &**it) {
             let engine = &broker.engine;
-            access.require_deploy(&engine.topics_of(&edit.name)).map_err(refusal)?;
+            access.require_deploy(&engine.topics_with_dlq(&edit.name)).map_err(refusal)?;
             let edited = engine.edit_letter(&edit, value.clone()).await;
             result = edited.map_err(|error| refusal(fault::of_engine(&engine.located(error))));
             if result.is_ok() {
