@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::api_names::name;
 use crate::codec::{Field, Malformed, Reader, Writer};
 use crate::error::{NONE, UNSUPPORTED_VERSION};
 use crate::messages::{ApiVersion, ApiVersionsResponse};
@@ -10,12 +11,48 @@ use crate::session::{Answer, Frame, Session};
 
 const API_VERSIONS: i16 = 18;
 const PRODUCE: i16 = 0;
+const METADATA: i16 = 3;
+const SASL_HANDSHAKE: i16 = 17;
+const DESCRIBE_CONFIGS: i16 = 32;
+const SASL_AUTHENTICATE: i16 = 36;
+
+/// The memory that is charged for an array element of a request, with its part of the response.
+const ELEMENT_BYTES: usize = 512;
+/// The same for DescribeConfigs, whose response lists all settings of each element.
+const CONFIG_ELEMENT_BYTES: usize = 1536;
+/// The longest client id that is kept. It becomes part of member ids.
+const CLIENT_ID_BYTES_MAX: usize = 255;
+
+/// Why a request has no response, so that its connection must be closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Rejected {
+    /// It cannot be decoded, or exceeds a limit.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// The broker does not implement this request in this version.
+    #[error("unsupported request {} v{version} (API key {key})", name(*key))]
+    Unsupported {
+        /// The API key.
+        key: i16,
+        /// The API version.
+        version: i16,
+    },
+    /// The request with this API key is not part of the handshake.
+    #[error("{} before authentication; use SASL PLAIN with the name and secret of a token", name(*.0))]
+    Unauthenticated(i16),
+}
 
 /// The beginning of a request.
 struct Head {
     key: i16,
     version: i16,
     correlation: i32,
+}
+
+impl Head {
+    fn unsupported(&self) -> Rejected {
+        Rejected::Unsupported { key: self.key, version: self.version }
+    }
 }
 
 macro_rules! apis {
@@ -30,21 +67,16 @@ macro_rules! apis {
             }
         }
 
-        async fn answer(session: &mut Session, head: &Head, reader: &mut Reader) -> Result<Answer, Malformed> {
+        async fn answer(session: &mut Session, head: Head, reader: Reader) -> Result<Answer, Rejected> {
             match head.key {
-                PRODUCE => requests::produce(session, head.version, Field::read(reader)?).await.map(|answer| -> Answer {
-                    let Head { key, version, correlation } = *head;
-                    Box::pin(async move {
-                        let bytes = written(&Head { key, version, correlation }, &answer.await?);
-                        Some(Frame { bytes, memory: None })
-                    })
-                }),
+                PRODUCE => produce(session, head, reader).await,
                 $($key => {
-                    let answer = requests::$name(session, head.version, Field::read(reader)?).await;
-                    let memory = session.reserved.take();
-                    Ok(ready(Frame { bytes: written(head, &answer), memory }))
+                    let request = decode(session, &head, reader).await?;
+                    let response = requests::$name(session, head.version, request).await;
+                    session.reserve(response.encoded_max()).await;
+                    Ok(ready(Frame { bytes: written(&head, &response), memory: session.reserved.take() }))
                 })*
-                _ => Err(Malformed("unknown request")),
+                _ => Err(head.unsupported()),
             }
         }
     };
@@ -87,32 +119,61 @@ const PRODUCE_FLEXIBLE: i16 = 9;
 /// The maximum size of requests without records.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 
-pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answer, Malformed> {
+pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answer, Rejected> {
     let size = request.len();
     if std::mem::take(&mut session.has_shaken_hands) && !is_request(&request) {
         // As clients do that know only version 0 of the handshake: credentials without a head.
         let bytes = requests::raw_credentials(session, &request)?;
         return Ok(ready(Frame { bytes, memory: None }));
     }
-    let mut reader = Reader { bytes: request, version: 0, is_flexible: false };
+    let mut reader = Reader { bytes: request, elements: 0, version: 0, is_flexible: false };
     let (key, version) = (i16::read(&mut reader)?, i16::read(&mut reader)?);
     let head = Head { key, version, correlation: i32::read(&mut reader)? };
     session.client = Option::<String>::read(&mut reader)?.unwrap_or_default();
+    session.client.truncate(session.client.floor_char_boundary(CLIENT_ID_BYTES_MAX));
     reader.version = version;
     if key == API_VERSIONS {
         return Ok(ready(Frame { bytes: api_versions(&head), memory: None }));
     }
     let versions = std::iter::once(&PRODUCE_VERSIONS).chain(APIS).find(|it| it.key == key);
-    let versions = versions.ok_or(Malformed("unknown request"))?;
+    let versions = versions.ok_or_else(|| head.unsupported())?;
     if size > REQUEST_BYTES_MAX && key != PRODUCE {
-        return Err(Malformed("it is too large"));
+        return Err(Malformed("it is too large").into());
     }
     if !(versions.min..=versions.max).contains(&version) || key == PRODUCE && version < 3 {
-        return Err(Malformed("unsupported version of a request"));
+        return Err(head.unsupported());
+    }
+    // Metadata reveals nothing before authentication, but its errors tell users what is missing.
+    if !session.is_authenticated() && ![SASL_HANDSHAKE, SASL_AUTHENTICATE, METADATA].contains(&key)
+    {
+        return Err(Rejected::Unauthenticated(key));
     }
     reader.is_flexible = has_tags(key, version);
     reader.skip_tags()?;
-    answer(session, &head, &mut reader).await
+    answer(session, head, reader).await
+}
+
+/// Decodes a request and charges its memory to the client's budget.
+async fn decode<T: Field>(
+    session: &mut Session,
+    head: &Head,
+    mut reader: Reader,
+) -> Result<T, Malformed> {
+    // The first pass only counts, so that a client that waits for memory holds none.
+    let mut counter = reader.clone();
+    T::read(&mut counter)?;
+    let element_bytes =
+        if head.key == DESCRIBE_CONFIGS { CONFIG_ELEMENT_BYTES } else { ELEMENT_BYTES };
+    session.request_bytes = counter.elements * element_bytes;
+    session.release_response().await;
+    T::read(&mut reader)
+}
+
+async fn produce(session: &mut Session, head: Head, reader: Reader) -> Result<Answer, Rejected> {
+    let request = decode(session, &head, reader).await?;
+    let response = requests::produce(session, request).await;
+    let memory = session.reserved.take();
+    Ok(Box::pin(async move { Some(Frame { bytes: written(&head, &response.await?), memory }) }))
 }
 
 fn has_tags(key: i16, version: i16) -> bool {
@@ -121,7 +182,7 @@ fn has_tags(key: i16, version: i16) -> bool {
 
 /// Whether the bytes after a handshake are a request: those of `sasl_authenticate` begin with its key.
 fn is_request(request: &[u8]) -> bool {
-    request.starts_with(&36_i16.to_be_bytes())
+    request.starts_with(&SASL_AUTHENTICATE.to_be_bytes())
 }
 
 /// The versions of all requests. A client that asks with an unknown version learns the known ones in version 0.
@@ -158,6 +219,7 @@ fn framed(mut writer: Writer) -> Bytes {
 /// An answer with its head.
 fn written(head: &Head, response: &impl Field) -> Bytes {
     let mut writer = begin(head, head.version, has_tags(head.key, head.version));
+    writer.bytes.reserve(1 + response.encoded_max());
     writer.end_tags();
     response.write(&mut writer);
     framed(writer)

@@ -10,15 +10,20 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 #[error("malformed request: {0}")]
 pub struct Malformed(pub(crate) &'static str);
 
-/// The maximum length of a list.
-const ELEMENTS_MAX: usize = 100_000;
+/// The maximum number of elements in all arrays of a request. An element can take a hundred times
+/// more memory than encoded bytes.
+const ELEMENTS_MAX: usize = 65_536;
+/// An upper bound for the encoded size of a length.
+const LENGTH_BYTES_MAX: usize = 5;
 
 const CUT: Malformed = Malformed("it ends too early");
 
 /// Reads a message of a version.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Reader {
     pub(crate) bytes: Bytes,
+    /// The number of array elements so far.
+    pub(crate) elements: usize,
     pub(crate) version: i16,
     pub(crate) is_flexible: bool,
 }
@@ -35,6 +40,10 @@ pub(crate) struct Writer {
 pub(crate) trait Field: Sized {
     fn read(from: &mut Reader) -> Result<Self, Malformed>;
     fn write(&self, to: &mut Writer);
+    /// An upper bound for its encoded size in any version, in bytes.
+    fn encoded_max(&self) -> usize {
+        size_of::<Self>()
+    }
 }
 
 /// Defines structures. A range of versions in brackets says which ones have a field; in others, it has its default.
@@ -60,6 +69,10 @@ macro_rules! messages {
                     $crate::codec::Field::write(&self.$field, to);
                 })*
                 to.end_tags();
+            }
+
+            fn encoded_max(&self) -> usize {
+                1 $(+ $crate::codec::Field::encoded_max(&self.$field))*
             }
         }
     )*};
@@ -165,6 +178,10 @@ impl Field for bool {
 }
 
 impl Field for Option<String> {
+    fn encoded_max(&self) -> usize {
+        self.as_ref().map_or(LENGTH_BYTES_MAX, Field::encoded_max)
+    }
+
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
         let Some(length) = from.length(true)? else { return Ok(None) };
         let text = String::from_utf8(from.take(length)?.into());
@@ -180,6 +197,10 @@ impl Field for Option<String> {
 }
 
 impl Field for Option<Bytes> {
+    fn encoded_max(&self) -> usize {
+        self.as_ref().map_or(LENGTH_BYTES_MAX, Field::encoded_max)
+    }
+
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
         from.length(false)?.map(|length| from.take(length)).transpose()
     }
@@ -191,15 +212,19 @@ impl Field for Option<Bytes> {
 }
 
 impl<T: Field> Field for Option<Vec<T>> {
+    fn encoded_max(&self) -> usize {
+        self.as_ref().map_or(LENGTH_BYTES_MAX, Field::encoded_max)
+    }
+
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
         let Some(count) = from.length(false)? else { return Ok(None) };
         // Each has at least one byte.
         if count > from.bytes.len() {
             return Err(CUT);
         }
-        // Some take a hundred times more memory than bytes.
-        if count > ELEMENTS_MAX {
-            return Err(Malformed("a list is too long"));
+        from.elements += count;
+        if from.elements > ELEMENTS_MAX {
+            return Err(Malformed("its arrays have more than 65,536 elements"));
         }
         (0..count).map(|_| T::read(from)).collect::<Result<_, _>>().map(Some)
     }
@@ -222,6 +247,10 @@ macro_rules! not_null {
                 // Without a copy of the content.
                 write_present(self, to);
             }
+
+            fn encoded_max(&self) -> usize {
+                LENGTH_BYTES_MAX + self.content_max()
+            }
         }
     )*};
 }
@@ -231,6 +260,9 @@ not_null! { [] String [] Bytes [<T: Field>] Vec<T> }
 trait Present {
     fn length(&self) -> (usize, bool);
     fn content(&self, to: &mut Writer);
+    fn content_max(&self) -> usize {
+        self.length().0
+    }
 }
 
 fn write_present(value: &impl Present, to: &mut Writer) {
@@ -263,6 +295,10 @@ impl Present for Bytes {
 }
 
 impl<T: Field> Present for Vec<T> {
+    fn content_max(&self) -> usize {
+        self.iter().map(Field::encoded_max).sum()
+    }
+
     fn length(&self) -> (usize, bool) {
         (self.len(), false)
     }
@@ -286,11 +322,12 @@ mod tests {
     fn written(message: &impl Field, version: i16, is_flexible: bool) -> Bytes {
         let mut writer = Writer { bytes: BytesMut::new(), version, is_flexible };
         message.write(&mut writer);
+        assert!(writer.bytes.len() <= message.encoded_max());
         writer.bytes.freeze()
     }
 
     fn read<T: Field>(bytes: Bytes, version: i16, is_flexible: bool) -> Result<T, Malformed> {
-        T::read(&mut Reader { bytes, version, is_flexible })
+        T::read(&mut Reader { bytes, elements: 0, version, is_flexible })
     }
 
     #[test]

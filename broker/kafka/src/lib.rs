@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod api;
+mod api_names;
 mod codec;
 mod error;
 mod messages;
@@ -19,5 +20,6 @@ mod records;
 mod requests;
 mod session;
 
+pub use api::Rejected;
 pub use codec::Malformed;
 pub use session::{Answer, Broker, Frame, Later, Node, Reserved, Session};

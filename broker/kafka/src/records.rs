@@ -20,7 +20,7 @@ mod compression;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use logmill_model::limits::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, RECORD_BYTES_MAX,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
 };
 use logmill_model::{
     BatchBuilder, Compression, Envelope, Error, Header, PlainBatch, ProducerStamp, Record,
@@ -56,6 +56,11 @@ const CUT: BadBatch = BadBatch::Corrupt("it ends too early");
 pub(crate) struct Produced {
     pub(crate) batches: Vec<RecordBatch>,
     pub(crate) producer: Option<ProducerStamp>,
+}
+
+/// Whether the attributes of a batch name a compression.
+pub(crate) fn is_compressed(batch: &[u8]) -> bool {
+    batch.get(CHECKED_FROM + 1).is_some_and(|low| i16::from(*low) & COMPRESSION != 0)
 }
 
 /// Translates and checks a client's batch. Records without a timestamp get `now`.
@@ -95,6 +100,11 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         let is_full = bytes > BATCH_BYTES_MAX || batch.record_count() as usize == BATCH_RECORDS_MAX;
         if is_full && !batch.is_empty() {
             batches.push(std::mem::take(&mut batch).seal());
+            // Empty records are four times as large in this format.
+            if batches.iter().map(RecordBatch::records_bytes).sum::<usize>() > 2 * COMMIT_BYTES_MAX
+            {
+                return Err(BadBatch::TooLarge);
+            }
         }
         batch.push(&record).map_err(|error| match error {
             Error::BatchTooLarge { .. } => BadBatch::TooLarge,
@@ -160,6 +170,9 @@ impl Records {
         let (key, value) = (self.optional()?, self.optional()?);
         let mut headers = Vec::new();
         for _ in 0..self.varint()? {
+            if headers.len() == HEADERS_MAX {
+                return Err(Error::Batch { what: "a record has too many headers" }.into());
+            }
             let name = self.optional()?.unwrap_or_default();
             let name = String::from_utf8(name.into());
             let name = name.map_err(|_| BadBatch::Corrupt("a header's name is not UTF-8"))?;

@@ -11,11 +11,12 @@ use logmill_model::internal::TopicRecord;
 use logmill_model::{Right, ShardId, TopicDescription, TopicName};
 use tokio::sync::watch;
 
-use crate::api;
-use crate::codec::Malformed;
+use crate::api::{self, Rejected};
 
 /// The number of a broker without others.
 const BROKER: i32 = 1;
+/// Requests that need less memory, such as heartbeats, never wait for the budget.
+const UNCHARGED_BYTES_MAX: usize = 2048;
 
 /// The broker, as it appears to Kafka's clients.
 pub trait Broker: Send + Sync {
@@ -27,8 +28,8 @@ pub trait Broker: Send + Sync {
     fn nodes(&self) -> Vec<Node>;
     /// The rights that belong to a token, by its name and its secret. None if it is not accepted.
     fn sign_in(&self, name: &str, token: &str) -> Option<Principal>;
-    /// Waits for memory for the records of an answer.
-    fn reserve(&self, bytes: usize) -> Later<'_, Box<dyn Reserved>>;
+    /// An empty reservation in the client's budget for decoded requests and responses.
+    fn reservation(&self) -> Box<dyn Reserved>;
 }
 
 /// Where a topic is.
@@ -57,6 +58,8 @@ pub struct Node {
 
 /// Memory that is freed when this is dropped.
 pub trait Reserved: Send + Sync {
+    /// Waits until it has at least this many bytes.
+    fn grow(&mut self, bytes: usize) -> Later<'_, ()>;
     /// Frees what is more than this.
     fn shrink(&mut self, bytes: usize);
 }
@@ -71,7 +74,7 @@ pub type Answer = Later<'static, Option<Frame>>;
 pub struct Frame {
     /// The bytes.
     pub bytes: Bytes,
-    /// The memory of its records, until it was sent.
+    /// Its memory, until it was sent.
     pub memory: Option<Box<dyn Reserved>>,
 }
 
@@ -86,7 +89,9 @@ pub struct Session {
     pub(crate) address: (String, u16),
     /// The name that the client gave itself in its last request.
     pub(crate) client: String,
-    /// The memory for the records of the current answer.
+    /// The memory of the current request after decoding, in bytes.
+    pub(crate) request_bytes: usize,
+    /// The memory for the current request and its response.
     pub(crate) reserved: Option<Box<dyn Reserved>>,
     /// Whether the next request has the credentials alone, as old clients send them.
     pub(crate) has_shaken_hands: bool,
@@ -103,7 +108,16 @@ impl Session {
         address: (String, u16),
     ) -> Self {
         let (client, engines, reserved) = (String::new(), vec![engine], None);
-        Self { broker, engines, principal, address, client, reserved, has_shaken_hands: false }
+        Self {
+            broker,
+            engines,
+            principal,
+            address,
+            client,
+            request_bytes: 0,
+            reserved,
+            has_shaken_hands: false,
+        }
     }
 
     /// Whether the client has authenticated. Anonymous access counts, if it is enabled.
@@ -116,8 +130,8 @@ impl Session {
     /// come later. Answers must be sent in the order of requests.
     ///
     /// # Errors
-    /// [`Malformed`] if there is no answer to it: the connection has to be closed.
-    pub async fn handle(&mut self, request: Bytes) -> Result<Answer, Malformed> {
+    /// [`Rejected`] if there is no answer to it: the connection has to be closed.
+    pub async fn handle(&mut self, request: Bytes) -> Result<Answer, Rejected> {
         let engines = self.broker.engines();
         if !engines.is_empty() {
             self.engines = engines;
@@ -136,6 +150,24 @@ impl Session {
         Ok(())
     }
 
+    /// Waits for the memory of the current request and a response of this size. Handshakes are small
+    /// and use none of the budget of authenticated clients.
+    pub(crate) async fn reserve(&mut self, response_bytes: usize) {
+        let bytes = self.request_bytes + response_bytes;
+        if bytes > UNCHARGED_BYTES_MAX && self.is_authenticated() {
+            self.reserved.get_or_insert_with(|| self.broker.reservation()).grow(bytes).await;
+        }
+        if let Some(reserved) = &mut self.reserved {
+            reserved.shrink(bytes);
+        }
+    }
+
+    /// Keeps only the memory of the current request.
+    pub(crate) async fn release_response(&mut self) {
+        self.reserved = None;
+        self.reserve(0).await;
+    }
+
     /// The engine that keeps groups and creates topics, if it is here.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engines[0]
@@ -148,9 +180,10 @@ impl Session {
     }
 
     /// All brokers. Clients reach this one at the address that they used, if it is alone.
+    /// Unauthenticated clients see no others.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let nodes = self.broker.nodes();
-        if nodes.iter().any(|it| it.is_self) {
+        if self.is_authenticated() && nodes.iter().any(|it| it.is_self) {
             return nodes;
         }
         let (host, port) = self.address.clone();

@@ -80,7 +80,11 @@ impl Admission {
         }
         match AddressPermit::take(&self.by_address, address, self.per_address_max) {
             Some(address) => AdmissionDecision::Handshake(HandshakePermit {
-                handshake: Handshake::begin(&self.handshakes, address.address),
+                handshake: Handshake::begin(
+                    &self.handshakes,
+                    address.address,
+                    limits::HANDSHAKES_MAX,
+                ),
                 connections: Arc::clone(&self.connections),
                 address,
             }),
@@ -98,7 +102,7 @@ pub(crate) fn host(address: IpAddr) -> IpAddr {
 }
 
 /// The handshakes in progress, the oldest first.
-type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
+pub(crate) type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
 
 fn lock(handshakes: &Handshakes) -> MutexGuard<'_, VecDeque<Arc<Pending>>> {
     handshakes.lock().unwrap_or_else(PoisonError::into_inner)
@@ -106,16 +110,16 @@ fn lock(handshakes: &Handshakes) -> MutexGuard<'_, VecDeque<Arc<Pending>>> {
 
 /// A client that has not said hello.
 #[derive(Debug)]
-struct Pending {
+pub(crate) struct Pending {
     address: IpAddr,
-    /// It could say hello now.
-    is_connected: AtomicBool,
+    /// It could have sent something, and has not.
+    is_silent: AtomicBool,
     end: Notify,
 }
 
 /// A handshake in progress.
 #[derive(Debug)]
-struct Handshake {
+pub(crate) struct Handshake {
     all: Handshakes,
     pending: Arc<Pending>,
 }
@@ -123,24 +127,35 @@ struct Handshake {
 impl Handshake {
     /// If there are too many, one of the address with the most has to end: of those that could say hello, or else of
     /// all, the oldest. Clients that mean it take some round trips.
-    fn begin(all: &Handshakes, address: IpAddr) -> Self {
+    pub(crate) fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
         let mut queue = lock(all);
-        if queue.len() >= limits::HANDSHAKES_MAX {
+        if queue.len() >= max {
             let mut counts = HashMap::new();
             queue.iter().for_each(|it| *counts.entry(it.address).or_insert(0) += 1);
             let most = counts.into_iter().max_by_key(|(_, count)| *count).map(|(from, _)| from);
             let is_of_most = |it: &Arc<Pending>| Some(it.address) == most;
-            let is_silent = |it: &Arc<Pending>| it.is_connected.load(Ordering::Relaxed);
+            let is_silent = |it: &Arc<Pending>| it.is_silent.load(Ordering::Relaxed);
             let oldest = queue.iter().position(|it| is_of_most(it) && is_silent(it));
             let oldest = oldest.or_else(|| queue.iter().position(is_of_most));
             if let Some(oldest) = oldest.and_then(|at| queue.remove(at)) {
                 oldest.end.notify_one();
             }
         }
-        let (is_connected, end) = (AtomicBool::new(false), Notify::new());
-        let pending = Arc::new(Pending { address, is_connected, end });
+        let (is_silent, end) = (AtomicBool::new(false), Notify::new());
+        let pending = Arc::new(Pending { address, is_silent, end });
         queue.push_back(Arc::clone(&pending));
         Self { all: Arc::clone(all), pending }
+    }
+
+    /// Resolves when a newer handshake has taken its slot.
+    pub(crate) fn displaced(&self) -> impl Future<Output = ()> + use<> {
+        let pending = Arc::clone(&self.pending);
+        async move { pending.end.notified().await }
+    }
+
+    /// Silent clients are displaced first.
+    pub(crate) fn set_silent(&self, is_silent: bool) {
+        self.pending.is_silent.store(is_silent, Ordering::Relaxed);
     }
 }
 
@@ -153,13 +168,12 @@ impl Drop for Handshake {
 impl HandshakePermit {
     /// Resolves when the handshake has to end, because there are too many.
     pub(crate) fn displaced(&self) -> impl Future<Output = ()> + use<> {
-        let pending = Arc::clone(&self.handshake.pending);
-        async move { pending.end.notified().await }
+        self.handshake.displaced()
     }
 
     /// Notes that the client could say hello now.
     pub(crate) fn connected(&self) {
-        self.handshake.pending.is_connected.store(true, Ordering::Relaxed);
+        self.handshake.set_silent(true);
     }
 
     /// The permit of a client whose hello was accepted; None when the limit is reached.

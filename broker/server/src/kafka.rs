@@ -1,12 +1,15 @@
 //! The Kafka listener: connections, their limits, and frames. `logmill_kafka` answers the requests.
 //!
-//! A client may begin with TLS or without; beyond loopback it must. What it sends takes memory and places from the same
-//! budgets as that of other clients.
+//! A client may begin with TLS or without; beyond loopback it must. Until it has authenticated, it has a
+//! deadline, may send only small requests, and can be displaced by newer connections. Afterwards it shares connection slots
+//! and memory with the clients of other protocols.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::serve::Listener;
 use bytes::{Bytes, BytesMut};
 use logmill_engine::{BrokerView, Contents, Engine, Principal};
 use logmill_kafka::{Answer, Later, Node, Reserved, Session};
@@ -15,12 +18,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
-use tracing::{Instrument as _, debug, debug_span, info};
+use tracing::{Instrument as _, debug_span, info};
 
 use crate::access::Access;
-use crate::admission;
+use crate::admission::{self, ConnectionPermit, Handshake, Handshakes};
 use crate::broker::Broker;
 use crate::config::split_host;
 use crate::connection_file::reachable;
@@ -34,6 +37,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// How long a request may take after its client has gone. Those that wait for something end.
 const GONE_WAIT: Duration = Duration::from_millis(500);
+/// A client that accepts no byte of a response for this long is stalled.
+const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// Where clients reach the broker: this host and port, or the address of their connection.
 pub(crate) type Advertised = Option<(String, u16)>;
@@ -41,26 +46,23 @@ pub(crate) type Advertised = Option<(String, u16)>;
 /// Accepts connections until the process stops.
 pub(crate) async fn serve(
     process: Arc<Process>,
-    listener: TcpListener,
+    mut listener: TcpListener,
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     advertised: Advertised,
 ) {
     let mut clients = JoinSet::new();
+    let handshakes = Handshakes::default();
     loop {
         tokio::select! {
             biased;
             () = process.ending() => break,
             Some(_) = clients.join_next() => {}
-            Ok((stream, peer)) = listener.accept() => {
-                let Some(permit) = process.admission.admit(peer.ip()) else {
-                    debug!(%peer, "Kafka connection refused: too many connections");
-                    continue;
-                };
+            (stream, peer) = Listener::accept(&mut listener) => {
+                let visitor = Visitor::new(&handshakes, peer);
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
                 let (process, advertised) = (Arc::clone(&process), advertised.clone());
                 let served = async move {
-                    let _permit = permit;
-                    if let Err(reason) = accept(&process, stream, peer, acceptor, advertised).await {
+                    if let Err(reason) = accept(&process, stream, visitor, acceptor, advertised).await {
                         info!(%peer, reason, "Kafka connection closed");
                     }
                 };
@@ -74,10 +76,39 @@ pub(crate) async fn serve(
             .await;
 }
 
+/// A connection that has not authenticated.
+struct Visitor {
+    peer: SocketAddr,
+    handshake: Handshake,
+    deadline: Instant,
+}
+
+impl Visitor {
+    fn new(all: &Handshakes, peer: SocketAddr) -> Self {
+        let handshake =
+            Handshake::begin(all, admission::host(peer.ip()), limits::KAFKA_HANDSHAKES_MAX);
+        Self { peer, handshake, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
+    }
+
+    /// Runs a step of the handshake, unless the deadline passes or the connection is displaced.
+    async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, &'static str> {
+        tokio::select! {
+            done = step => Ok(done),
+            () = sleep_until(self.deadline) => Err("it did not authenticate in time"),
+            () = self.handshake.displaced() => Err("too many connections are unauthenticated"),
+        }
+    }
+
+    /// Exchanges the handshake slot for a connection slot.
+    fn admit(self, process: &Process) -> Result<ConnectionPermit, &'static str> {
+        process.admission.admit(self.peer.ip()).ok_or("the connection limit is reached")
+    }
+}
+
 async fn accept(
     process: &Process,
     mut stream: TcpStream,
-    peer: SocketAddr,
+    visitor: Visitor,
     tls: TlsAcceptor,
     advertised: Advertised,
 ) -> Result<(), String> {
@@ -86,26 +117,30 @@ async fn accept(
     let local = reachable(stream.local_addr().map_err(broken)?);
     let address = advertised.unwrap_or_else(|| (local.ip().to_string(), local.port()));
     let mut first = [0];
-    let peeked = timeout(limits::KAFKA_IDLE_TIMEOUT, stream.peek(&mut first)).await;
-    if peeked.map_or(0, |read| read.unwrap_or(0)) == 0 {
-        return Ok(());
-    }
-    // All shards that are here can be reached with this connection, and it learns where the others are.
-    let broker = match process.owner(process.first_shard()).await {
-        Some(Owner::Here(broker)) => broker,
-        Some(Owner::Elsewhere(owner)) => return relay(process, &mut stream, &owner).await,
-        None => return Err("no broker owns the log at the moment".to_owned()),
-    };
-    let client = KafkaClient::new(broker, peer, address);
-    if first[0] == TLS_HANDSHAKE {
-        let stream = timeout(HELLO_DEADLINE, tls.accept(stream)).await;
-        let stream = stream.map_err(|_| "the TLS handshake took too long")?;
-        return client.serve(stream.map_err(broken)?).await;
-    }
-    if !local.ip().is_loopback() {
+    visitor.handshake.set_silent(true);
+    // Not logged: health checks connect and send nothing.
+    let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(()) };
+    visitor.handshake.set_silent(false);
+    let is_tls = first[0] == TLS_HANDSHAKE;
+    if !is_tls && !local.ip().is_loopback() {
         return Err("it has no TLS: set security.protocol to SSL or SASL_SSL".to_owned());
     }
-    client.serve(stream).await
+    // All shards that are here can be reached with this connection, and it learns where the others are.
+    let broker = match visitor.step(process.owner(process.first_shard())).await? {
+        Some(Owner::Here(broker)) => broker,
+        Some(Owner::Elsewhere(owner)) => {
+            // The owner authenticates the client, and closes the connection if that fails.
+            let _permit = visitor.admit(process)?;
+            return relay(process, &mut stream, &owner).await;
+        }
+        None => return Err("no broker owns the log at the moment".to_owned()),
+    };
+    let client = KafkaClient::new(broker, visitor.peer, address);
+    if is_tls {
+        let stream = visitor.step(tls.accept(stream)).await?.map_err(broken)?;
+        return client.serve(stream, visitor).await;
+    }
+    client.serve(stream, visitor).await
 }
 
 /// Connects a client to the broker that owns the shard. From there it learns all addresses.
@@ -127,11 +162,18 @@ async fn relay(
         // An error: the broker stops.
         let _ = cluster.brokers().wait_for(|all| !all.iter().any(owns)).await;
     };
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_owner, mut to_owner) = owner.split();
+    let requests = async {
+        tokio::io::copy(&mut from_client, &mut to_owner).await?;
+        to_owner.shutdown().await
+    };
     tokio::select! {
         () = moved => {}
         () = process.ending() => {}
-        // An error: one of them has disconnected.
-        _ = tokio::io::copy_bidirectional(client, &mut owner) => {}
+        // A client that has sent its last request still gets the responses.
+        Err(_) = requests => {}
+        _ = tokio::io::copy(&mut from_owner, &mut to_client) => {}
     }
     Ok(())
 }
@@ -141,7 +183,7 @@ struct Host {
     broker: Arc<Broker>,
     /// The access of the client, which changes when it signs in.
     access: watch::Sender<Option<Access>>,
-    /// For the records of answers.
+    /// For decoded requests and their responses.
     answers: MemoryBudget,
 }
 
@@ -172,16 +214,18 @@ impl logmill_kafka::Broker for Host {
         Some(access.principal())
     }
 
-    fn reserve(&self, bytes: usize) -> Later<'_, Box<dyn Reserved>> {
-        Box::pin(async move {
-            let mut permit = self.answers.permit();
-            permit.grow(bytes, 0).await;
-            Box::new(permit) as Box<dyn Reserved>
-        })
+    fn reservation(&self) -> Box<dyn Reserved> {
+        Box::new(self.answers.permit())
     }
 }
 
 impl Reserved for MemoryPermit {
+    fn grow(&mut self, bytes: usize) -> Later<'_, ()> {
+        Box::pin(async move {
+            Self::grow(self, bytes, 0).await;
+        })
+    }
+
     fn shrink(&mut self, bytes: usize) {
         Self::shrink(self, bytes);
     }
@@ -193,6 +237,7 @@ struct KafkaClient {
     session: Session,
     access: watch::Receiver<Option<Access>>,
     memory: MemoryBudget,
+    response_memory: MemoryBudget,
 }
 
 impl KafkaClient {
@@ -200,15 +245,21 @@ impl KafkaClient {
         let anonymous = Access::of(&broker, "");
         let (access, changes) = watch::channel(anonymous.clone());
         let (memory, answers) = broker.memory_of(admission::host(peer.ip()));
-        let host = Arc::new(Host { broker: Arc::clone(&broker), access, answers });
+        let host = Arc::new(Host { broker: Arc::clone(&broker), access, answers: answers.clone() });
         let principal = anonymous.as_ref().map(Access::principal);
         let session = Session::new(host, broker.engine.clone(), principal, address);
-        Self { broker, session, access: changes, memory }
+        Self { broker, session, access: changes, memory, response_memory: answers }
     }
 
     /// Serves requests until the client disconnects, or loses its rights. An error is the reason to disconnect it.
-    async fn serve(self, stream: impl AsyncRead + AsyncWrite) -> Result<(), String> {
-        let Self { broker, session, access, memory } = self;
+    async fn serve(
+        self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        visitor: Visitor,
+    ) -> Result<(), String> {
+        let Self { broker, mut session, access, memory, response_memory } = self;
+        visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
+        let _permit = visitor.admit(&broker)?;
         let (reader, writer) = tokio::io::split(stream);
         let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
         let (answers, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
@@ -224,13 +275,41 @@ impl KafkaClient {
         };
         let serve = async {
             let handle = handle(session, received, answers, &gone);
-            tokio::try_join!(read, handle, write(writer, ready)).map(drop)
+            tokio::try_join!(read, handle, write(writer, ready, &response_memory)).map(drop)
         };
         tokio::select! {
             end = serve => end,
             () = revoked(&broker, access) => Err("its token has ended, or has other rights now".to_owned()),
         }
     }
+}
+
+/// Serves small requests, one at a time, until the client has authenticated.
+async fn authenticate(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    session: &mut Session,
+) -> Result<(), String> {
+    let broken = |error: std::io::Error| format!("it disconnected before authentication: {error}");
+    for _ in 0..limits::KAFKA_HANDSHAKE_REQUESTS_MAX {
+        if session.is_authenticated() {
+            return Ok(());
+        }
+        let length = stream.read_u32().await.map_err(broken)? as usize;
+        let max = limits::HANDSHAKE_BYTES_MAX;
+        if length > max {
+            return Err(format!(
+                "a request has {length} bytes, at most {max} are allowed before authentication"
+            ));
+        }
+        let mut request = vec![0; length];
+        stream.read_exact(&mut request).await.map_err(broken)?;
+        let response = session.handle(request.into()).await.map_err(|error| error.to_string())?;
+        if let Some(response) = response.await {
+            stream.write_all(&response.bytes).await.map_err(broken)?;
+            stream.flush().await.map_err(broken)?;
+        }
+    }
+    Err("it sent too many requests without authenticating".to_owned())
 }
 
 /// Waits until the client's token is no longer accepted.
@@ -341,21 +420,45 @@ async fn answer(session: &mut Session, frame: Bytes) -> Result<Answer, String> {
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut answers: mpsc::Receiver<(Answer, MemoryPermit)>,
+    memory: &MemoryBudget,
 ) -> Result<(), String> {
     while let Some((answer, permit)) = answers.recv().await {
         let Some(answer) = answer.await else { continue };
-        let sent = async {
-            writer.write_all(&answer.bytes).await?;
-            writer.flush().await
-        };
-        match timeout(REPLY_DEADLINE, sent).await {
-            Ok(Ok(())) => drop(permit),
+        drop(permit);
+        let sent = timeout(REPLY_DEADLINE, send(&mut writer, &answer.bytes, memory)).await;
+        match sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                return Err("it does not read its responses".to_owned());
+            }
             // The client has disconnected.
-            Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err("it does not receive its answers".to_owned()),
+            Err(_) => return Ok(()),
         }
     }
     // A client that sees the end knows that it got everything.
     let _ = writer.shutdown().await;
     Ok(())
+}
+
+/// Sends a response. Times out if the client stalls while others wait for memory.
+async fn send(
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut response: &[u8],
+    memory: &MemoryBudget,
+) -> std::io::Result<()> {
+    while !response.is_empty() {
+        let stalled = async {
+            sleep(STALL_TIME).await;
+            memory.stalled().await;
+        };
+        let written = tokio::select! {
+            biased;
+            written = writer.write_buf(&mut response) => written?,
+            () = stalled => return Err(ErrorKind::TimedOut.into()),
+        };
+        if written == 0 {
+            return Err(ErrorKind::WriteZero.into());
+        }
+    }
+    writer.flush().await
 }

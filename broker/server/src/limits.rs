@@ -113,6 +113,16 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Time limit of an upload.
 pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);
 
+/// Time for a Kafka client to authenticate, and for an HTTP client to send a signed body.
+pub(crate) const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
+/// Maximum bytes of all HTTP bodies whose signature is not verified yet.
+pub(crate) const UNAUTHENTICATED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum size of a Kafka request before authentication, and of the console's sign-in form.
+pub(crate) const HANDSHAKE_BYTES_MAX: usize = 8 * 1024;
+/// Maximum Kafka connections that have not authenticated.
+pub(crate) const KAFKA_HANDSHAKES_MAX: usize = 512;
+/// Maximum requests of a Kafka connection before authentication.
+pub(crate) const KAFKA_HANDSHAKE_REQUESTS_MAX: usize = 16;
 /// Maximum size of a request of a Kafka client.
 pub(crate) const KAFKA_REQUEST_BYTES_MAX: usize = PRODUCE_CLIENT_BYTES_MAX;
 /// Maximum requests of a Kafka client that wait for their turn or their answer.

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 /// How long others wait before a frame is given up, and how long that has been arriving at least.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -109,6 +109,13 @@ impl Memory {
 }
 
 impl MemoryBudget {
+    /// Reports a stalled client. Resolves when it must be disconnected because others wait for memory.
+    pub(crate) async fn stalled(&self) {
+        let mut permit = self.permit();
+        permit.grow(0, 1).await;
+        permit.given_up().await;
+    }
+
     /// A permit for nothing yet.
     pub(crate) fn permit(&self) -> MemoryPermit {
         MemoryPermit {
@@ -126,6 +133,8 @@ impl MemoryPermit {
     /// Waits until it is free; returns whether it had to.
     pub(crate) async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
         let mut has_waited = false;
+        // Not restarted when memory is freed: under load, some always is.
+        let mut deadline = None;
         while !self.try_grow(bytes, missing) {
             has_waited = true;
             let memory = self.budget.memory.clone();
@@ -134,7 +143,9 @@ impl MemoryPermit {
             if self.try_grow(bytes, missing) {
                 break;
             }
-            if timeout(PATIENCE, freed).await.is_err() {
+            let until = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+            if timeout_at(until, freed).await.is_err() {
+                deadline = None;
                 memory.ledger().give_up_slowest(Instant::now());
             }
         }

@@ -65,8 +65,8 @@ impl Broker for Standalone {
         Some(Principal::Operator)
     }
 
-    fn reserve(&self, _: usize) -> Later<'_, Box<dyn Reserved>> {
-        Box::pin(async { Box::new(Unrestricted) as _ })
+    fn reservation(&self) -> Box<dyn Reserved> {
+        Box::new(Unrestricted)
     }
 }
 
@@ -74,5 +74,9 @@ impl Broker for Standalone {
 struct Unrestricted;
 
 impl Reserved for Unrestricted {
+    fn grow(&mut self, _: usize) -> Later<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn shrink(&mut self, _: usize) {}
 }

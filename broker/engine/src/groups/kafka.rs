@@ -5,12 +5,28 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_model::GroupName;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout_at;
 
 use super::classic::Classic;
 use super::member::{Join, Joined, MemberError};
 use super::{Group, SESSION};
 use crate::{Engine, Error};
+
+/// The memory of a protocol or a topic of a member, without its text.
+const ENTRY_BYTES: usize = 64;
+
+/// An assignment with its share of the memory for members.
+struct Assignment {
+    bytes: Vec<u8>,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Assignment {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 impl Group {
     /// Asks until there is an answer. Meanwhile the member counts as alive.
@@ -51,16 +67,23 @@ impl Group {
 }
 
 impl Engine {
+    /// Reserves memory for the metadata or assignments of members.
+    fn member_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, MemberError> {
+        let kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
+        Arc::clone(&self.groups().room).try_acquire_many_owned(kib).map_err(|_| MemberError::Full)
+    }
+
     /// Joins a group with Kafka's protocol. Waits until its next generation has formed.
     ///
     /// # Errors
     /// [`Error::Member`].
     pub async fn join_group(&self, group: &GroupName, join: Join) -> Result<Joined, Error> {
         let group = self.groups().get(group)?;
+        // The topics are also kept in parsed form.
+        let entries = join.protocols.len() + join.topics().len();
+        let names = join.protocol_type.len() + join.instance.as_ref().map_or(0, String::len);
         let bytes: usize = join.protocols.iter().map(|(name, it)| name.len() + it.len()).sum();
-        let room = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.groups().room).try_acquire_many_owned(room);
-        let room = Some(room.map_err(|_| MemberError::Full)?);
+        let room = Some(self.member_memory(bytes + names + entries * ENTRY_BYTES)?);
         // Copied, because they would keep the whole request in memory.
         let copied = |(name, it): (String, Bytes)| (name, Bytes::copy_from_slice(&it));
         let protocols = join.protocols.into_iter().map(copied).collect();
@@ -81,8 +104,12 @@ impl Engine {
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, Error> {
         let group = self.groups().get(group)?;
-        let copied = |(id, it): (String, Bytes)| (id, Bytes::copy_from_slice(&it));
-        let assignments = assignments.into_iter().map(copied).collect();
+        let copied = |(id, assignment): (String, Bytes)| {
+            let _memory = self.member_memory(assignment.len())?;
+            Ok((id, Bytes::from_owner(Assignment { bytes: assignment.to_vec(), _memory })))
+        };
+        let assignments =
+            assignments.into_iter().map(copied).collect::<Result<_, MemberError>>()?;
         group.change(|classic, now| classic.sync(now, (member, generation), assignments))?;
         group.wait(|classic, now| classic.synced(now, member, generation)).await
     }

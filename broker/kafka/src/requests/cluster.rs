@@ -22,75 +22,85 @@ use crate::session::{self, Place, Session};
 
 /// How long a new topic of another shard may take to be known here.
 const NEWS_WAIT: Duration = Duration::from_millis(1500);
+/// The memory for the metadata of a partition before it is encoded.
+const PARTITION_BYTES: usize = 160;
 
 pub(crate) async fn metadata(
     session: &mut Session,
     version: i16,
     request: MetadataRequest,
 ) -> MetadataResponse {
-    let nodes = session.nodes();
-    let names = request.topics.filter(|names| version > 0 || !names.is_empty());
-    let topics = match names {
+    let places = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
+        None if !session.is_authenticated() => Vec::new(),
         None => {
-            let mut topics = session.topics();
-            topics.retain(|name, _| session.sees(name));
-            topics.iter().map(|(name, place)| described(&nodes, name, *place)).collect()
+            let visible = session.topics().into_iter().filter(|(name, _)| session.sees(name));
+            visible.map(|(name, place)| (name.to_string(), Ok(place))).collect()
         }
         Some(names) => {
-            let mut topics = Vec::new();
+            let mut places = Vec::new();
             // Each once, however often it is named.
             let names: BTreeSet<String> = names.into_iter().filter_map(|it| it.name).collect();
             let until = Instant::now() + NEWS_WAIT;
             for name in names {
                 // Before version 4, missing topics are always created.
-                let creates = version < 4 || request.creates;
-                topics.push(one_topic(session, &nodes, name, creates, until).await);
+                let place = locate(session, &name, version < 4 || request.creates, until).await;
+                places.push((name, place));
             }
-            topics
+            places
         }
     };
+    let found = places.iter().flat_map(|(_, place)| place);
+    let partitions: usize = found.map(|place| place.partitions as usize).sum();
+    session.reserve(partitions * PARTITION_BYTES).await;
+    let nodes = session.nodes();
+    let describe = |(name, place)| match place {
+        Ok(place) => described(&nodes, name, place),
+        Err(error) => TopicMetadata { error, name, ..TopicMetadata::default() },
+    };
+    let topics = places.into_iter().map(describe).collect();
     let node =
         |it: session::Node| Node { id: it.id, host: it.host, port: it.port.into(), rack: None };
     MetadataResponse {
         throttle_ms: 0,
         controller: owner(&nodes, ShardId::FIRST),
         brokers: nodes.into_iter().map(node).collect(),
-        cluster: Some(session.engine().recovered().cluster.to_string()),
+        cluster: session
+            .is_authenticated()
+            .then(|| session.engine().recovered().cluster.to_string()),
         topics,
         operations: NO_OPERATIONS,
     }
 }
 
-async fn one_topic(
+/// The place of a topic, or the error code.
+async fn locate(
     session: &Session,
-    nodes: &[session::Node],
-    name: String,
+    name: &str,
     creates: bool,
     until: Instant,
-) -> TopicMetadata {
-    let refused = |name, error| TopicMetadata { error, name, ..TopicMetadata::default() };
-    let Ok(topic) = name.parse::<TopicName>() else { return refused(name, INVALID_TOPIC) };
+) -> Result<Place, i16> {
+    let Ok(topic) = name.parse::<TopicName>() else { return Err(INVALID_TOPIC) };
     if !session.sees(&topic) {
-        return refused(name, TOPIC_AUTHORIZATION_FAILED);
+        return Err(TOPIC_AUTHORIZATION_FAILED);
     }
     if let Some(place) = session.place_here(&topic) {
-        return described(nodes, &topic, place);
+        return Ok(place);
     }
     let creates = creates && session.allows(Right::Produce, &topic);
     if creates && session.engine().require_first_shard().is_ok() {
         match session.engine().topic_or_new(&topic).await {
             Err(Error::OtherShard { .. }) => {}
-            Err(error) => return refused(name, error::of_engine(&error)),
+            Err(error) => return Err(error::of_engine(&error)),
             Ok(_) => {}
         }
     }
     match find(session, &topic, until).await {
-        Some(place) => described(nodes, &topic, place),
+        Some(place) => Ok(place),
         None if creates => match session.engine().topic_or_new(&topic).await {
-            Ok(_) => refused(name, LEADER_NOT_AVAILABLE),
-            Err(error) => refused(name, error::of_engine(&error)),
+            Ok(_) => Err(LEADER_NOT_AVAILABLE),
+            Err(error) => Err(error::of_engine(&error)),
         },
-        None => refused(name, UNKNOWN_TOPIC_OR_PARTITION),
+        None => Err(UNKNOWN_TOPIC_OR_PARTITION),
     }
 }
 
@@ -114,7 +124,7 @@ fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
 /// A topic, which the owner of its shard leads.
 fn described(
     nodes: &[session::Node],
-    topic: &TopicName,
+    name: String,
     Place { partitions, shard, id }: Place,
 ) -> TopicMetadata {
     let leader = owner(nodes, shard);
@@ -130,7 +140,7 @@ fn described(
     };
     TopicMetadata {
         error: NONE,
-        name: topic.to_string(),
+        name,
         id: u128::from(id) << 64 | u128::from(id),
         is_internal: false,
         partitions: (0..partitions).map(partition).collect(),

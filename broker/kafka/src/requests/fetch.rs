@@ -40,15 +40,16 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
     let until = Instant::now() + wait.min(WAIT_MAX);
     let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(ANSWER_BYTES_MAX);
     let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
+    let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+    let bytes_wanted: usize =
+        partitions.map(|partition| usize::try_from(partition.max_bytes).unwrap_or(0)).sum();
     loop {
         // Before reading, so that no record is missed.
         let mut ends = watched(session, &request);
         let (mut topics, mut left, mut is_failed) = (Vec::new(), bytes_max, false);
         let mut has_some = false;
-        // Without what was reserved before, if there was too little.
-        session.reserved = None;
         if ends.iter().any(|(from, end)| signed(end.borrow().0) > *from) {
-            session.reserved = Some(session.broker.reserve(bytes_max).await);
+            session.reserve(bytes_max.min(bytes_wanted)).await;
         }
         for FetchTopic { name, partitions } in &request.topics {
             let found = topic(session, name, Right::Consume);
@@ -65,9 +66,9 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
             }
             topics.push(FetchedTopic { name: name.clone(), partitions: fetched });
         }
-        match &mut session.reserved {
-            Some(memory) if has_some => memory.shrink(bytes_max - left),
-            _ => session.reserved = None,
+        match has_some {
+            true => session.reserve(bytes_max - left).await,
+            false => session.release_response().await,
         }
         let has_enough = bytes_max - left >= bytes_min || is_failed;
         if has_enough || ends.is_empty() || timeout_at(until, any_changed(&mut ends)).await.is_err()

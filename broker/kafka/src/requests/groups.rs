@@ -1,5 +1,6 @@
 //! Membership in groups.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use logmill_engine::{ClassicGroup, Error, Join, Joined, MemberError};
@@ -229,8 +230,10 @@ pub(crate) async fn describe_groups(
         }
     };
     let mut groups = Vec::new();
-    for name in request.groups {
-        groups.push(describe(name));
+    // Each once: a repeated name would multiply the metadata of its members.
+    let mut seen = HashSet::new();
+    for name in request.groups.iter().filter(|name| seen.insert(*name)) {
+        groups.push(describe(name.clone()));
         // Others have their turn.
         yield_now().await;
     }

@@ -79,25 +79,30 @@ pub(crate) async fn offset_fetch(
         Ok(group) => committed(session, &group).await,
         Err(error) => Err(error),
     };
-    let (error, committed) = match committed {
+    let (error, mut committed) = match committed {
         Ok(committed) => (NONE, committed),
         Err(error) => (error, BTreeMap::new()),
     };
     let wanted = request.topics.unwrap_or_else(|| {
         let mut topics = BTreeMap::<String, Vec<i32>>::new();
         for (topic, partition) in committed.keys() {
-            topics.entry(topic.clone()).or_default().push(*partition);
+            topics.entry(topic.to_string()).or_default().push(*partition);
         }
         topics.into_iter().map(|(name, partitions)| TopicPartitions { name, partitions }).collect()
     });
     let topics = wanted.into_iter().map(|TopicPartitions { name, partitions }| {
+        let topic = name.parse::<TopicName>().ok();
         let fetched = |partition| {
-            let found = committed.get(&(name.clone(), partition));
+            let found =
+                topic.as_ref().and_then(|topic| committed.get_mut(&(topic.clone(), partition)));
             OffsetFetchedPartition {
                 partition,
-                offset: found.and_then(|it| it.offset).map_or(-1, |it| signed(it.0)),
+                offset: found.as_ref().and_then(|it| it.offset).map_or(-1, |it| signed(it.0)),
                 leader_epoch: NO_EPOCH,
-                metadata: Some(found.map(|it| it.metadata.clone()).unwrap_or_default()),
+                // Moved, so that repeating a partition does not multiply it.
+                metadata: Some(
+                    found.map(|offset| std::mem::take(&mut offset.metadata)).unwrap_or_default(),
+                ),
                 error,
             }
         };
@@ -111,11 +116,11 @@ pub(crate) async fn offset_fetch(
 async fn committed(
     session: &Session,
     group: &GroupName,
-) -> Result<BTreeMap<(String, i32), CommittedOffset>, i16> {
+) -> Result<BTreeMap<(TopicName, i32), CommittedOffset>, i16> {
     let committed = session.engine().committed_offsets(group, None).await;
     let committed = committed.map_err(|error| error::of_engine(&error))?.into_iter();
     let visible = committed.filter(|it| session.allows(Right::Consume, &it.partition.topic));
-    let place = |it: &TopicPartition| (it.topic.to_string(), it.partition.cast_signed());
+    let place = |it: &TopicPartition| (it.topic.clone(), it.partition.cast_signed());
     Ok(visible.map(|it| (place(&it.partition), it)).collect())
 }
 

@@ -4,20 +4,22 @@ use bytes::Bytes;
 use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{ProducerStamp, RecordBatch, Refusal, Right, TopicName};
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::{index, signed, topic};
-use crate::codec::Malformed;
 use crate::error::{self, NONE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
 use crate::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest,
     ProduceResponse, ProduceTopic, ProducedPartition, ProducedTopic,
 };
-use crate::records::{Produced, read_batch};
+use crate::records::{Produced, is_compressed, read_batch};
 use crate::session::Session;
 
-/// Batches of up to this size are translated on the reading task, since that takes microseconds.
+/// Uncompressed batches of up to this size are translated on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// Permits to translate other batches. Each may decompress to the size of a commit.
+static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
 
 /// The result of a batch: durable, or an error with its text.
 type Outcome = Result<Ack, (i16, String)>;
@@ -25,9 +27,8 @@ type Outcome = Result<Ack, (i16, String)>;
 /// Fixes the order of the batches. The future has the answer when they are durable; None if the client wants none.
 pub(crate) async fn produce(
     session: &mut Session,
-    _: i16,
     request: ProduceRequest,
-) -> Result<impl Future<Output = Option<ProduceResponse>> + Send + use<>, Malformed> {
+) -> impl Future<Output = Option<ProduceResponse>> + Send + use<> {
     let has_transaction = request.transaction.is_some();
     let mut pending = Vec::new();
     for ProduceTopic { name, partitions } in request.topics {
@@ -41,11 +42,11 @@ pub(crate) async fn produce(
                 Ok(topic) => append(session.engine_of(topic), topic, partition, records).await,
                 Err(error) => Err((*error, String::new())),
             };
-            of_topic.push((partition, appended));
+            of_topic.push((partition, appended.map(Box::pin)));
         }
         pending.push((name, of_topic));
     }
-    Ok(async move {
+    async move {
         let mut topics = Vec::new();
         for (name, of_topic) in pending {
             let mut partitions = Vec::new();
@@ -59,7 +60,7 @@ pub(crate) async fn produce(
             topics.push(ProducedTopic { name, partitions });
         }
         (request.acks != 0).then_some(ProduceResponse { topics, throttle_ms: 0 })
-    })
+    }
 }
 
 fn answered(partition: i32, outcome: Outcome) -> ProducedPartition {
@@ -79,9 +80,10 @@ async fn append(
     records: Option<Bytes>,
 ) -> Result<impl Future<Output = Outcome> + Send + use<>, (i16, String)> {
     let (records, now) = (records.unwrap_or_default(), engine.now());
-    let read = match records.len() <= INLINE_BYTES_MAX {
+    let read = match records.len() <= INLINE_BYTES_MAX && !is_compressed(&records) {
         true => read_batch(&records, now),
         false => {
+            let _permit = TRANSLATIONS.acquire().await;
             let read = spawn_blocking(move || read_batch(&records, now)).await;
             read.map_err(|_| failed(&Error::ShuttingDown))?
         }
