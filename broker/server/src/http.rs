@@ -24,6 +24,7 @@
 //!   **does nothing before** it has found out. Then it calls [`Visitor::admit`], which gives the connection its place.
 //!
 //! Read a body with [`body::receive`] alone: it bounds the body, and takes its memory from the budget of who sends it.
+//! If authentication needs the body, use [`body::receive_signed`].
 
 mod body;
 mod client;

@@ -33,6 +33,8 @@ pub(crate) struct Process {
     produce_memory: Memory,
     upload_memory: Memory,
     answer_memory: Memory,
+    /// For HTTP bodies whose signature is not verified yet.
+    pub(crate) unauthenticated_memory: Memory,
     phase: watch::Receiver<Phase>,
     shards: watch::Sender<BTreeMap<ShardId, Arc<Broker>>>,
     /// Why shards can't be opened here that should be.
@@ -66,6 +68,10 @@ impl Process {
             produce_memory: Memory::new(settings.half_memory(), limits::PRODUCE_CLIENT_BYTES_MAX),
             upload_memory: Memory::new(limits::UPLOAD_BYTES_MAX, limits::UPLOAD_BYTES_MAX),
             answer_memory: Memory::new(limits::ANSWER_BYTES_MAX, limits::ANSWER_BYTES_MAX),
+            unauthenticated_memory: Memory::new(
+                limits::UNAUTHENTICATED_BYTES_MAX,
+                limits::SQS_REQUEST_BYTES_MAX,
+            ),
             phase,
             shards: watch::Sender::default(),
             failures: Mutex::default(),

@@ -13,6 +13,10 @@ use crate::requests::{moves, queues, receive, send, settle, tags};
 use crate::settings::{ACCOUNT, Queue, name_of};
 use crate::{Error, Kind};
 
+/// The most values in a request; a full batch has about 500. A decoded value can take a hundred times
+/// its encoded size.
+const VALUES_MAX: usize = 4096;
+
 /// Whether a client has a right on a topic.
 type Allows = dyn Fn(Right, &TopicName) -> bool + Send + Sync;
 
@@ -91,8 +95,28 @@ impl Api {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    if body.len() > VALUES_MAX && separators(body) > VALUES_MAX {
+        let text = format!("bad request: it has more than {VALUES_MAX} JSON values");
+        return Err(Error::new(Kind::BadJson, text));
+    }
     let bad = |error| Error::new(Kind::BadJson, format!("bad request: {error}"));
     serde_json::from_slice(if body.is_empty() { b"{}" } else { body }).map_err(bad)
+}
+
+/// Counts the commas outside strings.
+fn separators(json: &[u8]) -> usize {
+    let mut bytes = json.iter();
+    let mut is_string = false;
+    let mut count = 0;
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => drop(bytes.next()),
+            b'"' => is_string = !is_string,
+            b',' if !is_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 fn json(answer: &impl Serialize) -> Result<Vec<u8>, Error> {

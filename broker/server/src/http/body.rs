@@ -8,6 +8,7 @@ use logmill_wire::{ErrorCode, Fault};
 use tokio::time::timeout;
 
 use super::Failure;
+use super::client::Visitor;
 use crate::limits;
 use crate::memory_budget::{MemoryBudget, MemoryPermit};
 
@@ -30,6 +31,27 @@ pub(crate) async fn receive(
     let arrived = timeout(limits::FRAME_DEADLINE, collect(&mut body, expected, max, &mut permit));
     let bytes = arrived.await.map_err(|_| slow())??;
     Ok((bytes, permit))
+}
+
+/// Receives a signed body under the budget and deadline for unauthenticated clients. After `verify`
+/// has accepted it, its memory moves to the sender's budget.
+///
+/// # Errors
+/// As [`receive`], or those of `verify`.
+pub(super) async fn receive_signed<T, E: From<Failure>>(
+    body: Body,
+    max: usize,
+    visitor: &Visitor,
+    verify: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> Result<(T, (Bytes, MemoryPermit)), E> {
+    let budget = visitor.unauthenticated_memory();
+    let received = timeout(limits::AUTHENTICATION_DEADLINE, receive(body, max, &budget)).await;
+    let (bytes, _unverified) = received.map_err(|_| slow())??;
+    let verified = verify(&bytes)?;
+    visitor.stay()?;
+    let mut permit = visitor.memory().permit();
+    permit.grow(bytes.len(), 0).await;
+    Ok((verified, (bytes, permit)))
 }
 
 async fn collect(

@@ -17,9 +17,9 @@ use super::connections::Peer;
 use super::{Exposure, Failure, Started};
 use crate::access::Access;
 use crate::broker::Broker;
-use crate::fault;
 use crate::memory_budget::MemoryBudget;
 use crate::process::{Owner, Process};
+use crate::{admission, fault};
 
 /// Who sends a request. Nobody has checked that.
 #[derive(Clone)]
@@ -126,6 +126,11 @@ impl Visitor {
     /// The memory for its answers.
     pub(crate) fn answers(&self) -> &MemoryBudget {
         &self.peer.memory(&self.process).1
+    }
+
+    /// The memory for a body that must be read before its signature can be verified.
+    pub(super) fn unauthenticated_memory(&self) -> MemoryBudget {
+        self.process.unauthenticated_memory.of_client(admission::host(self.peer.address.ip()))
     }
 
     /// Whether its requests come through a proxy.

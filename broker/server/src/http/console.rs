@@ -12,7 +12,7 @@ mod session;
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
     X_FRAME_OPTIONS,
@@ -24,6 +24,7 @@ use axum::{Extension, Router};
 
 use super::{Endpoint, no_such_path};
 use crate::config::ConsoleMode;
+use crate::limits;
 
 /// Scripts and styles come from the broker alone, and nothing leaves the page for another host.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
@@ -37,6 +38,7 @@ pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
     let sign_in = Router::new()
         .route("/sign-in", get(session::show).post(session::sign_in))
         .route("/sign-out", post(session::sign_out))
+        .layer(DefaultBodyLimit::max(limits::HANDSHAKE_BYTES_MAX))
         .layer(Extension(Arc::clone(endpoint)));
     let all = pages.merge(sign_in).route_layer(from_fn(uncached));
     let all = all.merge(logmill_console::assets()).route_layer(from_fn(protected));

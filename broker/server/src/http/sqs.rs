@@ -11,9 +11,10 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use bytes::Bytes;
 use logmill_engine::{Engine, Error as EngineError};
+use logmill_model::QueuePoll;
 use logmill_sqs::{Api, Caller, Error, Kind, Signature};
 
-use super::body::receive;
+use super::body::{receive, receive_signed};
 use super::client::{Client, Visitor};
 use super::guard::FORWARDED_HOST;
 use crate::access::Access;
@@ -113,14 +114,23 @@ async fn handle(
     let signature = Signature::read(&head.headers, engine.now())?;
     // Before the body, so that only those with a key can send a large one.
     let key = signature.as_ref().map(|it| key_of(&engine, it)).transpose()?;
-    let (body, _memory) = receive(body, limits::SQS_REQUEST_BYTES_MAX, visitor.memory()).await?;
-    let client = match signature.as_ref().zip(key) {
+    let max = limits::SQS_REQUEST_BYTES_MAX;
+    let (client, (body, _memory)) = match signature.as_ref().zip(key) {
         Some((signature, (access, secret))) => {
-            signature.check(&secret, &head, &body)?;
-            visitor.admit(access)?
+            let verify = |body: &[u8]| {
+                signature.check(&secret, &head, body)?;
+                Ok::<_, Refused>(visitor.admit(access)?)
+            };
+            receive_signed(body, max, visitor, verify).await?
         }
-        None => visitor.sign_in(&head.headers).await?,
+        None => {
+            (visitor.sign_in(&head.headers).await?, receive(body, max, visitor.memory()).await?)
+        }
     };
+    if operation == "ReceiveMessage" {
+        // Leases nothing while the response would not fit. A long poll holds no memory.
+        client.answers().permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+    }
     let region = signature.map_or_else(|| REGION.to_owned(), |it| it.region);
     let access = client.access.clone();
     let caller = Caller {

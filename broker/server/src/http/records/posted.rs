@@ -8,7 +8,7 @@
 
 use axum::http::header::{CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
-use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{Header, Idempotency, Pointer, Record, Timestamp, record_from_json};
 
 use super::{cloud_events, number, parameters};
@@ -148,6 +148,16 @@ pub(super) fn read(
         return Err(Failure::bad(text));
     }
     let trace = headers.get(TRACE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    let shared = parameters
+        .headers
+        .iter()
+        .map(|header| size_of::<Header>() + header.name.len() + header.value.len());
+    let shared = shared.sum::<usize>() + trace.as_ref().map_or(0, Bytes::len);
+    if shared * records.len() > COMMIT_BYTES_MAX {
+        return Err(Failure::bad(
+            "the request's headers are too large to add to each record; send fewer records",
+        ));
+    }
     for record in &mut records {
         record.key = key.clone().or_else(|| record.key.take());
         record.headers.extend(parameters.headers.iter().cloned());

@@ -15,19 +15,22 @@ use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{BatchBuilder, Header, Offset, Right, Timestamp, TopicName, partition_of_key};
 use logmill_wire::{ErrorCode, Fault};
 use serde::Serialize;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::posted::Form;
 use super::{posted, topic_of};
 use crate::http::Failure;
-use crate::http::body::receive;
+use crate::http::body::{receive, receive_signed};
 use crate::http::client::Visitor;
 use crate::http::signature::{Delivery, is_signed, verify};
 use crate::{fault, metrics};
 
 /// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// Permits to parse larger bodies. Each takes several times its size.
+static PARSERS: Semaphore = Semaphore::const_new(2);
 
 /// Spreads the records without a key.
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -46,25 +49,30 @@ pub(super) async fn produce(
         client.access.require(Right::Produce, &topic)?;
     }
     let max = Form::of(&head.headers).bytes_max();
-    let (body, mut memory) = receive(body, max, visitor.memory()).await?;
+    let (signed, (body, mut memory)) = match is_signed {
+        true => {
+            // Reported after the body, so that the sender is ready to read a redirect.
+            let broker = visitor.shard_of(&topic).await;
+            let verify =
+                |body: &[u8]| check_signature(&broker?.engine, &topic, &head.headers, body);
+            let (delivery, received) = receive_signed(body, max, &visitor, verify).await?;
+            head.headers.insert(posted::IDEMPOTENCY_KEY, delivery.id);
+            (delivery.headers, received)
+        }
+        false => (Vec::new(), receive(body, max, visitor.memory()).await?),
+    };
     let received = Instant::now();
     let broker = visitor.shard_of(&topic).await?;
     let engine = &broker.engine;
-    let signed = match is_signed {
-        true => {
-            let delivery = check_signature(engine, &topic, &head.headers, &body)?;
-            visitor.stay()?;
-            head.headers.insert(posted::IDEMPOTENCY_KEY, delivery.id);
-            delivery.headers
-        }
-        false => Vec::new(),
-    };
     let partitions = engine.partition_count(&topic).await.map_err(|it| engine.located(it))?;
     let (now, is_small) = (engine.now(), body.len() <= INLINE_BYTES_MAX);
     let prepare = move || Batches::of(&head, &body, signed, partitions, now);
     let Batches { batches, is_list } = match is_small {
         true => prepare()?,
-        false => spawn_blocking(prepare).await.map_err(|_| fault::shutting_down())??,
+        false => {
+            let _permit = PARSERS.acquire().await;
+            spawn_blocking(prepare).await.map_err(|_| fault::shutting_down())??
+        }
     };
     // The records were copied.
     let bytes = batches.iter().map(|it| it.batch.bytes().len()).sum();
