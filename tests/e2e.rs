@@ -14,6 +14,7 @@ mod e2e {
     mod bench;
     mod bindings;
     mod breaker;
+    mod budgets;
     mod claims;
     mod cluster;
     mod compression;

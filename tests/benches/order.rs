@@ -14,7 +14,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use logmill_benches::measure;
-use logmill_engine::Engine;
+use logmill_engine::{Engine, Principal};
 use logmill_model::{
     BatchBuilder, DeployRequest, DeploymentName, Order, Record, StartPosition, TopicPolicy, World,
 };
@@ -62,13 +62,16 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     let name: DeploymentName = "bench".parse().unwrap();
     let started = Instant::now();
     engine
-        .deploy(DeployRequest {
-            world: Some(World::Consumer),
-            on: Some(vec![measure::topic()]),
-            from: Some(StartPosition::Earliest),
-            order: Some(Order::Key),
-            ..DeployRequest::new(name.clone(), module.digest)
-        })
+        .deploy(
+            &Principal::Operator,
+            DeployRequest {
+                world: Some(World::Consumer),
+                on: Some(vec![measure::topic()]),
+                from: Some(StartPosition::Earliest),
+                order: Some(Order::Key),
+                ..DeployRequest::new(name.clone(), module.digest)
+            },
+        )
         .await
         .unwrap();
     let mut parked = 0;

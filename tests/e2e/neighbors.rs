@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use logmill_tests::{Attack, Broker, Neighbor, get};
+use logmill_tests::kafka::{Connection, record};
+use logmill_tests::{Abuse, Attack, Broker, Neighbor, Protocol, get, sqs};
+use serde_json::json;
 
 use crate::PROGRAM;
 
@@ -24,6 +26,7 @@ const MEMORY: u64 = 900 << 20;
 async fn is_served_during(attacks: &[Attack], memory_max: u64) {
     let broker = Broker::start(PROGRAM).await;
     let mut neighbor = Neighbor::new(&broker).await;
+    broker.run("queue create side --on side").await.ok();
     for attack in attacks {
         attack.prepare(&broker).await;
     }
@@ -38,6 +41,14 @@ async fn is_served_during(attacks: &[Attack], memory_max: u64) {
         let name = || "honest".parse().unwrap();
         soon("a pause", client.admin().pause(name())).await.unwrap();
         soon("going on", client.admin().resume(name())).await.unwrap();
+        let mut kafka = soon("a Kafka connection", Connection::authenticated(&broker, "")).await;
+        assert_eq!(soon("a Kafka produce", kafka.produce("side", &record("v", &[]))).await, 0);
+        assert!(!soon("a Kafka fetch", kafka.fetch("side")).await.is_empty());
+        let receive = json!({"QueueUrl": "side"});
+        assert_eq!(
+            soon("an SQS receive", sqs(&broker, "ReceiveMessage", &receive)).await.status,
+            200
+        );
         assert_eq!(soon("a health check", get(&broker, "/healthz")).await.0, 200);
         assert_eq!(soon("metrics", get(&broker, "/metrics")).await.0, 200);
     }
@@ -88,4 +99,11 @@ async fn large_requests_block_nobody() {
 async fn slow_and_idle_clients_block_nobody() {
     is_served_during(&[Attack::SlowUploads], MEMORY).await;
     is_served_during(&[Attack::IdleHttp], MEMORY).await;
+}
+
+#[tokio::test]
+async fn hostile_tcp_clients_block_nobody() {
+    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs] {
+        is_served_during(&Abuse::ALL.map(|abuse| Attack::Tcp(protocol, abuse)), MEMORY).await;
+    }
 }

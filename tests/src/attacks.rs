@@ -1,5 +1,7 @@
 //! Clients and modules that take more than their share, to test that others are still served.
 
+mod tcp;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::{Connector, RawConnection, RawStream, encoded, guest, pause, record};
+pub use tcp::{Abuse, Protocol};
 
 /// The topic that clients attack.
 const TOPIC: &str = "attacked";
@@ -48,10 +51,12 @@ pub enum Attack {
     EndlessRouter,
     /// 16 subscriptions with a filter that computes forever.
     EndlessFilter,
+    /// A connection-level attack on a TCP listener.
+    Tcp(Protocol, Abuse),
 }
 
 impl Attack {
-    /// All of them.
+    /// All of them, except the combinations of [`Attack::Tcp`].
     pub const ALL: [Self; 12] = [
         Self::Unfinished(1),
         Self::Unfinished(1_900_000),
@@ -70,7 +75,10 @@ impl Attack {
     /// Creates what it needs.
     pub async fn prepare(self, broker: &Connector) {
         match self {
-            Self::Unfinished(_) | Self::Traces | Self::UnreadSubscriptions => {
+            Self::Unfinished(_)
+            | Self::Traces
+            | Self::UnreadSubscriptions
+            | Self::Tcp(_, Abuse::UnreadRecords) => {
                 if broker.logmill(&["topic", "describe", TOPIC]).await.code == Some(0) {
                     return;
                 }
@@ -83,13 +91,16 @@ impl Attack {
                 for _ in 0..150 {
                     producer.send_batch(0, batch.clone()).await.unwrap().wait().await.unwrap();
                 }
+                if matches!(self, Self::Tcp(Protocol::Sqs, _)) {
+                    broker.run("queue create attacked --on attacked").await.ok();
+                }
                 if self == Self::Traces {
                     let component = guest("hostile").await;
                     broker.deploy("traced", World::Consumer, &component, "--on attacked").await;
                     broker.settled("traced").await;
                 }
             }
-            Self::UnreadAnswers => {
+            Self::UnreadAnswers | Self::Tcp(Protocol::Kafka, Abuse::UnreadLists) => {
                 for number in 0..20 {
                     broker.create_topic(&format!("long-{number}"), PARTITIONS).await;
                 }
@@ -117,7 +128,7 @@ impl Attack {
                 broker.deploy(name, world, &guest("hostile").await, flags).await;
                 broker.running(name).await;
             }
-            Self::NoHello | Self::SlowUploads | Self::IdleHttp => {}
+            Self::NoHello | Self::SlowUploads | Self::IdleHttp | Self::Tcp(..) => {}
         }
     }
 
@@ -137,6 +148,9 @@ impl Attack {
                     tasks.spawn(repeat(broker, first, unread_subscriptions))
                 }
                 Self::SlowUploads => tasks.spawn(repeat(broker, first, slow_upload)),
+                Self::Tcp(protocol, abuse) => {
+                    tasks.spawn(tcp::attack(broker, protocol, abuse, first))
+                }
                 Self::NoHello => tasks.spawn(say_nothing(broker, first)),
                 Self::Loops => tasks.spawn(produce_loops(broker, format!("loops-{number}"))),
                 Self::Traces => tasks.spawn(trace(broker)),
@@ -171,6 +185,7 @@ impl Attack {
             Self::EndlessRouter | Self::EndlessFilter => 16,
             Self::Traces => 20,
             Self::IdleHttp => 64,
+            Self::Tcp(_, abuse) => abuse.connections(),
             Self::NoHello => 300,
         }
     }

@@ -35,7 +35,7 @@ mod rng;
 mod small_disk;
 mod tools;
 
-pub use attacks::Attack;
+pub use attacks::{Abuse, Attack, Protocol};
 pub use broker::{Broker, Exit, START_TIME_VARIABLE, Setup, memory_of};
 pub use cluster::Cluster;
 pub use connector::Connector;

@@ -142,7 +142,7 @@ fn members_need_a_common_protocol_and_an_id_if_they_ask_for_one() {
 #[test]
 fn an_assignment_that_lies_about_its_size_has_no_partitions() {
     let assignment = Bytes::from_static(b"\0\0\0\0\0\x01\0\x01t\0\0\0\x02\0\0\0\x03\0\0\0\x04");
-    let expected = [("t".to_owned(), 3), ("t".to_owned(), 4)];
+    let expected = [3, 4].map(|partition| ("t".parse().unwrap(), partition));
     assert_eq!(assigned_partitions(assignment.clone()), expected);
     for end in 0..assignment.len() {
         assert!(assigned_partitions(assignment.slice(..end)).len() < 2);

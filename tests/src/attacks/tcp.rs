@@ -1,0 +1,124 @@
+//! The connection-level attacks, for the listeners on TCP.
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+use super::{AGAIN, TOPIC};
+use crate::kafka::{self, Api, Connection, fields};
+use crate::{Connector, pause};
+
+/// A protocol on TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// Kafka.
+    Kafka,
+    /// Records over HTTP.
+    Http,
+    /// The SQS API.
+    Sqs,
+}
+
+/// What a hostile connection does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Abuse {
+    /// Sends nothing.
+    Silent,
+    /// Sends most of a large request without valid credentials.
+    Unauthenticated,
+    /// Sends most of a large request with valid credentials.
+    Unfinished,
+    /// Pipelines requests for records and reads no response.
+    UnreadRecords,
+    /// Pipelines requests for a list and reads no response.
+    UnreadLists,
+}
+
+impl Abuse {
+    /// All of them.
+    pub const ALL: [Self; 5] = [
+        Self::Silent,
+        Self::Unauthenticated,
+        Self::Unfinished,
+        Self::UnreadRecords,
+        Self::UnreadLists,
+    ];
+
+    pub(super) fn connections(self) -> usize {
+        match self {
+            Self::Silent => 300,
+            Self::Unauthenticated | Self::Unfinished => 128,
+            Self::UnreadRecords | Self::UnreadLists => 4,
+        }
+    }
+
+    fn kafka(self) -> Vec<u8> {
+        match self {
+            Self::Silent => Vec::new(),
+            Self::Unauthenticated | Self::Unfinished => {
+                fields().i32(2_000_000).raw(&vec![0; 1_900_000]).0
+            }
+            Self::UnreadRecords => kafka::frame(Api::Fetch, 4, &kafka::fetch(TOPIC)).repeat(250),
+            Self::UnreadLists => kafka::frame(Api::Metadata, 1, &fields().i32(-1)).repeat(250),
+        }
+    }
+
+    fn http(self, protocol: Protocol, token: &str) -> Vec<u8> {
+        let credentials = match self {
+            Self::Unauthenticated => "x-hub-signature-256: sha256=00".to_owned(),
+            _ => format!("authorization: Bearer {token}"),
+        };
+        let head = |line: &str, operation: &str, length: usize| {
+            let line = if protocol == Protocol::Sqs { "POST /sqs" } else { line };
+            format!(
+                "{line} HTTP/1.1\r\nhost: localhost\r\n{credentials}\r\nx-amz-target: AmazonSQS.{operation}\r\n\
+                 content-type: application/x-ndjson\r\ncontent-length: {length}\r\n\r\n"
+            )
+        };
+        let text = match self {
+            Self::Silent => String::new(),
+            Self::Unauthenticated | Self::Unfinished => {
+                head(&format!("POST /topics/{TOPIC}/records"), "SendMessage", 2_000_000)
+                    + &" ".repeat(1_900_000)
+            }
+            Self::UnreadRecords => {
+                let body = format!(r#"{{"QueueUrl":"{TOPIC}","MaxNumberOfMessages":10}}"#);
+                let line = format!("GET /topics/{TOPIC}/records?from=earliest");
+                (head(&line, "ReceiveMessage", body.len()) + &body).repeat(250)
+            }
+            Self::UnreadLists => head("GET /metrics", "ListQueues", 0).repeat(250),
+        };
+        text.into_bytes()
+    }
+}
+
+/// Attacks with one connection after another. Drops `first` once the first one is open.
+pub(super) async fn attack(
+    broker: Connector,
+    protocol: Protocol,
+    abuse: Abuse,
+    first: mpsc::Sender<()>,
+) {
+    let mut first = Some(first);
+    let bytes = match protocol {
+        Protocol::Kafka => abuse.kafka(),
+        Protocol::Http | Protocol::Sqs => abuse.http(protocol, broker.token()),
+    };
+    loop {
+        let mut stream = match (protocol, abuse) {
+            (Protocol::Kafka, Abuse::Silent | Abuse::Unauthenticated) => {
+                Connection::open(&broker).await.0
+            }
+            (Protocol::Kafka, _) => Connection::authenticated(&broker, "").await.0,
+            _ => TcpStream::connect(broker.connection().http.as_ref().unwrap()).await.unwrap(),
+        };
+        drop(first.take());
+        // Errors mean that the broker has closed the connection.
+        let _ = stream.write_all(&bytes).await;
+        match abuse {
+            Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
+            _ => drop(stream.read_u8().await),
+        }
+        pause(10 * AGAIN).await;
+    }
+}
