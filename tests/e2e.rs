@@ -34,6 +34,7 @@ mod e2e {
     mod growth;
     mod http;
     mod kafka;
+    mod kafka_protocol;
     mod languages;
     mod module_test;
     mod monitoring;

@@ -122,7 +122,9 @@ pub use schedule::{
 };
 pub use secret::{SealedSecret, Secret};
 pub use space::{CommitClass, DiskLevel, DiskUsage};
-pub use topic::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy};
+pub use topic::{
+    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
+};
 pub use trace::{
     DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
     TracedVerdict, Waiting,

@@ -27,6 +27,24 @@ pub struct TopicPolicy {
     /// What happens to a record that has expired before a consumer has handled it.
     #[serde(skip_serializing_if = "OnExpired::is_default")]
     pub on_expired: OnExpired,
+    /// How a Kafka client configured compaction. It has no effect on the log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kafka_cleanup: Option<KafkaCleanup>,
+}
+
+/// The part of Kafka's `cleanup.policy` that the other settings of a compacted topic cannot express.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KafkaCleanup {
+    /// `compact`: the limits are stored and reported, but apply only once `delete` is added.
+    Compact {
+        /// `retention.ms`; None is unlimited.
+        inactive_time_ms: Option<u64>,
+        /// `retention.bytes`; None is unlimited.
+        inactive_bytes: Option<u64>,
+    },
+    /// `compact,delete`: limits apply as soon as they are set.
+    CompactAndDelete,
 }
 
 named_enum! {
@@ -124,6 +142,9 @@ impl TopicPolicy {
     pub fn changed(self, change: &PolicyChange) -> Result<Self, Error> {
         let limit =
             |change: Option<RetentionLimit>, before| change.map_or(before, RetentionLimit::value);
+        let keeps_cleanup = change.compact.is_none()
+            && change.retention_time_ms.is_none()
+            && change.retention_bytes.is_none();
         let changed = Self {
             retention_time_ms: limit(change.retention_time_ms, self.retention_time_ms),
             retention_bytes: limit(change.retention_bytes, self.retention_bytes),
@@ -134,6 +155,9 @@ impl TopicPolicy {
                 .map_or(self.dedupe_window_ms, DedupeWindow::value),
             ttl_ms: limit(change.ttl_ms, self.ttl_ms),
             on_expired: change.on_expired.unwrap_or(self.on_expired),
+            kafka_cleanup: change
+                .kafka_cleanup
+                .or_else(|| self.kafka_cleanup.filter(|_| keeps_cleanup)),
         };
         changed.check()
     }
@@ -152,6 +176,7 @@ impl TopicPolicy {
             ),
             ttl_ms: Some(limit(self.ttl_ms)),
             on_expired: Some(self.on_expired),
+            kafka_cleanup: self.kafka_cleanup,
         }
     }
 }
@@ -185,6 +210,9 @@ pub struct PolicyChange {
     /// See [`TopicPolicy::on_expired`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_expired: Option<OnExpired>,
+    /// See [`TopicPolicy::kafka_cleanup`]. Without it, a change of compaction or retention clears that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kafka_cleanup: Option<KafkaCleanup>,
 }
 
 /// Defines a setting that is a number, or a word for none.

@@ -3,11 +3,13 @@
 //! | Kafka | Logmill |
 //! |---|---|
 //! | `cleanup.policy` | `compact` |
-//! | `retention.ms`, `retention.bytes`; −1 is unlimited | the same |
+//! | `retention.ms`, `retention.bytes`; −1 is unlimited | the same, if `cleanup.policy` includes `delete` |
 //!
-//! Others are accepted and have no effect.
+//! Kafka's other topic settings have no effect, which is logged. Unknown names are rejected.
 
-use logmill_model::{Right, TopicName, TopicPolicy};
+use std::collections::BTreeSet;
+
+use logmill_model::{KafkaCleanup, Right, TopicName, TopicPolicy};
 
 use super::topic;
 use super::topics::{Refused, failed};
@@ -31,13 +33,78 @@ const TEXT: i8 = 2;
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
+/// Kafka's other topic settings, which applications such as Kafka Streams set on their own.
+/// Source: <https://kafka.apache.org/documentation/#topicconfigs>.
+const WITHOUT_EFFECT: &str = "
+    compression.type compression.gzip.level compression.lz4.level compression.zstd.level
+    delete.retention.ms file.delete.delay.ms flush.messages flush.ms
+    follower.replication.throttled.replicas index.interval.bytes
+    leader.replication.throttled.replicas local.retention.bytes local.retention.ms
+    max.compaction.lag.ms max.message.bytes message.downconversion.enable message.format.version
+    message.timestamp.after.max.ms message.timestamp.before.max.ms
+    message.timestamp.difference.max.ms message.timestamp.type min.cleanable.dirty.ratio
+    min.compaction.lag.ms min.insync.replicas preallocate remote.log.copy.disable
+    remote.log.delete.on.disable remote.storage.enable segment.bytes segment.index.bytes
+    segment.jitter.ms segment.ms unclean.leader.election.enable";
+
+/// Cleanup as Kafka models it: the limits exist independently of whether they apply.
+struct Cleanup {
+    compacts: bool,
+    deletes: bool,
+    time_ms: Option<u64>,
+    bytes: Option<u64>,
+}
+
+impl From<&TopicPolicy> for Cleanup {
+    fn from(policy: &TopicPolicy) -> Self {
+        let TopicPolicy {
+            compact: compacts,
+            retention_time_ms: time_ms,
+            retention_bytes: bytes,
+            ..
+        } = *policy;
+        match policy.kafka_cleanup {
+            Some(KafkaCleanup::Compact { inactive_time_ms, inactive_bytes }) => {
+                Self { compacts, deletes: false, time_ms: inactive_time_ms, bytes: inactive_bytes }
+            }
+            Some(KafkaCleanup::CompactAndDelete) => {
+                Self { compacts, deletes: true, time_ms, bytes }
+            }
+            None => {
+                Self { compacts, deletes: !compacts || time_ms.or(bytes).is_some(), time_ms, bytes }
+            }
+        }
+    }
+}
+
+impl Cleanup {
+    fn apply(self, policy: TopicPolicy) -> TopicPolicy {
+        let Self { compacts, deletes, time_ms, bytes } = self;
+        TopicPolicy {
+            compact: compacts,
+            retention_time_ms: time_ms.filter(|_| deletes),
+            retention_bytes: bytes.filter(|_| deletes),
+            kafka_cleanup: compacts.then_some(match deletes {
+                true => KafkaCleanup::CompactAndDelete,
+                false => KafkaCleanup::Compact { inactive_time_ms: time_ms, inactive_bytes: bytes },
+            }),
+            ..policy
+        }
+    }
+}
+
 fn configs_of(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
     let unlimited = |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |it| it.to_string());
-    let cleanup = if policy.compact { "compact" } else { "delete" };
+    let Cleanup { compacts, deletes, time_ms, bytes } = policy.into();
+    let cleanup = match (compacts, deletes) {
+        (true, true) => "compact,delete",
+        (true, false) => "compact",
+        (false, _) => "delete",
+    };
     [
-        ("cleanup.policy", cleanup.to_owned(), policy.compact),
-        ("retention.ms", unlimited(policy.retention_time_ms), policy.retention_time_ms.is_some()),
-        ("retention.bytes", unlimited(policy.retention_bytes), policy.retention_bytes.is_some()),
+        ("cleanup.policy", cleanup.to_owned(), compacts),
+        ("retention.ms", unlimited(time_ms), time_ms.is_some()),
+        ("retention.bytes", unlimited(bytes), bytes.is_some()),
         ("min.insync.replicas", "1".to_owned(), false),
         ("compression.type", "producer".to_owned(), false),
     ]
@@ -45,32 +112,43 @@ fn configs_of(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
 
 /// The policy after these changes; None resets a value.
 pub(super) fn policy_of<'a>(
-    mut policy: TopicPolicy,
+    policy: TopicPolicy,
     configs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Result<TopicPolicy, Refused> {
+    let mut cleanup = Cleanup::from(&policy);
+    let mut without_effect = BTreeSet::new();
     for (name, value) in configs {
-        let limit = || match value.map(str::parse::<i64>) {
-            None => Ok(None),
-            Some(Ok(limit)) => Ok(u64::try_from(limit).ok()),
-            Some(Err(_)) => Err((INVALID_CONFIG, Some(format!("{name} is not a number")))),
+        let invalid = |expected: &str| {
+            (
+                INVALID_CONFIG,
+                Some(format!("{name} must be {expected}, got {:?}", value.unwrap_or_default())),
+            )
+        };
+        let limit = || match value.map(str::trim) {
+            None | Some("-1") => Ok(None),
+            Some(limit) => limit.parse().map(Some).map_err(|_| invalid("a positive number or -1")),
         };
         match name {
             "cleanup.policy" => {
-                policy.compact = match value {
-                    None | Some("delete") => false,
-                    Some("compact" | "compact,delete" | "delete,compact") => true,
-                    Some(_) => {
-                        let text = "cleanup.policy is neither compact nor delete";
-                        return Err((INVALID_CONFIG, Some(text.to_owned())));
-                    }
+                let parts = || value.unwrap_or("delete").split(',').map(str::trim);
+                if !parts().all(|part| matches!(part, "compact" | "delete")) {
+                    return Err(invalid("compact, delete or both"));
                 }
+                cleanup.compacts = parts().any(|part| part == "compact");
+                cleanup.deletes = parts().any(|part| part == "delete");
             }
-            "retention.ms" => policy.retention_time_ms = limit()?,
-            "retention.bytes" => policy.retention_bytes = limit()?,
-            _ => {}
+            "retention.ms" => cleanup.time_ms = limit()?,
+            "retention.bytes" => cleanup.bytes = limit()?,
+            _ if WITHOUT_EFFECT.split_whitespace().any(|known| known == name) => {
+                without_effect.insert(name);
+            }
+            _ => return Err((INVALID_CONFIG, Some(format!("unknown topic setting {name:?}")))),
         }
     }
-    policy.check().map_err(|error| (INVALID_CONFIG, Some(error.to_string())))
+    if !without_effect.is_empty() {
+        tracing::warn!(settings = ?without_effect, "these Kafka topic settings have no effect");
+    }
+    cleanup.apply(policy).check().map_err(|error| (INVALID_CONFIG, Some(error.to_string())))
 }
 
 pub(crate) async fn describe_configs(
@@ -175,9 +253,8 @@ async fn alter(
     }
     let topic = topic(session, name, Right::Admin).map_err(|error| (error, None))?;
     let before = policy(session, &topic)?;
-    let (compact, retention_time_ms, retention_bytes) = (false, None, None);
     let base = match resets {
-        true => TopicPolicy { compact, retention_time_ms, retention_bytes, ..before },
+        true => Cleanup::from(&TopicPolicy::default()).apply(before),
         false => before,
     };
     let configs = configs.iter().map(|(name, value)| (&name[..], value.as_deref()));

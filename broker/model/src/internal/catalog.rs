@@ -224,6 +224,7 @@ mod tests {
             dedupe_window_ms: None,
             ttl_ms: None,
             on_expired: crate::OnExpired::Drop,
+            kafka_cleanup: None,
         };
         let topic = TopicRecord { policy, ..topic };
         let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(topic)));

@@ -72,6 +72,7 @@ impl Flags {
             dedupe_window_ms: dedupe_window,
             ttl_ms: self.ttl,
             on_expired: self.on_expired,
+            kafka_cleanup: None,
         }
     }
 }

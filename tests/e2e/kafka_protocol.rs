@@ -1,0 +1,45 @@
+//! Details of Kafka's protocol that clients depend on, tested with raw requests.
+
+use bytes::Buf as _;
+use logmill_tests::Broker;
+use logmill_tests::kafka::{Api, Connection, fields};
+
+use crate::PROGRAM;
+
+/// A broker with the topic `t`, and a connection to it.
+async fn start() -> (Broker, Connection) {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let kafka = Connection::authenticated(&broker, "").await;
+    (broker, kafka)
+}
+
+#[tokio::test]
+async fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
+    const INVALID_CONFIG: i16 = 40;
+    let (broker, mut kafka) = start().await;
+    let topic = || fields().i32(1).raw(&[2]).string("t");
+    for (name, value, error, retention) in [
+        ("cleanup.policy", "compact", 0, None),
+        ("retention.ms", "12345", 0, None),
+        ("cleanup.policy", "compact,delete", 0, Some(12_345)),
+        ("retention.ms", "-1", 0, None),
+        ("retention.ms", "777", 0, Some(777)),
+        ("retention.ms", "-2", INVALID_CONFIG, Some(777)),
+        ("retension.ms", "1", INVALID_CONFIG, Some(777)),
+        ("cleanup.policy", "compact", 0, None),
+        ("cleanup.policy", "delete", 0, Some(777)),
+    ] {
+        let set = topic().i32(1).string(name).raw(&[0]).string(value).raw(&[0]);
+        let response = kafka.call(Api::IncrementalAlterConfigs, 0, &set).await;
+        let policy = broker.admin().await.topic("t".parse().unwrap()).await.unwrap().policy;
+        assert_eq!(
+            (response.slice(8..).get_i16(), policy.retention_time_ms),
+            (error, retention),
+            "{name}={value}"
+        );
+        let described = kafka.call(Api::DescribeConfigs, 0, &topic().i32(-1)).await;
+        let entry = fields().string(name).string(value).0;
+        assert_eq!(described.windows(entry.len()).any(|bytes| bytes == entry), error == 0);
+    }
+}
