@@ -2,7 +2,7 @@
 
 use bytes::Buf as _;
 use logmill_tests::Broker;
-use logmill_tests::kafka::{Api, Connection, fields};
+use logmill_tests::kafka::{Api, Connection, after_partition, fields, produce, record};
 
 use crate::PROGRAM;
 
@@ -41,5 +41,36 @@ async fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
         let described = kafka.call(Api::DescribeConfigs, 0, &topic().i32(-1)).await;
         let entry = fields().string(name).string(value).0;
         assert_eq!(described.windows(entry.len()).any(|bytes| bytes == entry), error == 0);
+    }
+}
+
+#[tokio::test]
+async fn only_offset_minus_one_deletes_all_records() {
+    const OFFSET_OUT_OF_RANGE: i16 = 1;
+    let (broker, mut kafka) = start().await;
+    broker.produce("t", &["a", "b"]).await;
+    for (offset, error, left) in
+        [(-2, OFFSET_OUT_OF_RANGE, 2), (-1001, OFFSET_OUT_OF_RANGE, 2), (-1, 0, 0)]
+    {
+        let response =
+            kafka.call(Api::DeleteRecords, 0, &fields().partition("t").i64(offset).i32(0)).await;
+        assert_eq!(after_partition(response.slice(4..)).slice(8..).get_i16(), error);
+        assert_eq!(broker.values("t").await.len(), left);
+    }
+}
+
+async fn producer_id(kafka: &mut Connection) -> i64 {
+    kafka.call(Api::InitProducerId, 0, &fields().i16(-1).i32(0)).await.slice(6..).get_i64()
+}
+
+#[tokio::test]
+async fn a_negative_sequence_is_not_acknowledged_as_a_duplicate() {
+    const INVALID_RECORD: i16 = 87;
+    let (_broker, mut kafka) = start().await;
+    let id = producer_id(&mut kafka).await;
+    for (sequence, error) in [(0, 0), (-1, INVALID_RECORD)] {
+        let response =
+            kafka.call(Api::Produce, 3, &produce("t", id, sequence, &record("v", &[]))).await;
+        assert_eq!(after_partition(response).get_i16(), error);
     }
 }

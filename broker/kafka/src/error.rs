@@ -18,6 +18,7 @@ pub(crate) const OFFSET_METADATA_TOO_LARGE: i16 = 12;
 pub(crate) const COORDINATOR_NOT_AVAILABLE: i16 = 15;
 pub(crate) const NOT_COORDINATOR: i16 = 16;
 pub(crate) const INVALID_TOPIC: i16 = 17;
+pub(crate) const INVALID_REQUIRED_ACKS: i16 = 21;
 const ILLEGAL_GENERATION: i16 = 22;
 const INCONSISTENT_GROUP_PROTOCOL: i16 = 23;
 pub(crate) const INVALID_GROUP_ID: i16 = 24;

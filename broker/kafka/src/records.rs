@@ -85,11 +85,14 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     let base_time = head.get_i64();
     head.advance(8);
     let (id, epoch, first) = (head.get_i64(), head.get_i16(), head.get_i32());
-    let producer = u64::try_from(id).ok().map(|id| ProducerStamp {
-        id,
-        epoch: u32::try_from(epoch).unwrap_or(0),
-        first_sequence: u64::try_from(first).unwrap_or(0),
-    });
+    let producer = match (u64::try_from(id), u32::try_from(epoch), u64::try_from(first)) {
+        (Ok(id), Ok(epoch), Ok(first_sequence)) => {
+            Some(ProducerStamp { id, epoch, first_sequence })
+        }
+        // As in Kafka, any negative id means that the producer is not idempotent.
+        (Err(_), ..) => None,
+        _ => return Err(Error::Batch { what: "its producer epoch or sequence is negative" }.into()),
+    };
     let count = usize::try_from(head.get_i32()).map_err(|_| BadBatch::Corrupt("negative count"))?;
     let body = decompress(attributes & COMPRESSION, bytes.slice(HEADER_BYTES..), COMMIT_BYTES_MAX)?;
     let mut records = Records { bytes: body, base_time, now };
@@ -181,8 +184,7 @@ impl Records {
         if self.bytes.len() != end {
             return Err(BadBatch::Corrupt("a record has another length than it says"));
         }
-        let create_ts =
-            u64::try_from(time).ok().filter(|time| *time > 0).map_or(self.now, Timestamp);
+        let create_ts = u64::try_from(time).map_or(self.now, Timestamp);
         Ok(Record { key, value, headers, create_ts })
     }
 }

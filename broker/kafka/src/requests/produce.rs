@@ -34,6 +34,7 @@ pub(crate) async fn produce(
     for ProduceTopic { name, partitions } in request.topics {
         let topic = match topic(session, &name, Right::Produce) {
             _ if has_transaction => Err(TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+            _ if !(-1..=1).contains(&request.acks) => Err(error::INVALID_REQUIRED_ACKS),
             topic => topic,
         };
         let mut of_topic = Vec::new();

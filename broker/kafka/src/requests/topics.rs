@@ -14,6 +14,9 @@ use crate::messages::{
 };
 use crate::session::Session;
 
+/// The offset that deletes all records of a partition.
+const HIGH_WATERMARK: i64 = -1;
+
 /// An error's number and its text.
 pub(super) type Refused = (i16, Option<String>);
 
@@ -96,15 +99,18 @@ pub(crate) async fn delete_records(
         let found = topic(session, &it.name, Right::Admin);
         let mut partitions = Vec::new();
         for it in it.partitions {
-            // −1 stands for all records.
-            let before = u64::try_from(it.offset).ok().map(Offset);
-            let start = match &found {
-                Ok(topic) => {
+            let before = match it.offset {
+                HIGH_WATERMARK => Ok(None),
+                offset => u64::try_from(offset).map(|offset| Some(Offset(offset))),
+            };
+            let start = match (&found, before) {
+                (Ok(topic), Ok(before)) => {
                     let start =
                         session.engine_of(topic).delete_records(topic, index(it.partition), before);
                     start.await.map_err(|error| error::of_engine(&error))
                 }
-                Err(error) => Err(*error),
+                (Ok(_), Err(_)) => Err(error::OFFSET_OUT_OF_RANGE),
+                (Err(error), _) => Err(*error),
             };
             let (start, error) = start.map_or_else(|error| (-1, error), |it| (signed(it.0), NONE));
             partitions.push(TrimmedPartition { partition: it.partition, start, error });
