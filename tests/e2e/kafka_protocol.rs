@@ -1,8 +1,8 @@
 //! Details of Kafka's protocol that clients depend on, tested with raw requests.
 
 use bytes::Buf as _;
-use logmill_tests::Broker;
 use logmill_tests::kafka::{Api, Connection, after_partition, fields, produce, record};
+use logmill_tests::{Broker, until};
 
 use crate::PROGRAM;
 
@@ -72,5 +72,38 @@ async fn a_negative_sequence_is_not_acknowledged_as_a_duplicate() {
         let response =
             kafka.call(Api::Produce, 3, &produce("t", id, sequence, &record("v", &[]))).await;
         assert_eq!(after_partition(response).get_i16(), error);
+    }
+}
+
+#[tokio::test]
+async fn fetched_batches_have_a_leader_epoch() {
+    let (broker, mut kafka) = start().await;
+    broker.produce("t", &["a"]).await;
+    assert_eq!(kafka.fetch("t").await.slice(12..).get_i32(), 0);
+}
+
+#[tokio::test]
+async fn offsets_are_committed_in_versions_0_and_1() {
+    let (_broker, mut kafka) = start().await;
+    let group = || fields().string("g");
+    for (version, offset, commit) in [
+        (1, 7, group().i32(-1).string("").partition("t").i64(7).i64(-1).string("")),
+        (0, 9, group().partition("t").i64(9).string("")),
+    ] {
+        assert_eq!(
+            after_partition(kafka.call(Api::OffsetCommit, version, &commit).await).get_i16(),
+            0
+        );
+        let fetched = kafka.call(Api::OffsetFetch, version, &group().partition("t")).await;
+        assert_eq!(after_partition(fetched).get_i64(), offset);
+    }
+}
+
+#[tokio::test]
+async fn an_unsupported_request_is_logged_with_its_name_and_version() {
+    let broker = Broker::start(PROGRAM).await;
+    for (api, logged) in [(Api::Fetch, "Fetch v99"), (Api::EndTxn, "EndTxn v99")] {
+        assert!(Connection::open(&broker).await.try_call(api, 99, &fields()).await.is_none());
+        until(logged, async || broker.stderr().contains(logged).then_some(())).await;
     }
 }

@@ -88,8 +88,8 @@ apis! {
     1 fetch 4..=12, flexible 12;
     2 list_offsets 1..=7, flexible 6;
     3 metadata 0..=11, flexible 9;
-    8 offset_commit 2..=8, flexible 8;
-    9 offset_fetch 1..=7, flexible 6;
+    8 offset_commit 0..=8, flexible 8;
+    9 offset_fetch 0..=7, flexible 6;
     10 find_coordinator 0..=3, flexible 3;
     11 join_group 0..=7, flexible 6;
     12 heartbeat 0..=4, flexible 4;

@@ -99,12 +99,12 @@ messages! {
     LeftMember { member: String, instance: Option<String>, error: i16, }
 
     OffsetCommitRequest {
-        group: String, generation: i32, member: String, instance [7..]: Option<String>, retention_ms [..=4]: i64,
-        topics: Vec<OffsetCommitTopic>,
+        group: String, generation [1..]: i32, member [1..]: String, instance [7..]: Option<String>,
+        retention_ms [2..=4]: i64, topics: Vec<OffsetCommitTopic>,
     }
     OffsetCommitTopic { name: String, partitions: Vec<OffsetCommitPartition>, }
     OffsetCommitPartition {
-        partition: i32, offset: i64, leader_epoch [6..]: i32, metadata: Option<String>,
+        partition: i32, offset: i64, leader_epoch [6..]: i32, commit_ts [1..=1]: i64, metadata: Option<String>,
     }
     OffsetCommitResponse { throttle_ms [3..]: i32, topics: Vec<TopicResult>, }
     TopicResult { name: String, partitions: Vec<PartitionResult>, }

@@ -35,6 +35,9 @@ const CHECKED_FROM: usize = 21;
 const COMPRESSION: i16 = 7;
 const IS_CONTROL: i16 = 0x20;
 const IS_TRANSACTIONAL: i16 = 0x10;
+/// The log is never truncated, so one epoch suffices. With −1, franz-go orders every record before
+/// its initial mark and never commits.
+const LEADER_EPOCH: i32 = 0;
 
 /// Why a batch of a client is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -195,7 +198,7 @@ pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &Plai
     to.reserve(HEADER_BYTES + records.bytes().len());
     to.put_i64(signed(envelope.base_offset.0));
     to.put_bytes(0, 4);
-    to.put_i32(-1);
+    to.put_i32(LEADER_EPOCH);
     to.put_i8(2);
     to.put_bytes(0, 4);
     to.put_i16(0);

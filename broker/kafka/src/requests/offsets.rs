@@ -20,7 +20,7 @@ const METADATA_BYTES_MAX: usize = 4096;
 
 pub(crate) async fn offset_commit(
     session: &mut Session,
-    _: i16,
+    version: i16,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
     let (mut offsets, mut topics) = (Vec::new(), Vec::new());
@@ -37,7 +37,9 @@ pub(crate) async fn offset_commit(
     }
     let committed = match group(session, &request.group) {
         Ok(group) => {
-            let by = Committer::Classic(&request.member, request.generation);
+            // Version 0 has no membership.
+            let generation = if version == 0 { -1 } else { request.generation };
+            let by = Committer::Classic(&request.member, generation);
             let committed = session.engine().commit_offsets(&group, by, offsets).await;
             let instance = request.instance.as_deref();
             committed.map_err(|error| of_member(session, &group, instance, &error))
