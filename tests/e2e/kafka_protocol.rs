@@ -1,8 +1,9 @@
 //! Details of Kafka's protocol that clients depend on, tested with raw requests.
 
 use bytes::Buf as _;
-use logmill_tests::kafka::{Api, Connection, after_partition, fields, produce, record};
-use logmill_tests::{Broker, until};
+use logmill_tests::kafka::{Api, Connection, after_partition, fields, frame, produce, record};
+use logmill_tests::{Broker, Cluster, ObjectStore, until};
+use tokio::io::AsyncWriteExt as _;
 
 use crate::PROGRAM;
 
@@ -106,4 +107,22 @@ async fn an_unsupported_request_is_logged_with_its_name_and_version() {
         assert!(Connection::open(&broker).await.try_call(api, 99, &fields()).await.is_none());
         until(logged, async || broker.stderr().contains(logged).then_some(())).await;
     }
+}
+
+#[tokio::test]
+async fn pipelined_batches_stay_in_order_with_a_producer_id_of_another_shard() {
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    let broker = &cluster.brokers[&0];
+    broker.run("topic create t --shard 1").await.ok();
+    let mut kafka = Connection::authenticated(broker, "").await;
+    let id = producer_id(&mut kafka).await;
+    let values: Vec<String> = (0..200).map(|number| number.to_string()).collect();
+    for (sequence, value) in (0..).zip(&values) {
+        let request = produce("t", id, sequence, &record(value, &[]));
+        kafka.0.write_all(&frame(Api::Produce, 3, &request)).await.unwrap();
+    }
+    for value in &values {
+        assert_eq!(after_partition(kafka.receive().await.unwrap()).get_i16(), 0, "batch {value}");
+    }
+    assert_eq!(broker.values("t").await, values);
 }

@@ -191,6 +191,11 @@ struct CommitOrder {
 
 impl CommitOrder {
     fn take(&mut self, proposal: Proposal, answer: OutcomeSender, permit: OwnedSemaphorePermit) {
+        // Kafka producers keep an id that has expired or that another shard issued. Registering it in
+        // the same step keeps pipelined batches in order. If that fails, so does the commit.
+        if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
+            self.register(Registrant::Forgotten(id), CommitHandle::new().0);
+        }
         let depends_on = self.validator.last_csn();
         let validated = match self.check_space(&proposal.commit) {
             Ok(()) => self.validator.validate(proposal, self.clock.now()),

@@ -1,12 +1,14 @@
 //! The records that the sequencer itself appends to `_producers`: registrations and checkpoints.
 
 use logmill_model::internal::{CheckpointRecord, ProducerRecord, ProducersRecord};
+use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{
-    Append, Error, PartitionId, ProducerIdentity, ProducerName, Record, RecordBatch, Refusal,
-    Timestamp,
+    Append, Commit, Error, PartitionId, ProducerIdentity, ProducerName, Record, RecordBatch,
+    Refusal, Timestamp,
 };
 
 use super::validator::{CommitValidator, Sequenced};
+use crate::clock::Clock;
 use crate::views::producers::Chunk;
 use crate::views::table::InternalRecords;
 
@@ -23,6 +25,13 @@ pub(crate) enum Registrant {
 }
 
 impl CommitValidator {
+    /// The id of a commit's Kafka producer, if it is not registered in this shard.
+    pub(super) fn unknown_kafka_producer(&self, commit: &Commit, clock: &Clock) -> Option<u64> {
+        let append = commit.appends.first().filter(|append| append.copied_from.is_none())?;
+        let stamp = append.producer.filter(|stamp| stamp.epoch >= KAFKA_EPOCHS)?;
+        (!self.producers.is_registered(stamp.id, self.time(clock.now()))).then_some(stamp.id)
+    }
+
     /// Registers a producer; returns the entry that makes it durable, and its identity.
     pub(crate) fn register(
         &mut self,

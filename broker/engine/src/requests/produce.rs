@@ -73,7 +73,11 @@ impl Engine {
         &self,
         name: Option<ProducerName>,
     ) -> Result<ProducerIdentity, Error> {
-        self.register(Registrant::New(name)).await
+        match self.services().sequencer.register(Registrant::New(name)).await? {
+            (Outcome::Committed(_), Some(identity)) => Ok(identity),
+            (Outcome::Refused(refusal), _) => Err(refusal.into()),
+            (Outcome::Committed(_) | Outcome::Unknown, _) => Err(Error::Unknown),
+        }
     }
 
     /// The topics that the holder of a producer name has written to.
@@ -84,22 +88,6 @@ impl Engine {
         let catalog = self.services().views.catalog();
         let topics = self.services().sequencer.topics_of_producer(name)?.into_iter();
         Ok(topics.filter_map(|id| catalog.topic_name(id).cloned()).collect())
-    }
-
-    /// Registers a producer again that has expired, under its old id. Its sequences begin at 0.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] if there was none with this id; as [`register_producer`](Self::register_producer).
-    pub async fn register_forgotten(&self, id: u64) -> Result<ProducerIdentity, Error> {
-        self.register(Registrant::Forgotten(id)).await
-    }
-
-    async fn register(&self, registrant: Registrant) -> Result<ProducerIdentity, Error> {
-        match self.services().sequencer.register(registrant).await? {
-            (Outcome::Committed(_), Some(identity)) => Ok(identity),
-            (Outcome::Refused(refusal), _) => Err(refusal.into()),
-            (Outcome::Committed(_) | Outcome::Unknown, _) => Err(Error::Unknown),
-        }
     }
 
     /// Produces one batch without a registered producer: see [`produce_all`](Self::produce_all).

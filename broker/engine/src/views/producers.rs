@@ -118,6 +118,10 @@ impl Producers {
         ProducerIdentity { id, epoch }
     }
 
+    pub(crate) fn is_registered(&self, id: u64, time: Timestamp) -> bool {
+        self.by_id.get(&id).is_some_and(|producer| !producer.is_expired(time))
+    }
+
     /// The topics that the holder of a name has written to.
     pub(crate) fn topics(&self, name: &ProducerName) -> BTreeSet<TopicId> {
         let producer = self.by_name.get(name).and_then(|id| self.by_id.get(id));

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_model::limits::KAFKA_EPOCHS;
-use logmill_model::{ProducerStamp, RecordBatch, Refusal, Right, TopicName};
+use logmill_model::{ProducerStamp, RecordBatch, Right, TopicName};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -101,30 +101,12 @@ async fn append(
         Produce { producer, ..Produce::new(index(partition), batch) }
     };
     let parts: Vec<Produce> = batches.into_iter().map(part).collect();
-    let durable = engine.produce_all(topic, parts.clone()).await;
+    let durable = engine.produce_all(topic, parts).await;
     let durable = durable.map_err(|error| failed(&error))?;
-    let (engine, topic) = (engine.clone(), topic.clone());
     Ok(async move {
-        let outcome = match durable.await {
-            Err(Error::Refused(Refusal::UnknownProducer(id))) if producer.is_some() => {
-                again(&engine, &topic, id, parts).await
-            }
-            outcome => outcome,
-        };
-        let ack = outcome.and_then(|acks| acks.into_iter().next().ok_or(Error::Unknown));
+        let ack = durable.await.and_then(|acks| acks.into_iter().next().ok_or(Error::Unknown));
         ack.map_err(|error| failed(&error))
     })
-}
-
-/// Clients don't ask for another id when the broker has forgotten theirs.
-async fn again(
-    engine: &Engine,
-    topic: &TopicName,
-    id: u64,
-    parts: Vec<Produce>,
-) -> Result<Vec<Ack>, Error> {
-    engine.register_forgotten(id).await?;
-    engine.produce_all(topic, parts).await?.await
 }
 
 fn failed(error: &Error) -> (i16, String) {
