@@ -126,3 +126,16 @@ async fn pipelined_batches_stay_in_order_with_a_producer_id_of_another_shard() {
     }
     assert_eq!(broker.values("t").await, values);
 }
+
+#[tokio::test]
+async fn a_spare_broker_stops_relaying_when_it_gets_a_shard() {
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    let first = cluster.owner().await;
+    let spare = cluster.other(first);
+    let client = spare.with_token("app", "--allow produce").await;
+    let mut relayed = Connection::authenticated(&client, "app").await;
+    spare.run("topic create t --shard 1").await.ok();
+    assert!(relayed.receive().await.is_none());
+    let mut direct = Connection::authenticated(spare, "").await;
+    assert_eq!(direct.produce("t", &record("v", &[])).await, 0);
+}

@@ -130,8 +130,10 @@ async fn accept(
         Some(Owner::Here(broker)) => broker,
         Some(Owner::Elsewhere(owner)) => {
             // The owner authenticates the client, and closes the connection if that fails.
-            let _permit = visitor.admit(process)?;
-            return relay(process, &mut stream, &owner).await;
+            return tokio::select! {
+                end = relay(process, &mut stream, &owner) => end,
+                () = visitor.handshake.displaced() => Ok(()),
+            };
         }
         None => return Err("no broker owns the log at the moment".to_owned()),
     };
@@ -169,6 +171,8 @@ async fn relay(
         to_owner.shutdown().await
     };
     tokio::select! {
+        // Metadata now names this broker as a leader, and the client would keep using this connection.
+        () = process.serves_a_shard() => {}
         () = moved => {}
         () = process.ending() => {}
         // A client that has sent its last request still gets the responses.

@@ -95,6 +95,12 @@ impl Process {
         let _ = self.phase.clone().wait_for(|now| *now >= Phase::Stopping).await;
     }
 
+    /// Waits until any shard is served here.
+    pub(crate) async fn serves_a_shard(&self) {
+        // This can't fail, since `self` owns the sender.
+        let _ = self.shards.subscribe().wait_for(|shards| !shards.is_empty()).await;
+    }
+
     /// A shard that is served here.
     pub(crate) fn shard(&self, shard: ShardId) -> Option<Arc<Broker>> {
         self.shards.borrow().get(&shard).cloned()
