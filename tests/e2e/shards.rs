@@ -9,8 +9,8 @@ use logmill_client::{
     World,
 };
 use logmill_tests::{
-    Broker, Cluster, CommandResult, ObjectStore, guest, read_all, record, require, text, until,
-    within,
+    Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, read_all, record, require,
+    text, until, within,
 };
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -231,4 +231,28 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
     assert!(of_group == all, "the group read {} of {sent} records", of_group.len());
     broker.run("topic move moving --shard 0").await.refused(1, "it is in shard 0 already");
+}
+
+#[tokio::test]
+async fn a_revoked_token_is_denied_in_other_shards_while_secrets_are_stored() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    for number in 0..2 {
+        cluster
+            .add(number, &DataDir::new(), &["--secrets-key", key.path().to_str().unwrap()])
+            .await;
+    }
+    let other = cluster.other(cluster.owner().await);
+    other.run("topic create t --shard 1").await.ok();
+    let bearer = format!("Bearer {}", other.with_token("app", "--allow produce").await.token());
+    let responds = async |status| {
+        let response =
+            http(other, "POST /topics/t/records", &[("authorization", &bearer)], b"v").await;
+        (response.status == status).then_some(())
+    };
+    until("the token is accepted", async || responds(200).await).await;
+    other.run("token create mailer --allow produce --aws").await.ok();
+    other.run("token revoke app --yes").await.ok();
+    until("the token is denied", async || responds(401).await).await;
 }

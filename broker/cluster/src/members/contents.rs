@@ -52,13 +52,20 @@ impl Members {
 
     /// Writes and reads contents until nobody else has this.
     pub(super) async fn follow_contents(members: Weak<Self>) {
+        let mut is_failing = false;
         while let Some(members) = members.upgrade() {
             let done = async {
                 members.write_contents().await?;
                 members.read_contents().await
             };
-            // The signs of life complain if the store doesn't answer.
-            let wait = if done.await.is_err() { HURRY } else { LOOK_AGAIN };
+            let done = done.await;
+            if let Err(error) = &done
+                && !is_failing
+            {
+                tracing::warn!(%error, "can't exchange the contents of shards; retrying");
+            }
+            is_failing = done.is_err();
+            let wait = if is_failing { HURRY } else { LOOK_AGAIN };
             let known = Arc::clone(&members.contents);
             drop(members);
             // Too late: it is time to look whether the broker still exists.
@@ -101,8 +108,14 @@ impl Members {
         for (shard, version) in newest {
             // None: there is a newer one, of which this broker will hear.
             let json = read(&*self.bucket.store(), &path(self, shard, version.epoch)).await?;
-            let contents = json.and_then(|json| serde_json::from_slice(&json).ok());
-            let Some(contents) = contents else { continue };
+            let Some(json) = json else { continue };
+            let contents = match serde_json::from_slice(&json) {
+                Ok(contents) => contents,
+                Err(error) => {
+                    tracing::error!(%shard, %error, "can't decode the contents of a shard; its topics and tokens are out of date on this broker");
+                    continue;
+                }
+            };
             let is_new = {
                 let mut state = self.lock();
                 let known = state.versions.entry(shard).or_default();

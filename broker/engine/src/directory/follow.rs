@@ -95,7 +95,7 @@ pub(crate) async fn run(services: Arc<Services>, mut stop: watch::Receiver<bool>
             _ => services.copy_tokens(&known).await,
         };
         if let Err(error) = &followed {
-            tracing::debug!(%error, "can't follow the other shards; trying again");
+            tracing::warn!(%error, "can't follow the other shards; trying again");
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
