@@ -255,6 +255,7 @@ mod tests {
     use super::*;
 
     const LIMITED: TopicPolicy = TopicPolicy {
+        kafka_cleanup: None,
         retention_time_ms: Some(1000),
         retention_bytes: Some(1 << 20),
         compact: false,

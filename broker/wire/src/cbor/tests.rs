@@ -62,6 +62,7 @@ fn deploy_request() -> DeployRequest {
 
 fn policy() -> TopicPolicy {
     TopicPolicy {
+        kafka_cleanup: None,
         retention_time_ms: Some(u64::MAX),
         dedupe_window_ms: None,
         retention_bytes: None,
@@ -157,6 +158,7 @@ fn every_request_decodes_to_the_same() {
         },
         alter(PolicyChange::default()),
         alter(PolicyChange {
+            kafka_cleanup: None,
             retention_time_ms: Some(RetentionLimit::Of(1)),
             retention_bytes: Some(RetentionLimit::Unlimited),
             compact: Some(false),
