@@ -184,7 +184,10 @@ impl Members {
             Ok(Ok(((), found))) => {
                 if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
                     // If this fails, the others still use the newer one.
-                    let _ = self.bucket.store().delete(&self.path(old)).await;
+                    let deleted = timeout(BEAT, self.bucket.store().delete(&self.path(old))).await;
+                    if !matches!(deleted, Ok(Ok(()) | Err(object_store::Error::NotFound { .. }))) {
+                        tracing::warn!(?deleted, "can't delete an old heartbeat object");
+                    }
                 }
                 self.decide(begin, &member, revision, found);
             }

@@ -50,7 +50,11 @@ pub(crate) async fn restore(
     let copied = copied.await;
     drop(lock);
     // What is left is replaced the next time.
-    let _ = std::fs::remove_dir_all(&copy);
+    if let Err(error) = std::fs::remove_dir_all(&copy)
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(path = %copy.display(), %error, "can't remove the copy of the backup");
+    }
     let is_restored = copied?;
     match is_restored {
         true => tracing::info!(from = path(), "the log is restored"),

@@ -317,11 +317,14 @@ impl Job {
             let found =
                 |it: &StoredBatch| Some((claim_at(it, position).ok()?, it.envelope.append_ts));
             if let Some(claim) = last.as_ref().and_then(found) {
-                return Some(claim);
+                return Ok(Some(claim));
             }
-            let batches = runtime.block_on(services.read(partition?, position, 1)).ok()?;
-            last = batches.into_iter().next();
-            last.as_ref().and_then(found)
+            let Some(partition) = partition else { return Ok(None) };
+            last = match runtime.block_on(services.read(partition, position, 1)) {
+                Err(Error::OffsetOutOfRange { .. }) => None,
+                batches => batches?.into_iter().next(),
+            };
+            Ok(last.as_ref().and_then(found))
         };
         Ok((claims, Box::new(find)))
     }

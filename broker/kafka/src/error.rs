@@ -75,7 +75,10 @@ pub(crate) fn of_engine(error: &Error) -> i16 {
         | Error::ShuttingDown => REQUEST_TIMED_OUT,
         Error::CorruptRange(_) | Error::Corrupt(_) | Error::Unreadable { .. } => STORAGE_ERROR,
         Error::Quarantined(_) => COORDINATOR_NOT_AVAILABLE,
-        _ => UNKNOWN,
+        _ => {
+            tracing::warn!(%error, "a request failed with an error that Kafka has no code for");
+            UNKNOWN
+        }
     }
 }
 

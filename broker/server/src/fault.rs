@@ -116,7 +116,10 @@ pub(crate) fn of_engine(error: &EngineError) -> Fault {
         | EngineError::UnreadableState { .. }
         | EngineError::Wasm(_)
         | EngineError::Io { .. }
-        | EngineError::Panicked(_) => ErrorCode::Internal,
+        | EngineError::Panicked(_) => {
+            tracing::warn!(%error, "a request failed with an internal error");
+            ErrorCode::Internal
+        }
     };
     let index = match error {
         EngineError::RouterRefused { index, .. } => Some(*index),

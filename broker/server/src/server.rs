@@ -348,7 +348,9 @@ impl Server {
         if let Some(ClusterShards { serving, stop }) = self.shards.take() {
             // Clients are served until another broker can do it.
             stop.send_replace(true);
-            let _ = timeout(limits::SETTLE_DEADLINE, serving).await;
+            if timeout(limits::SETTLE_DEADLINE, serving).await.is_err() {
+                warn!("the handoff of the shards timed out");
+            }
         }
         self.phase.send_replace(Phase::Stopping);
         let engine = self.engine.take();

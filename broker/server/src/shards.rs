@@ -9,7 +9,7 @@ use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::broker::{Broker, Phase};
@@ -44,7 +44,7 @@ impl Shards {
                     let (close, closed) = watch::channel(false);
                     let shards = Arc::clone(&shards);
                     tasks.spawn(async move {
-                        shards.serve(shard, closed).await;
+                        shards.supervise(shard, closed).await;
                         shard
                     });
                     close
@@ -104,6 +104,20 @@ impl Shards {
                 Ok(()) = contents.changed() => {}
                 else => return,
             }
+        }
+    }
+
+    /// Serves a shard, and releases it after a panic, so that it is opened again.
+    async fn supervise(self: Arc<Self>, shard: ShardId, close: watch::Receiver<bool>) {
+        let shards = Arc::clone(&self);
+        let mut serving = JoinSet::new();
+        serving.spawn(async move { shards.serve(shard, close).await });
+        if let Some(Err(error)) = serving.join_next().await {
+            warn!(shard = shard.0, %error, "serving the shard failed; retrying");
+            self.process.set_shard(shard, None);
+            self.process.set_failure(shard, Some(error.to_string()));
+            sleep(OPEN_AGAIN_AFTER).await;
+            self.cluster.release(shard).await;
         }
     }
 

@@ -58,7 +58,7 @@ impl BuiltFrom {
 
     /// Records the sources of a library as well. If that fails, the next build starts from scratch.
     pub(crate) fn save(mut self, library: &Path, target_dir: &Path) {
-        let sources = fs::read_to_string(library.with_extension("d")).unwrap_or_default();
+        let Ok(sources) = fs::read_to_string(library.with_extension("d")) else { return };
         for file in sources_of(&sources) {
             if let Some(digest) = digest(&file) {
                 self.files.insert(file, digest);

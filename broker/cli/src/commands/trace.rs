@@ -8,7 +8,7 @@ use logmill_model::{
 };
 
 use crate::quantity::{counted, format_time};
-use crate::{Output, Result, Session, usage};
+use crate::{Output, Result, Session, terminal, usage};
 
 /// Trace a record: each consumer's attempts and their outputs
 ///
@@ -118,8 +118,13 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     let mut next: VecDeque<_> = outputs(trace).into();
     for _ in 0..FOLLOWED_MAX {
         let Some((topic, partition, offset)) = next.pop_front() else { return Ok(()) };
-        // Retention may have removed it meanwhile.
-        let Ok(trace) = admin.trace(topic.clone(), partition, offset).await else { continue };
+        let trace = match admin.trace(topic.clone(), partition, offset).await {
+            Ok(trace) => trace,
+            Err(error) => {
+                terminal::note(&format!("can't follow {topic}/{partition}@{offset}: {error}"));
+                continue;
+            }
+        };
         for it in &trace.attempts {
             let record =
                 serde_json::json!({"topic": topic, "partition": partition, "offset": offset});

@@ -152,7 +152,11 @@ pub(crate) async fn newest_told(
     let read = objects.iter().map(|object| read(&*store, &object.location));
     let mut newest = 0;
     for json in join_all(read).await {
-        let beat = json?.and_then(|json| serde_json::from_slice::<Beat>(&json).ok());
+        let beat = json?.and_then(|json| {
+            serde_json::from_slice::<Beat>(&json)
+                .inspect_err(|error| tracing::warn!(%error, "can't decode a heartbeat"))
+                .ok()
+        });
         newest = newest.max(beat.and_then(|it| it.newest.get(&shard).copied()).unwrap_or_default());
     }
     Ok(Csn(newest))

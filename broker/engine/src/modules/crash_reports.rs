@@ -38,15 +38,16 @@ pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), 
 /// Takes the reports of all brokers.
 pub(crate) async fn take(objects: &dyn Objects) -> InFlight {
     let mut found = InFlight::new();
-    for name in objects.list(DIRECTORY).await.unwrap_or_default() {
+    let report = |error: &Error| tracing::warn!(%error, "can't take a crash report");
+    for name in objects.list(DIRECTORY).await.inspect_err(report).unwrap_or_default() {
         let name = format!("{DIRECTORY}/{name}");
         // What can't be read is read by the next owner.
-        if let Ok(Some(notes)) = objects.get(&name).await {
+        if let Ok(Some(notes)) = objects.get(&name).await.inspect_err(report) {
             for (lane, ranges) in in_flight::decode_notes(&notes) {
                 found.entry(lane).or_default().push(ranges);
             }
             // If this process crashes as well, it makes a report of its own.
-            let _ = objects.delete(&name).await;
+            objects.delete(&name).await.unwrap_or_else(|error| report(&error));
         }
     }
     found

@@ -153,7 +153,8 @@ impl InFlightFile {
 impl Open {
     fn write(&self, slot: u64, note: &[u8; NOTE_BYTES]) {
         if let Err(error) = self.file.write_all_at(note, (slot + 1) * NOTE_BYTES as u64) {
-            tracing::debug!(%error, "can't write to the in-flight file");
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            WARNING.call_once(|| tracing::warn!(%error, "can't write to the in-flight file"));
         }
     }
 }

@@ -135,7 +135,12 @@ impl QueueLane {
         let stored = match self.delivery.is_last_leased(lease, offset, result) {
             true => {
                 self.check_dead_letters()?;
-                Some(self.stored_record(offset, place).await?)
+                let stored = self.stored_record(offset, place).await;
+                if let Err(why) = &stored {
+                    self.report(Some(why.clone()));
+                    self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
+                }
+                Some(stored?)
             }
             false => None,
         };

@@ -239,6 +239,7 @@ impl<'a> PartitionReplay<'a> {
             }
             None => None,
         };
+        self.baseline.iter().chain([&self.runner]).try_for_each(|runner| runner.store.check())?;
         if is_silent {
             return Ok(());
         }

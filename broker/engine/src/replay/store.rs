@@ -11,6 +11,7 @@ use logmill_model::internal::{ClaimRecord, Decision};
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
 
+use crate::Error;
 use crate::lanes::claims::{
     ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table,
 };
@@ -20,8 +21,10 @@ use crate::lanes::store::{
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX};
 use crate::views::keyed_state::{KeyedState, SharedKeyedState};
 
-/// Finds the record whose claim is at an offset of `_claims`, and when it was committed.
-pub(crate) type FindClaim = Box<dyn FnMut(Offset) -> Option<(ClaimRecord, Timestamp)> + Send>;
+/// Finds the record whose claim is at an offset of `_claims`, and when it was committed. None if
+/// retention has removed it.
+pub(crate) type FindClaim =
+    Box<dyn FnMut(Offset) -> Result<Option<(ClaimRecord, Timestamp)>, Error> + Send>;
 
 /// The store of a replay on one partition.
 #[derive(Clone)]
@@ -57,6 +60,8 @@ struct ReplayClaims {
     offset: Offset,
     now: Timestamp,
     wait: Option<ClaimWait>,
+    /// A failed read of a claim, which invalidates the outcome of the current record.
+    error: Option<Error>,
 }
 
 enum OwnClaims {
@@ -119,7 +124,7 @@ impl ReplayStore {
         lane.restore(state);
         let state = StateBuffer::new(Arc::clone(&lane), StateAhead::default());
         let (offset, now, wait) = (Offset::ZERO, Timestamp::ZERO, None);
-        let claims = ReplayClaims { source, deployment, own, offset, now, wait };
+        let claims = ReplayClaims { source, deployment, own, offset, now, wait, error: None };
         let (recorded, is_silent, has_changed) = (None, false, false);
         let buffered = Buffered { lane, state, claims, recorded, is_silent, has_changed };
         Self(Arc::new(Mutex::new(buffered)))
@@ -152,6 +157,11 @@ impl ReplayStore {
         }
         // Others may have the keys that are not kept.
         buffered.claims.release();
+    }
+
+    /// Fails if a claim could not be read since the last check.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.lock().claims.error.take().map_or(Ok(()), Err)
     }
 
     /// Whether any record has set state or claimed a key.
@@ -276,8 +286,12 @@ impl ReplayClaims {
                 }
                 let now = self.now;
                 let deployment = self.deployment.as_mut();
-                let owner =
-                    deployment.and_then(|(claims, find)| find(claims.claimed(fingerprint, now)?));
+                let owner = deployment
+                    .and_then(|(claims, find)| find(claims.claimed(fingerprint, now)?).transpose());
+                let owner = owner.transpose().unwrap_or_else(|error| {
+                    self.error = Some(error);
+                    None
+                });
                 let is_earlier = |(it, at): &(ClaimRecord, Timestamp)| match it.source {
                     source if source == self.source.partition => it.offset < self.offset,
                     _ => *at <= now,
@@ -313,7 +327,11 @@ impl ReplayClaims {
     }
 
     fn find(&mut self, position: Offset) -> Option<(ClaimRecord, Timestamp)> {
-        self.deployment.as_mut().and_then(|(_, find)| find(position))
+        let (_, find) = self.deployment.as_mut()?;
+        find(position).unwrap_or_else(|error| {
+            self.error = Some(error);
+            None
+        })
     }
 
     /// Keeps the keys of the call; returns whether there are any.
@@ -401,7 +419,8 @@ mod tests {
     #[test]
     fn a_call_claims_no_more_keys_than_in_a_lane() {
         let claims = Arc::new(Claims::of(DeploymentId(3), 10));
-        let live = ReplayStore::live(KeyedState::default(), source(), claims, Box::new(|_| None));
+        let live =
+            ReplayStore::live(KeyedState::default(), source(), claims, Box::new(|_| Ok(None)));
         let dry = ReplayStore::new(KeyedState::default(), source(), None, 10);
         for store in [dry, live] {
             let shared = store.shared();
@@ -426,7 +445,7 @@ mod tests {
             let partition = source().partition;
             Box::new(move |_| {
                 let claim = ClaimRecord { source: partition, offset: Offset(5) };
-                Some((claim, Timestamp(5)))
+                Ok(Some((claim, Timestamp(5))))
             })
         };
         let live = ReplayStore::live(KeyedState::default(), source(), Arc::clone(&claims), find());

@@ -264,7 +264,7 @@ impl Limited {
         };
         let enough = match self.bytes {
             Some(bytes) if log.partition_bytes(partition) > bytes => {
-                log.retained_from(partition, bytes).await.ok()
+                log.retained_from(partition, bytes).await.inspect_err(report(partition)).ok()
             }
             _ => None,
         };
@@ -284,14 +284,19 @@ async fn about(log: &dyn Log, partition: PartitionId, sources: &[PartitionId]) -
         if ends.is_empty() {
             continue;
         }
-        let batches = log.read(*source, ends.start, 1).await.ok()?;
+        let batches = log.read(*source, ends.start, 1).await.inspect_err(report(partition)).ok()?;
         let appended = batches.first()?.envelope.append_ts;
         oldest = Some(oldest.map_or(appended, |it| it.min(appended)));
     }
     match oldest {
-        Some(oldest) => log.offset_at(partition, oldest).await.ok(),
+        Some(oldest) => log.offset_at(partition, oldest).await.inspect_err(report(partition)).ok(),
         None => Some(log.end_offset(partition)),
     }
+}
+
+/// Logs why a partition keeps its start for now.
+fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
+    move |error| tracing::warn!(%partition, %error, "can't apply retention")
 }
 
 fn commit_of(starts: &[(PartitionId, Offset)]) -> Result<Commit, Error> {

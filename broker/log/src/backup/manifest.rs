@@ -43,8 +43,13 @@ impl Manifest {
 
     /// `None` when the directory is no backup, or its manifest is damaged.
     fn read(storage: &dyn Storage) -> Option<Self> {
-        let bytes = storage.read_whole(MANIFEST, BYTES_MAX).ok()??;
-        serde_json::from_slice(&bytes).ok()
+        let bytes = storage
+            .read_whole(MANIFEST, BYTES_MAX)
+            .inspect_err(|error| tracing::warn!(%error, "can't read the backup manifest"))
+            .ok()??;
+        serde_json::from_slice(&bytes)
+            .inspect_err(|error| tracing::warn!(%error, "the backup manifest is damaged"))
+            .ok()
     }
 
     /// The last entry of the backup.

@@ -141,7 +141,9 @@ impl Work {
         }
         let planner = Arc::clone(host);
         let planned = spawn_blocking(move || plan(cleaner, &*planner)).await;
-        let Ok((mut cleaner, job)) = planned else { return (Turn::Ended, None) };
+        let Ok((mut cleaner, job)) = planned.inspect_err(report_panic) else {
+            return (Turn::Ended, None);
+        };
         self.stats.send_modify(|stats| stats.backlog_bytes = cleaner.backlog_bytes());
         self.throttle.set_pace(self.pace(cleaner.backlog_bytes()));
         let Some(job) = job else { return (Turn::Idle, Some(cleaner)) };
@@ -150,7 +152,11 @@ impl Work {
         let done = spawn_blocking(move || job.run(&throttle)).await;
         let turn = match done {
             Ok(Ok(cleaned)) => self.commit(&mut cleaner, cleaned, &**host, begin).await,
-            Ok(Err(Error::Interrupted)) | Err(_) => Turn::Ended,
+            Ok(Err(Error::Interrupted)) => Turn::Ended,
+            Err(error) => {
+                report_panic(&error);
+                Turn::Ended
+            }
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cleaner job failed; no data was lost");
                 cleaner.failed(&error);
@@ -235,4 +241,10 @@ fn plan(mut cleaner: Cleaner, host: &dyn LogHost) -> (Cleaner, Option<Job>) {
         state_since: host.state_since(),
     });
     (cleaner, job)
+}
+
+fn report_panic(error: &tokio::task::JoinError) {
+    if error.is_panic() {
+        tracing::error!(%error, "the cleaner has stopped; restart the broker");
+    }
 }

@@ -226,9 +226,10 @@ impl GroupReader {
             ended = self.read() => ended,
             () = progress.closed() => Ok(()),
         };
-        if self.options.commits {
-            // An error: others process these records again.
-            let _ = progress.commit(&self.member).await;
+        if self.options.commits
+            && let Err(error) = progress.commit(&self.member).await
+        {
+            tracing::warn!(%error, "the last offset commit failed; its records will be redelivered");
         }
         // An error: the broker notices it after the session.
         let _ = self.member.client.admin().leave_group(self.member.group, self.member.id).await;
