@@ -32,6 +32,7 @@ mod e2e {
     mod first_minutes;
     mod groups;
     mod growth;
+    mod headers;
     mod http;
     mod kafka;
     mod kafka_protocol;

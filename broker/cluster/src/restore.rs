@@ -51,7 +51,7 @@ pub(crate) async fn restore(
     drop(lock);
     // What is left is replaced the next time.
     if let Err(error) = std::fs::remove_dir_all(&copy)
-        && error.kind() != ErrorKind::NotFound
+        && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(path = %copy.display(), %error, "can't remove the copy of the backup");
     }

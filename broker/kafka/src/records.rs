@@ -14,7 +14,7 @@
 //! | 57 | 4 | number of records |
 //! | 61 | | records: varints, zigzag |
 //!
-//! Repeated headers keep their order. A header without a value gets an empty one.
+//! Repeated headers keep their order. Only `idempotency-key` controls the broker; all others are data.
 
 mod compression;
 
@@ -23,8 +23,8 @@ use logmill_model::limits::{
     BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
 };
 use logmill_model::{
-    BatchBuilder, Compression, Envelope, Error, Header, PlainBatch, ProducerStamp, Record,
-    RecordBatch, Timestamp,
+    BatchBuilder, Compression, Envelope, Error, Header, HeaderRole, Idempotency, PlainBatch,
+    ProducerStamp, Record, RecordBatch, Timestamp,
 };
 
 use compression::decompress;
@@ -182,7 +182,11 @@ impl Records {
             let name = self.optional()?.unwrap_or_default();
             let name = String::from_utf8(name.into());
             let name = name.map_err(|_| BadBatch::Corrupt("a header's name is not UTF-8"))?;
-            headers.push(Header { name, value: self.optional()?.unwrap_or_default() });
+            headers.push(match self.optional()? {
+                Some(key) if name == Idempotency::HEADER => Header::new(name, key),
+                Some(value) => Header::data(name, value),
+                None => Header { name, value: Bytes::new(), role: HeaderRole::Null },
+            });
         }
         if self.bytes.len() != end {
             return Err(BadBatch::Corrupt("a record has another length than it says"));
@@ -237,9 +241,12 @@ pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &Plai
             }
         }
         put_varint(to, count);
-        for (name, value) in record.headers() {
+        for (role, name, value) in record.headers_with_roles() {
             put_part(to, name.as_bytes());
-            put_part(to, value);
+            match (role, value) {
+                (HeaderRole::Null, []) => to.put_u8(1),
+                _ => put_part(to, value),
+            }
         }
     }
     let length = u32::try_from(to.len() - start - 12).unwrap_or(u32::MAX);

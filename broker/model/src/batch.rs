@@ -24,6 +24,8 @@
 //! | 24 | 4 | value bytes, 0 without a value |
 //! | 28 | | key, value, then each header: u16 name bytes, u32 value bytes, name (UTF-8), value |
 //!
+//! A prefix of a header's name may encode its [role](crate::HeaderRole).
+//!
 //! Each record has its own offset delta, and the batch has the last one, so compaction can drop
 //! records without changing the offsets of others.
 //!

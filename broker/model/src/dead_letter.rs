@@ -100,8 +100,8 @@ impl DeadLetter {
     /// first provenance stays and this one is added to its history, which keeps the last 16.
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
-        if record.header(REASON).is_some() {
-            let is_history = |header: &Header| header.name == HISTORY;
+        if record.control(REASON).is_some() {
+            let is_history = |header: &Header| header.is_control(HISTORY);
             if encoded.headers.iter().filter(|it| is_history(it)).count() >= HISTORY_MAX
                 && let Some(oldest) = encoded.headers.iter().position(is_history)
             {
@@ -131,14 +131,14 @@ impl DeadLetter {
     /// Restores the original record.
     pub fn original(dead_letter: &Record) -> Record {
         let mut record = dead_letter.clone();
-        record.headers.retain(|header| !header.name.starts_with(PREFIX));
+        record.headers.retain(|header| !(header.is_reserved() && header.name.starts_with(PREFIX)));
         record
     }
 
     /// Copies the dead letter with another value, to replace the one at `offset`.
     pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset) -> Record {
         let mut edited = Record { value: Some(value), ..dead_letter.clone() };
-        edited.headers.retain(|header| header.name != EDITED_FROM);
+        edited.headers.retain(|header| !header.is_control(EDITED_FROM));
         edited.headers.push(Header::new(EDITED_FROM, offset.to_string()));
         edited
     }
@@ -163,7 +163,7 @@ impl DeadLetter {
     /// Reads the provenance from a record's headers; None if it is not a dead letter.
     pub fn of(record: &Record) -> Option<Self> {
         let text =
-            |name| record.header(name).map(|value| String::from_utf8_lossy(value).into_owned());
+            |name| record.control(name).map(|value| String::from_utf8_lossy(value).into_owned());
         let number = |name| text(name).and_then(|text| text.parse::<u64>().ok());
         Some(Self {
             reason: text(REASON)?,
@@ -184,7 +184,7 @@ impl DeadLetter {
             history: record
                 .headers
                 .iter()
-                .filter(|header| header.name == HISTORY)
+                .filter(|header| header.is_control(HISTORY))
                 .map(|header| String::from_utf8_lossy(&header.value).into_owned())
                 .collect(),
         })

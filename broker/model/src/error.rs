@@ -114,6 +114,14 @@ pub enum Error {
         /// The header.
         name: String,
     },
+    /// A client sent a control header that would have no effect.
+    #[error("record {index} has an invalid header: {problem}")]
+    ControlHeader {
+        /// Index of the record in the batch.
+        index: u32,
+        /// What is wrong with it.
+        problem: &'static str,
+    },
     /// A record has an empty idempotency key, and its topic has a dedupe window.
     #[error(
         "record {index} has an empty idempotency-key header; set a unique key, or omit the header"

@@ -3,7 +3,8 @@
 use crate::duration::parse_duration;
 use crate::{Record, Timestamp};
 
-/// The header with a record's own time to live: milliseconds, or a duration such as `30s`. Another value has no effect.
+/// The header with a record's own time to live: milliseconds, or a duration such as `30s`. Clients cannot produce
+/// another value, and a stored one has no effect.
 pub const TTL_HEADER: &str = "ttl";
 
 /// When a record expires; None if it never does. `ttl_ms` is the time to live of its topic, and the shorter one counts.
@@ -13,12 +14,12 @@ pub fn expiry(ttl_ms: Option<u64>, append_ts: Timestamp, record: &Record) -> Opt
     if ttl_ms.is_none() && record.headers.is_empty() {
         return None;
     }
-    let own = record.header(TTL_HEADER).and_then(|value| parse(value));
+    let own = record.control(TTL_HEADER).and_then(|value| parse(value));
     let ms = ttl_ms.into_iter().chain(own).min()?;
     Some(append_ts.plus_ms(ms))
 }
 
-fn parse(value: &[u8]) -> Option<u64> {
+pub(crate) fn parse(value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value).ok()?;
     let is_number = !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
     if is_number { text.parse().ok() } else { parse_duration(text) }

@@ -62,7 +62,7 @@ impl HttpOutput {
         let own = [(METHOD, Some(method)), (URL, Some(url)), (REPLY_TO, reply_to)];
         let own = own.into_iter().filter_map(|(name, value)| Some(Header::new(name, value?)));
         let headers = headers.into_iter().map(|(header, value)| match value {
-            HttpHeaderValue::Text(value) => Header { name: header, value },
+            HttpHeaderValue::Text(value) => Header::data(header, value),
             HttpHeaderValue::Secret { prefix, name } => {
                 Header::new(SECRET, format!("{header}: {prefix}${name}"))
             }
@@ -82,7 +82,9 @@ impl HttpOutput {
     pub fn of(record: &Record) -> Result<Self, String> {
         let body = record.value.clone().unwrap_or_default();
         let mut request = Self { body, ..Self::default() };
-        for Header { name, value } in &record.headers {
+        for Header { name, value, .. } in
+            record.headers.iter().filter(|header| !header.is_reserved())
+        {
             let text = || String::from_utf8(value.to_vec()).map_err(|_| format!("bad {name}"));
             match name.as_str() {
                 METHOD => request.method = text()?,

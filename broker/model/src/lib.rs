@@ -23,6 +23,7 @@ mod error;
 mod expiry;
 mod forms;
 mod group;
+mod header;
 mod http_grants;
 mod http_output;
 mod idempotency;
@@ -86,6 +87,7 @@ pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
     GroupState, MovedOffset, TopicPartition,
 };
+pub use header::{Header, HeaderRole};
 pub use http_grants::HttpGrants;
 pub use http_output::{HttpHeaderValue, HttpOutput};
 pub use idempotency::{Idempotency, NoIdempotencyKey};
@@ -108,7 +110,7 @@ pub use producer::{BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, 
 pub use queue::{
     Answer, AnswerOutcome, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply,
 };
-pub use record::{Header, Record, RecordRef};
+pub use record::{Record, RecordRef};
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
     OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,

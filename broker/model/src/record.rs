@@ -2,23 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::Timestamp;
-
-/// A named value of a record. Names can repeat and keep their order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
-    /// UTF-8, at most 65,535 bytes.
-    pub name: String,
-    /// Any bytes.
-    pub value: Bytes,
-}
-
-impl Header {
-    /// Creates a header.
-    pub fn new(name: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        Self { name: name.into(), value: value.into() }
-    }
-}
+use crate::{Header, HeaderRole, Timestamp};
 
 /// What applications produce and modules handle.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -37,6 +21,12 @@ impl Record {
     /// The value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
+    }
+
+    /// The same, but skips [application data](HeaderRole::Data). Use it to read the provenance of a dead
+    /// letter, which no client can forge.
+    pub fn control(&self, name: &str) -> Option<&Bytes> {
+        self.headers.iter().find(|header| header.is_control(name)).map(|header| &header.value)
     }
 }
 
@@ -59,11 +49,26 @@ pub struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     /// The headers in order.
     pub fn headers(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> + use<'a> {
+        self.headers_with_roles().map(|(_, name, value)| (name, value))
+    }
+
+    /// See [`Record::control`].
+    pub fn control(&self, wanted: &str) -> Option<&'a [u8]> {
+        self.headers_with_roles().find_map(|(role, name, value)| {
+            (role == HeaderRole::Native && name == wanted).then_some(value)
+        })
+    }
+
+    /// The role, name and value of each header, in order.
+    pub fn headers_with_roles(
+        &self,
+    ) -> impl Iterator<Item = (HeaderRole, &'a str, &'a [u8])> + use<'a> {
         let mut rest = self.header_bytes;
         (0..self.header_count).map_while(move |_| {
             let (name, value, tail) = crate::batch::split_header(rest).ok()?;
             rest = tail;
-            Some((name, value))
+            let (role, name) = HeaderRole::split(name);
+            Some((role, name, value))
         })
     }
 
@@ -78,8 +83,11 @@ impl<'a> RecordRef<'a> {
             key: self.key.map(|key| batch.slice_ref(key)),
             value: self.value.map(|value| batch.slice_ref(value)),
             headers: self
-                .headers()
-                .map(|(name, value)| Header::new(name, batch.slice_ref(value)))
+                .headers_with_roles()
+                .map(|(role, name, value)| Header {
+                    role,
+                    ..Header::new(name, batch.slice_ref(value))
+                })
                 .collect(),
             create_ts: self.create_ts,
         }

@@ -1,11 +1,13 @@
 //! Records as JSON: what `consume -o json` prints, `produce --format record` reads, and HTTP has both ways.
 
+use std::collections::BTreeSet;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{Header, Offset, Record, Timestamp};
+use crate::{Header, HeaderRole, Offset, Record, Timestamp};
 
 /// Bytes as JSON: a string if they are UTF-8, else `{"base64":"…"}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +55,9 @@ pub struct RecordJson<'a> {
     key: Option<BytesJson>,
     value: Option<BytesJson>,
     headers: Vec<(&'a str, BytesJson)>,
+    /// The indices of the headers that are application data despite their names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    data_headers: Vec<usize>,
     create_ts: Timestamp,
     append_ts: Timestamp,
 }
@@ -65,6 +70,8 @@ impl<'a> RecordJson<'a> {
         record: &'a Record,
     ) -> Self {
         let headers = record.headers.iter();
+        let data =
+            headers.clone().enumerate().filter(|(_, header)| header.role != HeaderRole::Native);
         Self {
             topic,
             partition,
@@ -72,6 +79,7 @@ impl<'a> RecordJson<'a> {
             key: record.key.clone().map(BytesJson),
             value: record.value.clone().map(BytesJson),
             headers: headers.map(|it| (it.name.as_str(), BytesJson(it.value.clone()))).collect(),
+            data_headers: data.map(|(index, _)| index).collect(),
             create_ts: record.create_ts,
             append_ts,
         }
@@ -89,6 +97,8 @@ struct ReadRecord {
     value: Option<BytesJson>,
     #[serde(default)]
     headers: Vec<(String, BytesJson)>,
+    #[serde(default)]
+    data_headers: BTreeSet<usize>,
     #[serde(default)]
     create_ts: Option<Timestamp>,
     #[serde(default, rename = "topic")]
@@ -111,10 +121,17 @@ pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
         return Err(serde::de::Error::custom("a record is a JSON object"));
     }
     let read: ReadRecord = serde_json::from_slice(line)?;
+    if read.data_headers.last().is_some_and(|index| *index >= read.headers.len()) {
+        return Err(serde::de::Error::custom("data_headers has an index without a header"));
+    }
+    let header = |(index, (name, BytesJson(value)))| match read.data_headers.contains(&index) {
+        true => Header::data(name, value),
+        false => Header::new(name, value),
+    };
     Ok(Record {
         key: read.key.map(|bytes| bytes.0),
         value: read.value.map(|bytes| bytes.0),
-        headers: read.headers.into_iter().map(|(name, bytes)| Header::new(name, bytes.0)).collect(),
+        headers: read.headers.into_iter().enumerate().map(header).collect(),
         create_ts: read.create_ts.unwrap_or_default(),
     })
 }

@@ -170,7 +170,9 @@ pub(crate) fn of_model(error: &ModelError) -> Fault {
         ModelError::RecordTooLarge { index, .. } => (ErrorCode::RecordTooLarge, Some(*index)),
         ModelError::TooManyHeaders { index, .. } => (ErrorCode::MalformedBatch, Some(*index)),
         ModelError::ReservedHeader { index, .. } => (ErrorCode::ReservedHeader, Some(*index)),
-        ModelError::EmptyIdempotencyKey { index } => (ErrorCode::BadRequest, Some(*index)),
+        ModelError::EmptyIdempotencyKey { index } | ModelError::ControlHeader { index, .. } => {
+            (ErrorCode::BadRequest, Some(*index))
+        }
         ModelError::ClusterId(_)
         | ModelError::ModuleDigest(_)
         | ModelError::Position(_)

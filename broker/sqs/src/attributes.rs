@@ -8,13 +8,11 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_model::{Header, Idempotency, Record};
+use logmill_model::{Header, HeaderRole, Idempotency, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Kind};
 
-/// Headers that begin so belong to this API.
-const PREFIX: &str = "sqs-";
 const TYPE: &str = "sqs-type-";
 /// The header with the id of a message that was delayed. Others have one that is computed.
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
@@ -102,7 +100,7 @@ pub(crate) fn parse(
     }
     let parsed = attributes.into_iter().map(|(name, json)| {
         if !is_name(&name) {
-            let todo = "use up to 256 of A-Z a-z 0-9 _ - . and no prefix of AWS or Logmill";
+            let todo = "use up to 256 of A-Z a-z 0-9 _ - . and no prefix of AWS";
             return Err(Error::parameter("name of a message attribute", format!("{name:?}"), todo));
         }
         let attribute = Attribute::parse(&name, json)?;
@@ -118,20 +116,20 @@ fn is_name(name: &str) -> bool {
         && name.bytes().all(is_allowed)
         && !(name.starts_with('.') || name.ends_with('.') || name.contains(".."))
         && !["aws.", "amazon."].iter().any(|it| lower.starts_with(it))
-        && !is_hidden(name)
 }
 
 /// Whether a header is none of the sender's.
-fn is_hidden(name: &str) -> bool {
-    [PREFIX, "dlq-", "logmill-"].iter().any(|it| name.starts_with(it))
-        || name == Idempotency::HEADER
+fn is_hidden(header: &Header) -> bool {
+    let is_metadata =
+        header.role == HeaderRole::Native && header.name.starts_with(Header::SQS_PREFIX);
+    is_metadata || header.is_reserved() || header.is_control(Idempotency::HEADER)
 }
 
 /// The headers of a record that has these attributes.
 pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header> {
     let mut headers = Vec::new();
     for (name, Attribute { data_type, value }) in attributes {
-        headers.push(Header::new(name.clone(), value.clone()));
+        headers.push(Header::data(name.clone(), value.clone()));
         if data_type != TEXT {
             headers.push(Header::new(format!("{TYPE}{name}"), data_type.clone()));
         }
@@ -142,11 +140,11 @@ pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header
 /// The attributes of a record that `wants` selects by name. The first header of each name counts.
 pub(crate) fn of(record: &Record, wants: impl Fn(&str) -> bool) -> BTreeMap<String, Attribute> {
     let mut attributes = BTreeMap::new();
-    for Header { name, value } in &record.headers {
-        if is_hidden(name) || value.is_empty() || !wants(name) || attributes.contains_key(name) {
+    for header @ Header { name, value, .. } in &record.headers {
+        if is_hidden(header) || value.is_empty() || !wants(name) || attributes.contains_key(name) {
             continue;
         }
-        let data_type = record.header(&format!("{TYPE}{name}"));
+        let data_type = record.control(&format!("{TYPE}{name}"));
         let data_type = data_type.map(|it| String::from_utf8_lossy(it).into_owned());
         let is_text = || std::str::from_utf8(value).is_ok();
         let default = || if is_text() { TEXT } else { BINARY }.to_owned();
@@ -197,8 +195,6 @@ mod tests {
             ("a b", good()),
             ("a..b", good()),
             ("AWS.x", good()),
-            ("dlq-reason", good()),
-            ("idempotency-key", good()),
             (&"x".repeat(257), good()),
             ("a", json("", Some("x"), None)),
             ("a", json("String", None, Some("AAAA"))),

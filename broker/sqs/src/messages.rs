@@ -245,7 +245,7 @@ impl Received<'_> {
         let body = text_of(record.value.as_deref().unwrap_or_default());
         let dead_letter = DeadLetter::of(record);
         // A message keeps its id when it becomes a dead letter.
-        let id = record.header(MESSAGE_ID).map(|it| String::from_utf8_lossy(it).into_owned());
+        let id = record.control(MESSAGE_ID).map(|it| String::from_utf8_lossy(it).into_owned());
         let id = id.unwrap_or_else(|| match &dead_letter {
             Some(DeadLetter { source, .. }) => {
                 message_id(identity(&source.topic), source.partition, source.offset)
@@ -277,7 +277,7 @@ impl Received<'_> {
         let QueuedRecord { offset, append_ts, attempt, first_failed_ts, record, .. } = queued;
         let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
         let group = record.key.as_ref().map(text);
-        let duplicate_id = record.header(Idempotency::HEADER).map(text).map(|id| {
+        let duplicate_id = record.control(Idempotency::HEADER).map(text).map(|id| {
             // With the scope `messageGroup`, the key begins with the group.
             let inner = group.as_ref().and_then(|it| id.strip_prefix(it)?.strip_prefix('/'));
             inner.map(str::to_owned).unwrap_or(id)
@@ -293,7 +293,7 @@ impl Received<'_> {
             ("MessageGroupId", group),
             ("MessageDeduplicationId", duplicate_id),
             ("SequenceNumber", is_fifo.then(|| sequence_number(*offset))),
-            (TRACE_ATTRIBUTE, record.header(TRACE).map(text)),
+            (TRACE_ATTRIBUTE, record.control(TRACE).map(text)),
             ("DeadLetterQueueSourceArn", source),
         ];
         let all = all.into_iter().filter_map(|(name, value)| Some((name, value?)));

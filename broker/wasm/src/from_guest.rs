@@ -1,8 +1,10 @@
 //! Converts a guest's results to the broker's types, within limits.
 
+use std::collections::HashMap;
+
 use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
-    BatchBuilder, FailureReason, Header, HttpHeaderValue, HttpOutput, LogLevel, Output,
+    BatchBuilder, FailureReason, Header, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel, Output,
     RECORD_OVERHEAD_BYTES, Record, RetryRequest, Timestamp, Verdict,
 };
 
@@ -67,6 +69,20 @@ pub(crate) fn outputs(list: Vec<types::Output>, bytes_max: u64) -> Result<Vec<Ou
         outputs.push(Output { topic: one.topic, key, value, headers });
     }
     Ok(outputs)
+}
+
+/// Gives copied headers the role that they have in the input, since a guest sees only names and values.
+pub(crate) fn restore_roles(outputs: &mut [Output], input: &Record) {
+    let data = input.headers.iter().filter(|header| header.role != HeaderRole::Native);
+    let roles: HashMap<_, _> =
+        data.map(|header| ((header.name.as_str(), &header.value), header.role)).collect();
+    if roles.is_empty() {
+        return;
+    }
+    for header in outputs.iter_mut().flat_map(|output| &mut output.headers) {
+        header.role =
+            roles.get(&(header.name.as_str(), &header.value)).copied().unwrap_or(header.role);
+    }
 }
 
 /// An HTTP request.

@@ -160,6 +160,7 @@ impl Instance {
         let mut verdict =
             from_guest::verdict(verdict, bytes_max).inspect_err(|_| self.running = None)?;
         if let Verdict::Done(outputs) = &mut verdict {
+            from_guest::restore_roles(outputs, &message.record);
             outputs.extend(requests);
         }
         Ok(Called::Verdict(verdict))
@@ -179,7 +180,10 @@ impl Instance {
             _ => Ok(None),
         })?;
         let bytes_max = self.limits.output_bytes;
-        from_guest::outputs(outputs, bytes_max).inspect_err(|_| self.running = None)
+        let mut outputs =
+            from_guest::outputs(outputs, bytes_max).inspect_err(|_| self.running = None)?;
+        from_guest::restore_roles(&mut outputs, &message.record);
+        Ok(outputs)
     }
 
     /// Calls a filter: whether its subscriber sees a record.

@@ -298,7 +298,7 @@ impl Default for LogQuery {
 fn changes(request: &Request) -> bool {
     if let Request::ScheduleCreate(it) = request {
         // With a key, it is delayed once.
-        return it.record.header(Idempotency::HEADER).is_none();
+        return it.record.control(Idempotency::HEADER).is_none();
     }
     !matches!(
         request,

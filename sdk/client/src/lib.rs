@@ -71,7 +71,7 @@ pub use logmill_model::{
     DecisionsPage, DelayedRecord, DeliverAt, DeployRequest, Deployed, DeploymentDescription,
     DeploymentName, DeploymentSettings, DeploymentStatus, DiskUsage, Envelope, Epoch,
     FailureReason, GroupDescription, GroupMember, GroupName, GroupPartition, GroupReset,
-    GroupState, Header, LaneDescription, LaneState, LeaseId, LogLevel, LostOffsets,
+    GroupState, Header, HeaderRole, LaneDescription, LaneState, LeaseId, LogLevel, LostOffsets,
     ModuleDescription, ModuleDigest, ModuleLimits, ModuleLogLine, MovedLane, MovedOffset, Offset,
     OnExpired, OnFull, OutputGrant, OutputsChange, PartitionDescription, PlainBatch, PolicyChange,
     ProducerName, QueuePoll, QueueReply, Record, RecordBatch, RecordConditions, RecordSource,

@@ -8,7 +8,7 @@ mod sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use logmill_model::{
-    BatchBuilder, Idempotency, Offset, Record, RecordBatch, Timestamp, TopicName, limits,
+    BatchBuilder, Header, Idempotency, Offset, Record, RecordBatch, Timestamp, TopicName, limits,
 };
 use logmill_wire::ProduceOpen;
 use tokio::sync::{Notify, Semaphore};
@@ -327,14 +327,8 @@ impl Producer {
         if headers > limits::PRODUCED_HEADERS_MAX {
             return Err(logmill_model::Error::TooManyHeaders { index: 0, headers }.into());
         }
-        let reserved = |name: &str| {
-            limits::RESERVED_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        };
-        if let Some(header) = record.headers.iter().find(|header| reserved(&header.name)) {
-            let name = header.name.clone();
-            return Err(logmill_model::Error::ReservedHeader { index: 0, name }.into());
-        }
-        match record.header(Idempotency::HEADER) {
+        record.headers.iter().try_for_each(Header::check_produced)?;
+        match record.control(Idempotency::HEADER) {
             Some(key) if !Idempotency::is_key(key) => {
                 Err(logmill_model::Error::EmptyIdempotencyKey { index: 0 }.into())
             }

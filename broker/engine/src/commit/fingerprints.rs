@@ -19,8 +19,7 @@ pub(crate) fn check(records: &PlainBatch) -> Result<(), Error> {
 
 fn keys(records: &PlainBatch) -> impl Iterator<Item = (u32, &[u8])> {
     records.iter().filter_map(|record| {
-        let key = record.headers().find(|(name, _)| *name == Idempotency::HEADER);
-        key.map(|(_, value)| (record.offset_delta, value))
+        record.control(Idempotency::HEADER).map(|key| (record.offset_delta, key))
     })
 }
 

@@ -118,7 +118,7 @@ fn take_delay(
     headers: &mut Vec<Header>,
     now: Timestamp,
 ) -> Result<Option<Timestamp>, Failure> {
-    let Some(at) = headers.iter().position(|it| it.name == DeliverAt::HEADER) else {
+    let Some(at) = headers.iter().position(|it| it.is_control(DeliverAt::HEADER)) else {
         return Ok(None);
     };
     let header = headers.remove(at);
@@ -164,11 +164,11 @@ fn check(index: usize, record: &Record) -> Result<(), Failure> {
     if record.headers.len() > limits::PRODUCED_HEADERS_MAX {
         return Err(invalid(format!("has more than {} headers", limits::PRODUCED_HEADERS_MAX)));
     }
-    for Header { name, .. } in &record.headers {
-        if name.len() > usize::from(u16::MAX) {
+    for header @ Header { name, .. } in &record.headers {
+        if header.stored_name_bytes() > usize::from(u16::MAX) {
             return Err(invalid("has a header name longer than 65,535 bytes".to_owned()));
         }
-        if limits::RESERVED_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        if header.is_reserved() {
             return Err(invalid(format!(
                 "has the header {name:?}, which is reserved for the broker"
             )));
@@ -200,7 +200,7 @@ impl OutputsHash {
         self.field(Some(write.topic.as_str().as_bytes()));
         self.field(key.as_deref());
         self.field(value.as_deref());
-        for Header { name, value } in headers {
+        for Header { name, value, .. } in headers {
             self.field(Some(name.as_bytes()));
             self.field(Some(value));
         }

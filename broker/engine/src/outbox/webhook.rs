@@ -97,6 +97,7 @@ mod tests {
     #[test]
     fn a_value_is_sent_with_the_type_that_it_has() {
         let header = |value: &'static [u8]| Header {
+            role: logmill_model::HeaderRole::Native,
             name: "Content-Type".to_owned(),
             value: Bytes::from_static(value),
         };

@@ -37,7 +37,7 @@ impl Engine {
         if record.create_ts == Timestamp::ZERO {
             record.create_ts = now;
         }
-        let key = record.header(Idempotency::HEADER);
+        let key = record.control(Idempotency::HEADER);
         if key.is_some_and(|key| !Idempotency::is_key(key)) {
             return Err(logmill_model::Error::EmptyIdempotencyKey { index: 0 }.into());
         }

@@ -23,7 +23,7 @@ impl BatchBuilder {
         let headers: usize = record
             .headers
             .iter()
-            .map(|header| HEADER_OVERHEAD_BYTES + header.name.len() + header.value.len())
+            .map(|header| HEADER_OVERHEAD_BYTES + header.stored_name_bytes() + header.value.len())
             .sum();
         RECORD_OVERHEAD_BYTES
             + record.key.as_ref().map_or(0, Bytes::len)
@@ -47,7 +47,7 @@ impl BatchBuilder {
         if record.headers.len() > limits::HEADERS_MAX {
             return Err(malformed("a record has too many headers"));
         }
-        if record.headers.iter().any(|header| header.name.len() > usize::from(u16::MAX)) {
+        if record.headers.iter().any(|header| header.stored_name_bytes() > usize::from(u16::MAX)) {
             return Err(malformed("a header's name is longer than 65,535 bytes"));
         }
         let delta = self.records;
@@ -65,9 +65,11 @@ impl BatchBuilder {
         for part in [&record.key, &record.value].into_iter().flatten() {
             self.bytes.put_slice(part);
         }
-        for Header { name, value } in &record.headers {
-            self.bytes.put_u16_le(u16::try_from(name.len()).expect("checked above"));
+        for header @ Header { name, value, role } in &record.headers {
+            self.bytes
+                .put_u16_le(u16::try_from(header.stored_name_bytes()).expect("checked above"));
             self.bytes.put_u32_le(wire_len(value.len()));
+            self.bytes.put_slice(role.prefix().as_bytes());
             self.bytes.put_slice(name.as_bytes());
             self.bytes.put_slice(value);
         }

@@ -6,7 +6,7 @@ use super::{
     BatchBuilder, HAS_KEY, HAS_VALUE, HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordBatch,
     malformed, u16_at, u32_at,
 };
-use crate::{Error, Record, RecordRef, Timestamp, limits};
+use crate::{Error, Record, RecordRef, Timestamp, header, limits};
 
 /// The decompressed and checked records of a batch, from [`RecordBatch::decompressed`]. Cheap to
 /// clone.
@@ -20,10 +20,11 @@ pub struct PlainBatch {
 
 impl PlainBatch {
     /// Checks the additional rules for a client's batch: at least one record, dense deltas from 0,
-    /// no record above `record_bytes_max`, and no reserved header.
+    /// no record above `record_bytes_max`, and no reserved or ineffective header.
     ///
     /// # Errors
-    /// [`Error::Batch`], [`Error::RecordTooLarge`], [`Error::TooManyHeaders`], [`Error::ReservedHeader`].
+    /// [`Error::Batch`], [`Error::RecordTooLarge`], [`Error::TooManyHeaders`], [`Error::ReservedHeader`],
+    /// [`Error::ControlHeader`].
     pub fn check_produced(&self, record_bytes_max: usize) -> Result<(), Error> {
         if self.record_count == 0 {
             return Err(malformed("it has no records"));
@@ -41,10 +42,8 @@ impl PlainBatch {
             if headers > limits::PRODUCED_HEADERS_MAX {
                 return Err(Error::TooManyHeaders { index, headers });
             }
-            for (name, _) in record.headers() {
-                if limits::RESERVED_HEADER_PREFIXES.iter().any(|p| name.starts_with(p)) {
-                    return Err(Error::ReservedHeader { index, name: name.to_owned() });
-                }
+            for (role, name, value) in record.headers_with_roles() {
+                header::check_produced(index, role, name, value)?;
             }
         }
         Ok(())

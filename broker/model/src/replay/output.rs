@@ -46,7 +46,7 @@ struct OutputFields {
 
 impl From<OutputFields> for ReplayOutput {
     fn from(OutputFields { topic, key, value, headers }: OutputFields) -> Self {
-        let headers = headers.into_iter().map(|(name, value)| Header { name, value: value.0 });
+        let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
         let (key, value) = (key.map(|it| it.0), value.map(|it| it.0));
         Self { topic, key, value, headers: headers.collect() }
     }
@@ -54,7 +54,7 @@ impl From<OutputFields> for ReplayOutput {
 
 impl From<ReplayOutput> for OutputFields {
     fn from(ReplayOutput { topic, key, value, headers }: ReplayOutput) -> Self {
-        let headers = headers.into_iter().map(|it| (it.name, ByteString(it.value)));
+        let headers = headers.into_iter().map(|it| (it.stored_name(), ByteString(it.value)));
         let (key, value) = (key.map(ByteString), value.map(ByteString));
         Self { topic, key, value, headers: headers.collect() }
     }

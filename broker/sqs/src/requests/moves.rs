@@ -291,7 +291,7 @@ async fn send(engine: &Engine, topic: &TopicName, polled: &Polled) -> Result<(),
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The other queue may have had the message before it failed: it is no duplicate.
-        record.headers.retain(|it| it.name != Idempotency::HEADER);
+        record.headers.retain(|it| !it.is_control(Idempotency::HEADER));
         record
     };
     let records: Vec<_> = polled.records.iter().map(|(_, it)| original(&it.record)).collect();

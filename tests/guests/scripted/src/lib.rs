@@ -14,6 +14,8 @@
 //! | `ID log TEXT` | writes to its log, then done without outputs | |
 //! | `ID to TOPIC` | done with an output to that topic | an output to that topic |
 //! | `ID later MS` | done with an output that is delivered so much later | |
+//! | `ID copy` | done with an output that has the headers of the record | |
+//! | `ID random` | done with a random number as output | |
 //! | `ID none` | done without outputs | no output |
 //!
 //! Config: with `fixed`, `reject`, `fail` and `retry` are done instead; `tag` is appended to the value of
@@ -92,6 +94,13 @@ impl Consumer for Scripted {
             "later" => {
                 let time = clock::now_ms() + u64::from(number(&words, 0)?);
                 Ok(Verdict::done([self.output(&message, None)?.deliver_at(time)]))
+            }
+            "copy" => {
+                let headers = message.headers.clone();
+                Ok(Verdict::done([Output { headers, ..self.output(&message, None)? }]))
+            }
+            "random" => {
+                Ok(Verdict::done([Output::new().value(format!("{:?}", random::bytes(16)))]))
             }
             "none" => Ok(Verdict::done([])),
             other => Err(Error::new(format!("{other} is not a verb"))),

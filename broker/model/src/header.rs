@@ -1,0 +1,133 @@
+//! Record headers, and which of them control the broker.
+//!
+//! `ttl`, `deliver-at` and `idempotency-key` are controls, and the prefixes `dlq-`, `logmill-` and `sqs-`
+//! belong to the broker. Applications written for other protocols do not know that. Their headers with
+//! such names are stored with a prefix on the name, which readers turn into a [`HeaderRole`].
+
+use bytes::Bytes;
+
+use crate::limits::RESERVED_HEADER_PREFIXES;
+use crate::{DeliverAt, Error, Idempotency, TTL_HEADER, expiry};
+
+/// A named value of a record. Names are case-sensitive, can repeat, and keep their order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Header {
+    /// UTF-8, at most 65,535 bytes.
+    pub name: String,
+    /// Any bytes.
+    pub value: Bytes,
+    /// Whether the broker may interpret it.
+    pub role: HeaderRole,
+}
+
+/// Whether the broker may interpret a header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeaderRole {
+    /// It has the meaning that Logmill gives its name, if any.
+    Native,
+    /// Application data, whatever its name. Stored as `logmill-data:NAME`.
+    Data,
+    /// Application data whose value is null in Kafka and empty elsewhere. Stored as `logmill-null:NAME`.
+    Null,
+}
+
+impl HeaderRole {
+    /// What precedes the name in storage and on the wire.
+    pub(crate) fn prefix(self) -> &'static str {
+        match self {
+            Self::Native => "",
+            Self::Data => "logmill-data:",
+            Self::Null => "logmill-null:",
+        }
+    }
+
+    /// Splits a stored name into role and name.
+    pub(crate) fn split(stored: &str) -> (Self, &str) {
+        let strip = |role: Self| Some((role, stored.strip_prefix(role.prefix())?));
+        strip(Self::Data).or_else(|| strip(Self::Null)).unwrap_or((Self::Native, stored))
+    }
+}
+
+impl Header {
+    /// The names of the headers with which applications control the broker.
+    pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
+    /// The prefix of the headers in which the SQS API keeps the metadata of messages.
+    pub const SQS_PREFIX: &str = "sqs-";
+
+    /// Creates a header, which is a control if its name is one of [`CONTROLS`](Self::CONTROLS).
+    pub fn new(name: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        Self { name: name.into(), value: value.into(), role: HeaderRole::Native }
+    }
+
+    /// Creates a header that the broker never interprets, whatever its name.
+    pub fn data(name: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        let header = Self::new(name, value);
+        let name = header.name.as_str();
+        match Self::CONTROLS.contains(&name)
+            || is_reserved(name)
+            || name.starts_with(Self::SQS_PREFIX)
+        {
+            true => Self { role: HeaderRole::Data, ..header },
+            false => header,
+        }
+    }
+
+    /// Whether it has this name, and the broker may interpret it.
+    pub fn is_control(&self, name: &str) -> bool {
+        self.role == HeaderRole::Native && self.name == name
+    }
+
+    /// Whether only the broker may set it.
+    pub fn is_reserved(&self) -> bool {
+        self.role == HeaderRole::Native && is_reserved(&self.name)
+    }
+
+    /// Checks that a client may produce it.
+    ///
+    /// # Errors
+    /// [`Error::ReservedHeader`] or [`Error::ControlHeader`], for record 0.
+    pub fn check_produced(&self) -> Result<(), Error> {
+        check_produced(0, self.role, &self.name, &self.value)
+    }
+
+    pub(crate) fn from_stored(name: &str, value: Bytes) -> Self {
+        let (role, name) = HeaderRole::split(name);
+        Self { name: name.to_owned(), value, role }
+    }
+
+    pub(crate) fn stored_name(&self) -> String {
+        [self.role.prefix(), &self.name].concat()
+    }
+
+    /// The length of its name in storage, which may be at most 65,535.
+    pub fn stored_name_bytes(&self) -> usize {
+        self.role.prefix().len() + self.name.len()
+    }
+}
+
+fn is_reserved(name: &str) -> bool {
+    RESERVED_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Rejects a header of the record at `index` that is reserved, or a control that would have no effect.
+pub(crate) fn check_produced(
+    index: u32,
+    role: HeaderRole,
+    name: &str,
+    value: &[u8],
+) -> Result<(), Error> {
+    let problem = match name {
+        _ if role != HeaderRole::Native => return Ok(()),
+        _ if is_reserved(name) => {
+            return Err(Error::ReservedHeader { index, name: name.to_owned() });
+        }
+        TTL_HEADER if expiry::parse(value).is_none() => {
+            "ttl must be milliseconds or a duration such as 30s"
+        }
+        DeliverAt::HEADER => {
+            "deliver-at has no effect here; schedule each record on its own, as `logmill produce --delay` does"
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::ControlHeader { index, problem })
+}
