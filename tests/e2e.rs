@@ -18,6 +18,7 @@ mod e2e {
     mod claims;
     mod cluster;
     mod compression;
+    mod confirmations;
     mod console;
     mod consumers;
     mod control;

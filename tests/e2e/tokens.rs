@@ -84,6 +84,6 @@ async fn clients_without_a_token_have_the_rights_of_anonymous() {
     broker.run("token create anonymous --allow produce --topic public --expires 1h").await.ok();
     let client = connect(&broker, "").await.unwrap();
     client.producer("public".parse().unwrap()).await.unwrap();
-    broker.run("token create anonymous --allow produce --expires 1ms").await.ok();
+    broker.run("token create anonymous --allow produce --expires 1ms --replace").await.ok();
     assert_eq!(connect(&broker, "").await.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
 }

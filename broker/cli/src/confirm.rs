@@ -1,18 +1,38 @@
 //! Asks for confirmation before destroying data: on a terminal, or with `--yes`.
 
 use anyhow::anyhow;
+use logmill_client::{Error, ErrorCode};
 
 use crate::{Result, terminal, usage};
 
 /// The flag of every command that destroys data.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct ConfirmFlag {
     /// Skip the confirmation
     #[arg(long)]
-    yes: bool,
+    pub(crate) yes: bool,
 }
 
 impl ConfirmFlag {
+    /// Sends a request unconfirmed. If the broker reports a destructive side effect, shows it and, once
+    /// it is confirmed, calls `request` again with true.
+    pub(crate) async fn send<T>(
+        self,
+        request: impl AsyncFn(bool) -> Result<T, Error>,
+    ) -> Result<T> {
+        let text = match request(false).await {
+            Err(Error::Refused { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
+            result => return Ok(result?),
+        };
+        let consequence = text.rsplit_once("; ").map_or(&*text, |(consequence, _)| consequence);
+        let consequence = consequence.trim_start_matches("this would ");
+        self.require(consequence)?;
+        if self.yes {
+            terminal::note(&format!("this will {consequence}"));
+        }
+        Ok(request(true).await?)
+    }
+
     /// Fails if there is neither the flag nor a terminal to ask on. Called before connecting.
     /// `what` is the action, as in `delete topic orders`.
     pub(crate) fn check(self, what: &str) -> Result<()> {

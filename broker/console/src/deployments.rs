@@ -184,7 +184,8 @@ async fn change(
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let request = Request::ModuleRollback { name: name.clone(), to: Some(to) };
+            let request =
+                Request::ModuleRollback { name: name.clone(), to: Some(to), confirmed: false };
             (request, format!("{name} runs version {to}."))
         }
         "limits" => {

@@ -161,6 +161,14 @@ pub enum Error {
         /// What the right is required on, such as `topic orders`.
         resource: String,
     },
+    /// The request has a destructive side effect that it did not confirm. Nothing was changed.
+    #[error("this would {consequence}; add {flag} to do it")]
+    ConfirmationRequired {
+        /// The side effect, as a verb phrase.
+        consequence: String,
+        /// The command-line flag that confirms it.
+        flag: &'static str,
+    },
     /// A token can't be created or revoked.
     #[error("{0}")]
     TokenRefused(String),

@@ -70,6 +70,9 @@ pub struct DeployRequest {
     /// A note for `module versions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// Confirms the removal of sources that have module state or unprocessed records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
 }
 
 impl DeployRequest {
@@ -101,6 +104,7 @@ impl DeployRequest {
             deadline_ms: None,
             paused: false,
             note: None,
+            confirmed: false,
         }
     }
 

@@ -24,6 +24,9 @@ pub struct ResetRequest {
     /// Whether to delete the module state of the lanes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forget_state: bool,
+    /// Confirms that HTTP requests are sent again under new idempotency keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
 }
 
 /// A lane whose cursor was reset.

@@ -85,6 +85,7 @@ pub(crate) fn of_engine(error: &EngineError) -> Fault {
         }
         EngineError::Member(_) => ErrorCode::NotMember,
         EngineError::Forbidden { .. } => ErrorCode::Forbidden,
+        EngineError::ConfirmationRequired { .. } => ErrorCode::ConfirmationRequired,
         EngineError::UnknownGroup(_) => ErrorCode::UnknownGroup,
         EngineError::GroupInUse(_)
         | EngineError::OffsetOfMany { .. }

@@ -146,6 +146,8 @@ codes! {
     UnknownGroup = 47 "unknown group" no_retry no_effect;
     /// The topic or deployment is in another shard, whose number is the index of the fault.
     OtherShard = 48 "other shard" retry no_effect;
+    /// The request has a destructive side effect, which the text states. Repeat it with confirmation.
+    ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
 }
 
 impl fmt::Display for ErrorCode {

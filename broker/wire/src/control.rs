@@ -151,6 +151,9 @@ pub enum Request {
         /// The version; absent is the one before the active one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<u32>,
+        /// As [`DeployRequest::confirmed`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        confirmed: bool,
     },
     /// Changes the limits of a deployment's instances. Answered by [`Response::Limits`].
     #[serde(rename = "module.limits")]
@@ -286,6 +289,9 @@ pub enum Request {
         /// Whether it gets an access key as well, with which clients sign their requests as those of AWS do.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         aws: bool,
+        /// Whether it may replace a valid token of this name.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        replace: bool,
     },
     /// Shows the brokers that share a log. Answered by [`Response::Cluster`].
     #[serde(rename = "cluster.status")]

@@ -6,7 +6,7 @@ use logmill_model::{
     Unrouted, World,
 };
 
-use crate::commands::module::deploy::parse_unrouted;
+use crate::commands::module::deploy::{format_changes, parse_unrouted};
 use crate::confirm::ConfirmFlag;
 use crate::quantity::parse_assignment;
 use crate::{Result, Session, usage};
@@ -93,6 +93,7 @@ impl Commands {
             Self::Create(create) => {
                 let created = session.admin().await?.deploy(create.request()).await?;
                 let mut text = format!("binding {}, version {}", created.name, created.version);
+                text.push_str(&format_changes(&created.changed));
                 for topic in &created.created {
                     text.push_str(&format!("\n  created topic {topic}"));
                 }

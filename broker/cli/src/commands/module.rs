@@ -81,6 +81,8 @@ pub(crate) enum Commands {
         /// The version [default: the one before the active one]
         #[arg(long, value_name = "VERSION")]
         to: Option<u32>,
+        #[command(flatten)]
+        confirm: ConfirmFlag,
     },
     /// Show or change the limits of a deployment's instances
     ///
@@ -99,7 +101,7 @@ pub(crate) enum Commands {
         deadline: Option<u64>,
     },
     State(state::Args),
-    /// Delete a deployment and its cursors, but not its topics
+    /// Delete a deployment with its cursors and state, but not its topics
     #[command(after_help = "Example:\n  logmill module delete triage --yes")]
     Delete {
         /// The deployment
@@ -142,9 +144,9 @@ impl Commands {
                 let admin = session.admin().await?;
                 versions::diff(&mut session.output, &admin, name, (from, to)).await
             }
-            Self::Rollback { name, to } => {
+            Self::Rollback { name, to, confirm } => {
                 let admin = session.admin().await?;
-                versions::rollback(&mut session.output, &admin, name, to).await
+                versions::rollback(&mut session.output, &admin, name, to, confirm).await
             }
             Self::Limits { name, memory, deadline } => {
                 let admin = session.admin().await?;
@@ -152,10 +154,12 @@ impl Commands {
             }
             Self::State(args) => args.run(session).await,
             Self::Delete { name, confirm } => {
-                confirm.check(&format!("delete {name} and its cursors"))?;
+                confirm.check(&format!(
+                    "delete {name} and its cursors, module state, idempotency keys and versions"
+                ))?;
                 let admin = session.admin().await?;
                 let world = admin.deployment(name.clone()).await?.world;
-                confirm.require(&format!("delete the {world} {name} and its cursors"))?;
+                confirm.require(&format!("delete the {world} {name} and its cursors, module state, idempotency keys and versions"))?;
                 admin.delete_deployment(name.clone()).await?;
                 let deleted = serde_json::json!({"deleted": name});
                 session.output.show(&deleted, format_args!("deleted {name}"))

@@ -11,6 +11,7 @@ use logmill_model::{
 use serde::Serialize;
 
 use super::module::describe;
+use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::quantity::parse_ms;
 use crate::record_json::PlacedRecord;
@@ -113,6 +114,8 @@ pub(crate) struct Create {
     /// Dead-letter topic [default: QUEUE.dlq]; created if missing
     #[arg(long, value_name = "TOPIC")]
     dlq: Option<TopicName>,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
 }
 
 #[derive(Debug, clap::Args)]
@@ -165,9 +168,11 @@ impl Commands {
             Self::Work(_) => unreachable!("it runs apart"),
             Self::Create(create) => {
                 let queue = create.queue.clone();
-                let deployed = admin.deploy(create.request()).await?;
+                let confirm = create.confirm;
+                let deployed = deploy_confirmed(&admin, create.request(), confirm).await?;
+                let changes = format_changes(&deployed.changed);
                 let verb = if deployed.previous_version.is_some() { "updated" } else { "created" };
-                output.show(&deployed, format_args!("{verb} queue {queue}"))
+                output.show_lines(&deployed, format_args!("{verb} queue {queue}{changes}"))
             }
             Self::Ls => {
                 let mut queues = admin.deployments().await?;
@@ -213,7 +218,7 @@ async fn found(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescrip
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { queue, on, from, lease, max_attempts, backoff, order, dlq } = self;
+        let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, confirm: _ } = self;
         DeployRequest {
             world: Some(World::Queue),
             on: (!on.is_empty()).then_some(on),

@@ -20,8 +20,6 @@ use crate::{Result, Session};
     logmill token create shop --allow produce --allow consume --topic 'orders.*'")]
 pub(crate) enum Commands {
     /// Create a token, and print its secret once
-    ///
-    /// Replaces the token of the same name; its clients are disconnected.
     #[command(after_help = "Example:\n  \
         logmill token create shop --allow produce --allow consume --topic 'orders.*'\n  \
         logmill token create anonymous --allow consume --topic 'public.*'\n  \
@@ -41,6 +39,9 @@ pub(crate) enum Commands {
         /// Also print an access key and its secret, for clients of the SQS API
         #[arg(long)]
         aws: bool,
+        /// Revoke the existing token of this name, and disconnect its clients
+        #[arg(long)]
+        replace: bool,
     },
     /// List tokens, without their secrets
     #[command(after_help = "Example:\n  logmill token ls")]
@@ -58,11 +59,11 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { name, allow, topic, expires, aws: true } => {
+            Self::Create { name, allow, topic, expires, replace, aws: true } => {
                 let rights = Rights { allow: allow.into_iter().collect(), topic };
                 let lasts = expires.map(Duration::from_millis);
                 let admin = session.admin().await?;
-                let created = admin.create_aws_token(name.clone(), rights, lasts).await?;
+                let created = admin.create_aws_token(name.clone(), rights, lasts, replace).await?;
                 let AwsToken { token, access_key, secret_key } = created;
                 let text = format!(
                     "token       {token}\naccess key  {access_key}\nsecret key  {secret_key}"
@@ -70,11 +71,14 @@ impl Commands {
                 let created = serde_json::json!({"name": name, "token": token, "access_key": access_key, "secret_key": secret_key});
                 session.output.show_lines(&created, text)
             }
-            Self::Create { name, allow, topic, expires, aws: false } => {
+            Self::Create { name, allow, topic, expires, replace, aws: false } => {
                 let rights = Rights { allow: allow.into_iter().collect(), topic };
                 let lasts = expires.map(Duration::from_millis);
-                let token =
-                    session.admin().await?.create_token(name.clone(), rights, lasts).await?;
+                let token = session
+                    .admin()
+                    .await?
+                    .create_token(name.clone(), rights, lasts, replace)
+                    .await?;
                 let created = serde_json::json!({"name": name, "token": token});
                 let text = if token.is_empty() {
                     format!("clients without a token now have the rights of {name}")

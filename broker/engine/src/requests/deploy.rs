@@ -110,7 +110,8 @@ impl Engine {
         if let Some(running) = self.deployments().get(name) {
             running.stop_lanes().await;
         }
-        let deployed = match self.clear_state(name).await {
+        let deployed = match self.prepare_sources(name, &plan.settings.on, request.confirmed).await
+        {
             Ok(()) => self.commit_deploy(request, &plan).await,
             Err(error) => Err(error),
         };

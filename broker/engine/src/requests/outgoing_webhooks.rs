@@ -12,6 +12,9 @@ use crate::outbox::url;
 use crate::outbox::webhook::purpose;
 use crate::{Engine, Error, Principal};
 
+/// The most secrets that sign a request.
+const WEBHOOK_KEYS_MAX: usize = 16;
+
 impl Engine {
     /// Creates a webhook with a new secret. Only this answer has the secret.
     ///
@@ -75,9 +78,19 @@ impl Engine {
         let now = self.services().clock.now();
         let until = now.plus_ms(WEBHOOK_KEY_MS);
         let (secret, key) = self.new_key(&name)?;
-        let previous = settings.keys.into_iter().find(|key| key.until.is_none());
-        let previous = previous.map(|key| WebhookKey { until: Some(until), ..key });
-        let previous_until = previous.is_some().then_some(until);
+        // A repeated rotation must not end a secret that receivers still use.
+        let previous = settings
+            .keys
+            .into_iter()
+            .map(|key| WebhookKey { until: key.until.or(Some(until)), ..key });
+        let previous: Vec<_> = previous.filter(|key| key.until > Some(now)).collect();
+        if previous.len() >= WEBHOOK_KEYS_MAX {
+            let what = format!(
+                "{name} has {WEBHOOK_KEYS_MAX} valid secrets; rotate it when the oldest has expired"
+            );
+            return Err(Error::DeploymentRefused(what));
+        }
+        let previous_until = previous.first().and_then(|key| key.until);
         let keys = [key].into_iter().chain(previous).collect();
         let settings = WebhookSettings { keys, ..*settings };
         let deployed = self.deploy(principal, deploy_request(name.clone(), settings)).await?;

@@ -30,6 +30,8 @@ pub struct NewToken {
     pub lasts_ms: Option<u64>,
     /// For clients that sign their requests as those of AWS do.
     pub access_key: Option<AccessKey>,
+    /// Whether it may replace a valid token of this name.
+    pub replace: bool,
 }
 
 /// A key that signs requests.
@@ -75,9 +77,9 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::TokenRefused`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key can't be
-    /// stored.
+    /// stored; [`Error::ConfirmationRequired`].
     pub async fn create_token(&self, new: NewToken) -> Result<TokenDescription, Error> {
-        let NewToken { name, hash, rights, lasts_ms, access_key } = new;
+        let NewToken { name, hash, rights, lasts_ms, access_key, replace } = new;
         let seal = |AccessKey { id, secret }: AccessKey| {
             let secret = self.seal(&purpose(&id), &secret)?;
             Ok::<_, Error>(AccessKeyRecord { id, secret })
@@ -88,6 +90,15 @@ impl Engine {
         let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
         let record = TokensRecord(name.clone(), Some(token.clone()));
         self.change_tokens(&record, |tokens| {
+            let existing = tokens.by_name.get(&name);
+            if !replace
+                && existing.is_some_and(|token| token.expires_ts.is_none_or(|end| created_ts < end))
+            {
+                let consequence = format!(
+                    "revoke token {name}, which already exists, and disconnect its clients"
+                );
+                return Err(Error::ConfirmationRequired { consequence, flag: "--replace" });
+            }
             if tokens.by_name.len() >= TOKENS_MAX && !tokens.by_name.contains_key(&name) {
                 let text = format!("there are {TOKENS_MAX} tokens; revoke one first");
                 return Err(Error::TokenRefused(text));

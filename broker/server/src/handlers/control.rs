@@ -211,7 +211,9 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::ModuleResume { name, skip_lost } => resume(engine, &name, skip_lost).await?,
         R::ModuleVersions { name } => A::Versions(engine.versions(&name)?),
         R::ModuleDiff { name, from, to } => A::Changes(engine.compare_versions(&name, from, to)?),
-        R::ModuleRollback { name, to } => A::Deployed(engine.rollback(principal, &name, to).await?),
+        R::ModuleRollback { name, to, confirmed } => {
+            A::Deployed(engine.rollback(principal, &name, to, confirmed).await?)
+        }
         R::ModuleLimits { name, memory_bytes, deadline_ms } => {
             A::Limits(engine.set_limits(&name, memory_bytes, deadline_ms).await?)
         }
@@ -238,8 +240,8 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::GroupDescribe { group } => A::Group(engine.group(&group).await?),
         R::GroupReset(reset) => A::MovedOffsets(engine.reset_group(&reset).await?),
         R::GroupDelete { group } => done(engine.delete_group(&group, None).await?),
-        R::TokenCreate { name, rights, lasts_ms, aws } => {
-            tokens::create(engine, name, rights, lasts_ms, aws).await?
+        R::TokenCreate { name, rights, lasts_ms, aws, replace } => {
+            tokens::create(engine, name, rights, lasts_ms, aws, replace).await?
         }
         R::TokenLs => A::Tokens(engine.tokens()),
         R::ClusterStatus => A::Cluster(session.broker.describe_cluster()?),

@@ -16,6 +16,7 @@ pub(super) async fn create(
     rights: Rights,
     lasts_ms: Option<u64>,
     aws: bool,
+    replace: bool,
 ) -> Result<Response, Error> {
     let random = || {
         token::random().map_err(|source| Error::Io {
@@ -33,7 +34,7 @@ pub(super) async fn create(
     };
     let access_key = key.clone().map(|(id, secret)| AccessKey { id, secret: Secret::new(secret) });
     engine
-        .create_token(NewToken { name: name.clone(), hash, rights, lasts_ms, access_key })
+        .create_token(NewToken { name: name.clone(), hash, rights, lasts_ms, access_key, replace })
         .await?;
     let (access_key, secret_key) = key.unzip();
     Ok(Response::Token { name, token, access_key, secret_key })

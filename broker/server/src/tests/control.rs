@@ -69,6 +69,7 @@ async fn a_bad_request_is_refused_with_its_code_and_changes_nothing() {
         PolicyChange { retention_time_ms: Some(RetentionLimit::Of(0)), ..PolicyChange::default() };
     let to = StartPosition::Earliest;
     let reset = ResetRequest {
+        confirmed: false,
         name: name(),
         to,
         topic: None,

@@ -213,9 +213,11 @@ pub(crate) async fn delete(caller: &Caller, request: OfQueue) -> Result<(), Erro
 pub(crate) async fn purge(caller: &Caller, request: OfQueue) -> Result<(), Error> {
     let (engine, queue) = caller.queue(&request.queue_url, Right::Admin)?;
     delay::cancel_all(engine, queue.topic()?).await?;
-    let (topic, partition, forget_claims, forget_state) = Default::default();
+    let (topic, partition, forget_claims, forget_state, confirmed) = Default::default();
     let (name, to) = (queue.name, StartPosition::Latest);
-    engine.reset(ResetRequest { name, to, topic, partition, forget_claims, forget_state }).await?;
+    engine
+        .reset(ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed })
+        .await?;
     Ok(())
 }
 

@@ -32,6 +32,7 @@ where
 
 fn deploy_request() -> DeployRequest {
     DeployRequest {
+        confirmed: true,
         name: name("triage"),
         digest: ModuleDigest([0xab; 32]),
         world: Some(World::Consumer),
@@ -182,6 +183,7 @@ fn every_request_decodes_to_the_same() {
         Request::ModuleResume { name: deployment(), skip_lost: false },
         Request::ModuleResume { name: deployment(), skip_lost: true },
         Request::ModuleReset(ResetRequest {
+            confirmed: true,
             name: deployment(),
             to: StartPosition::Ago(60_000),
             topic: Some(name("t")),

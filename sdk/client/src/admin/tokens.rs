@@ -30,19 +30,21 @@ fn as_ms(duration: Duration) -> u64 {
 }
 
 impl Admin {
-    /// Creates a token, or replaces that of the same name, and returns its secret. The name `anonymous` stands for clients
+    /// Creates a token and returns its secret. With `replace`, it revokes one of the same name.
+    /// The name `anonymous` stands for clients
     /// without a token; its secret is empty.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if there are too many.
+    /// [`Error::Refused`]: bad request if there are too many; confirmation required if the name is in use.
     pub async fn create_token(
         &self,
         name: TokenName,
         rights: Rights,
         lasts: Option<Duration>,
+        replace: bool,
     ) -> Result<String, Error> {
         let lasts_ms = lasts.map(as_ms);
-        let request = Request::TokenCreate { name, rights, lasts_ms, aws: false };
+        let request = Request::TokenCreate { name, rights, lasts_ms, aws: false, replace };
         ask!(self, request, Response::Token { token, .. } => token)
     }
 
@@ -55,9 +57,10 @@ impl Admin {
         name: TokenName,
         rights: Rights,
         lasts: Option<Duration>,
+        replace: bool,
     ) -> Result<AwsToken, Error> {
         let lasts_ms = lasts.map(as_ms);
-        let request = Request::TokenCreate { name, rights, lasts_ms, aws: true };
+        let request = Request::TokenCreate { name, rights, lasts_ms, aws: true, replace };
         ask!(self, request, Response::Token { token, access_key, secret_key, .. } => {
             AwsToken {
                 token,

@@ -28,11 +28,17 @@ impl Admin {
     }
 
     /// Activates an earlier version; None is the one before the active one.
+    /// Removing a source that has module state or unprocessed records must be `confirmed`.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown deployment; deployment refused if the version is not kept.
-    pub async fn rollback(&self, name: DeploymentName, to: Option<u32>) -> Result<Deployed, Error> {
-        ask!(self, Request::ModuleRollback { name, to }, Response::Deployed(deployed) => deployed)
+    pub async fn rollback(
+        &self,
+        name: DeploymentName,
+        to: Option<u32>,
+        confirmed: bool,
+    ) -> Result<Deployed, Error> {
+        ask!(self, Request::ModuleRollback { name, to, confirmed }, Response::Deployed(deployed) => deployed)
     }
 
     /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;

@@ -14,6 +14,7 @@ use logmill_model::{
 };
 
 use crate::commands::replay;
+use crate::confirm::ConfirmFlag;
 use crate::project::{self, Component};
 use crate::quantity::counted;
 use crate::terminal::escaped;
@@ -21,7 +22,7 @@ use crate::{Result, Session, usage};
 
 pub(crate) use settings::{Flags, parse_unrouted};
 
-/// Maximum characters of a setting's value that are format_value.
+/// Maximum characters of a setting's value that are shown.
 const VALUE_CHARS_MAX: usize = 60;
 
 /// Deploy a module or a new version of it
@@ -90,12 +91,23 @@ pub(crate) async fn deploy_all(
         if let Some(last_ms) = flags.check_last {
             check_last(session, &admin, &request, (last_ms, flags.yes)).await?;
         }
-        let deployed = admin.deploy(request).await?;
+        let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
         session.output.json(&deployed)?;
         session.output.lines(summary(&deployed, "deployed"))?;
         names.push(deployed.name);
     }
     Ok(names)
+}
+
+/// Deploys, and asks for confirmation if the broker requires it.
+pub(crate) async fn deploy_confirmed(
+    admin: &Admin,
+    request: DeployRequest,
+    confirm: ConfirmFlag,
+) -> Result<Deployed> {
+    confirm
+        .send(async |confirmed| admin.deploy(DeployRequest { confirmed, ..request.clone() }).await)
+        .await
 }
 
 /// Whether `--on`, which takes all words up to the next flag, also took the module's path.
@@ -241,10 +253,7 @@ pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
         Some(previous) if previous == version => format!("kept {of_version}"),
         _ => format!("{done} {of_version}"),
     };
-    for SettingChange { setting, before, after } in changed {
-        let (before, after) = (format_value(before.as_deref()), format_value(after.as_deref()));
-        text.push_str(&format!("\n  {}: {before} -> {after}", escaped(setting)));
-    }
+    text.push_str(&format_changes(changed));
     for topic in created {
         text.push_str(&format!("\n  created topic {topic}"));
     }
@@ -269,6 +278,16 @@ pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
         text.push_str(&format!(
             "\n  skips {records} earlier {skipped} of {topic}; to handle them too: {reset}"
         ));
+    }
+    text
+}
+
+/// A new, indented line for each changed setting.
+pub(crate) fn format_changes(changed: &[SettingChange]) -> String {
+    let mut text = String::new();
+    for SettingChange { setting, before, after } in changed {
+        let (before, after) = (format_value(before.as_deref()), format_value(after.as_deref()));
+        text.push_str(&format!("\n  {}: {before} -> {after}", escaped(setting)));
     }
     text
 }

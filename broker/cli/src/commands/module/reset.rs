@@ -7,7 +7,8 @@ use crate::{Result, Session};
 
 /// Move a deployment's cursors, to handle records again or to skip some
 ///
-/// Records that are handled again produce outputs, dead letters and counts again. Records awaiting
+/// Records that are handled again produce outputs, dead letters and counts again, and their HTTP
+/// requests are sent again under new idempotency keys. Records awaiting
 /// retry are forgotten, and handled when the cursor reaches them. A paused deployment stays paused.
 /// Module state and claimed idempotency keys stay, so records with claimed keys are still
 /// duplicates; see --forget-claims and --forget-state.
@@ -42,13 +43,23 @@ impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, to, topic, partition, forget_claims, forget_state, confirm } = self;
         let what = format!("move cursors of {name} to {to}");
-        confirm.check(&what)?;
+        confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
         let (world, state) = (deployment.world, deployment.state.as_str());
         confirm.require(&format!("{what}; it is a {world}, {state}"))?;
-        let request = ResetRequest { name, to, topic, partition, forget_claims, forget_state };
-        for lane in admin.reset(request).await? {
+        let request = ResetRequest {
+            name,
+            to,
+            topic,
+            partition,
+            forget_claims,
+            forget_state,
+            confirmed: false,
+        };
+        let reset =
+            async |confirmed| admin.reset(ResetRequest { confirmed, ..request.clone() }).await;
+        for lane in confirm.send(reset).await? {
             let MovedLane { topic, partition, from, to } = &lane;
             let text = format!("{topic}/{partition} moved from {from} to {to}");
             session.output.show(&lane, text)?;

@@ -4,6 +4,7 @@ use logmill_client::Admin;
 use logmill_model::{DeploymentName, SettingChange, VersionDescription, format_duration};
 
 use super::deploy::{format_value, summary};
+use crate::confirm::ConfirmFlag;
 use crate::quantity::{format_bytes, format_time};
 use crate::{Output, Result};
 
@@ -49,8 +50,10 @@ pub(super) async fn rollback(
     admin: &Admin,
     name: DeploymentName,
     to: Option<u32>,
+    confirm: ConfirmFlag,
 ) -> Result<()> {
-    let deployed = admin.rollback(name, to).await?;
+    let deployed =
+        confirm.send(async |confirmed| admin.rollback(name.clone(), to, confirmed).await).await?;
     output.json(&deployed)?;
     output.lines(summary(&deployed, "activated"))
 }

@@ -1,9 +1,11 @@
 //! Deletes the state of lanes that have ended, so that a lane that is created again starts without state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_model::{
     Append, Commit, CommitClass, DeploymentId, DeploymentName, LaneId, PartitionId, Record,
+    TopicName,
 };
 
 use crate::lanes::deployment_store::DeploymentStore;
@@ -12,6 +14,43 @@ use crate::views::keyed_state::SharedKeyedState;
 use crate::{Engine, Error};
 
 impl Engine {
+    /// Prepares a stopped deployment for a version that reads `sources`. Unless it is `confirmed`, fails
+    /// if a lane with module state or unprocessed records would end.
+    pub(super) async fn prepare_sources(
+        &self,
+        name: &DeploymentName,
+        sources: &[TopicName],
+        confirmed: bool,
+    ) -> Result<(), Error> {
+        self.clear_state(name).await?;
+        let catalog = self.services().views.catalog();
+        let Some(record) = catalog.deployment(name).filter(|_| !confirmed) else { return Ok(()) };
+        let mut removed = BTreeSet::new();
+        let mut state_bytes = 0;
+        let mut lag = 0;
+        for (lane, cursor) in self.services().views.lanes_of(record.id) {
+            let topic = catalog.topic_name(lane.source.topic);
+            let Some(topic) = topic.filter(|topic| !sources.contains(topic)) else { continue };
+            removed.insert(topic.as_str());
+            state_bytes +=
+                self.deployment_store(name, record.id).await?.lane(lane.source).read().bytes();
+            lag += self.services().lag(lane, &cursor);
+        }
+        let loss = match (state_bytes, lag) {
+            (0, 0) => return Ok(()),
+            (0, _) => format!("abandon its unprocessed records ({lag})"),
+            (_, 0) => format!("delete its module state ({state_bytes} bytes)"),
+            _ => format!(
+                "delete its module state ({state_bytes} bytes) and abandon its unprocessed records ({lag})"
+            ),
+        };
+        let removed = Vec::from_iter(removed).join(", ");
+        let consequence = format!(
+            "remove the source {removed} from {name} and {loss}, which a rollback does not undo"
+        );
+        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+    }
+
     /// Deletes the state of a deployment's ended lanes. Must run before lanes are created: a new lane of the
     /// same source would find the old state.
     pub(super) async fn clear_state(&self, name: &DeploymentName) -> Result<(), Error> {

@@ -34,10 +34,10 @@ impl Previous {
         let before = (version.digest, &version.settings, record.limits);
         let mut changed = changes(&by_name(before), &by_name(now));
         let is_same = changed.is_empty();
-        // Deploying the same version again doesn't resume a paused deployment.
+        // Only a new version of a module resumes a paused deployment.
         let state = match (&record.state, asked) {
             (DesiredState::Running, asked) => asked,
-            (paused, _) if is_same => paused.clone(),
+            (paused, _) if is_same || !record.world.has_module() => paused.clone(),
             (_, asked) => asked,
         };
         if state_name(&record.state) != state_name(&state) {

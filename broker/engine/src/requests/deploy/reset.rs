@@ -2,7 +2,7 @@
 
 use logmill_model::internal::{SegmentsRecord, StartRecord};
 use logmill_model::{
-    CommitClass, DeploymentName, LaneId, MovedLane, PartitionId, ResetRequest, StartPosition,
+    CommitClass, DeploymentName, LaneId, MovedLane, PartitionId, ResetRequest, StartPosition, World,
 };
 
 use super::to_its_end;
@@ -50,6 +50,7 @@ impl Engine {
 
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let moves = self.plan_moves(request).await?;
+        self.confirm_resending(request, &moves)?;
         let (mut moved, mut together) = (Vec::new(), Vec::<Move>::new());
         let lanes: Vec<LaneId> = moves.iter().map(|it| it.lane).collect();
         if request.forget_state {
@@ -76,6 +77,23 @@ impl Engine {
             deployment.forget_claims();
         }
         Ok(moved)
+    }
+
+    /// Requires confirmation if the moves repeat HTTP requests.
+    fn confirm_resending(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
+        let catalog = self.services().views.catalog();
+        let sends = catalog.active_version(&request.name).is_some_and(|version| {
+            version.settings.world == World::Webhook || !version.settings.http.hosts.is_empty()
+        });
+        let repeated = |lane: &Move| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0);
+        let records: u64 = moves.iter().map(repeated).sum();
+        if request.confirmed || !sends || records == 0 {
+            return Ok(());
+        }
+        let consequence = format!(
+            "reprocess records ({records}) and send their HTTP requests again under new idempotency keys, so receivers will not recognize them as duplicates"
+        );
+        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
     }
 
     /// A start record after all claims of the lane's deployment, which forgets them. None of its lanes is

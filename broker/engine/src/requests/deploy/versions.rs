@@ -3,7 +3,7 @@
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
     Counts, Deployed, DeploymentId, DeploymentName, DesiredState, ModuleLimits, SettingChange,
-    StartPosition, TopicId, TopicName, VersionDescription,
+    StartPosition, TopicId, TopicName, VersionDescription, World,
 };
 
 use super::previous::{by_name, changes};
@@ -68,10 +68,12 @@ impl Engine {
         principal: &Principal,
         name: &DeploymentName,
         to: Option<u32>,
+        confirmed: bool,
     ) -> Result<Deployed, Error> {
         let (engine, name) = (self.clone(), name.clone());
         let principal = principal.clone();
-        to_its_end(async move { engine.rollback_in_turn(&principal, &name, to).await }).await
+        to_its_end(async move { engine.rollback_in_turn(&principal, &name, to, confirmed).await })
+            .await
     }
 
     async fn rollback_in_turn(
@@ -79,6 +81,7 @@ impl Engine {
         principal: &Principal,
         name: &DeploymentName,
         to: Option<u32>,
+        confirmed: bool,
     ) -> Result<Deployed, Error> {
         let catalog = self.services().views.catalog();
         let active = catalog.existing(name)?.active_version;
@@ -97,11 +100,20 @@ impl Engine {
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
+        if target.world == World::Webhook && !confirmed {
+            let consequence = format!(
+                "sign the requests of {name} with the secret of version {to}, and discard newer secrets"
+            );
+            return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+        }
         if let Some(running) = self.deployments().get(name) {
             running.stop_lanes().await;
         }
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
-        let deployed = self.services().change_catalog(change).await;
+        let deployed = match self.prepare_sources(name, &target.on, confirmed).await {
+            Ok(()) => self.services().change_catalog(change).await,
+            Err(error) => Err(error),
+        };
         self.deployments().activate(name).await;
         let deployed = deployed?;
         tracing::info!(deployment = %name, version = to, "activated an earlier version");

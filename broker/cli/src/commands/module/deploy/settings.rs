@@ -85,8 +85,9 @@ pub(crate) struct Flags {
     /// would change, show it and don't deploy. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
-    /// With --check-last, deploy in any case
-    #[arg(long, requires = "check_last")]
+    /// Deploy even if --check-last finds differences, or a removed source has module state or unprocessed
+    /// records
+    #[arg(long)]
     pub(super) yes: bool,
     /// What to do with records without a route: keep or refuse. Routers only
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
@@ -122,7 +123,7 @@ impl Flags {
 
     /// Whether no flag for a single module was given.
     pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
+        *self == Self { yes: self.yes, ..Self::default() }
     }
 
     /// Rejects flags that don't fit the module's world.
@@ -198,6 +199,7 @@ impl Flags {
             deadline_ms: typed.deadline.or(file.deadline_ms),
             paused: typed.paused || file.paused.unwrap_or(false),
             note: typed.note,
+            confirmed: false,
         })
     }
 }

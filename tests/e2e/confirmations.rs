@@ -1,0 +1,85 @@
+//! Destructive side effects are stated, and the broker requires their confirmation.
+
+use logmill_client::{ErrorCode, StartPosition, World};
+use logmill_model::{DeployRequest, DeploymentStatus, ResetRequest};
+use logmill_tests::{Broker, Receiver, Reply, guest};
+
+use crate::PROGRAM;
+
+#[tokio::test]
+async fn removing_a_source_with_state_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let module = guest("stateful").await;
+    broker.deploy("m", World::Consumer, &module, "--on other --out out").await;
+    let deployed = broker.deploy("m", World::Consumer, &module, "--on payments").await;
+    broker.produce("payments", &["1 count n"]).await;
+    broker.settled("m").await;
+
+    let warning = "remove the source payments from m and delete its module state";
+    broker.try_deploy("m", World::Consumer, &module, "--on payment").await.refused(2, warning);
+    broker.run("module rollback m").await.refused(2, warning);
+    let on = Some(vec!["payment".parse().unwrap()]);
+    let request = DeployRequest { on, ..DeployRequest::new(deployed.name, deployed.digest) };
+    let rejected = broker.admin().await.deploy(request).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
+    broker.produce("payments", &["2 count n"]).await;
+    broker.settled("m").await;
+    assert_eq!(broker.values("out").await, ["n 1", "n 2"]);
+
+    let confirmed =
+        broker.try_deploy("m", World::Consumer, &module, "--on payment --yes").await.ok();
+    assert!(confirmed.stderr.contains(warning), "{confirmed}");
+}
+
+#[tokio::test]
+async fn changing_a_queue_neither_abandons_records_nor_resumes_it() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on jobs").await.ok();
+    broker.produce("jobs", &["a"]).await;
+    broker.run("module pause q").await.ok();
+    broker.run("queue create q --on job").await.refused(2, "unprocessed records (1)");
+    broker.run("queue create q --on job --yes").await.ok();
+    assert_eq!(broker.describe("q").await.state, DeploymentStatus::Paused);
+}
+
+#[tokio::test]
+async fn replacing_a_token_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let worker = broker.with_token("worker", "--allow consume").await;
+    broker.run("token create worker --allow consume").await.refused(1, "--replace");
+    worker.run("topic ls").await.ok();
+    broker.run("token create worker --allow consume --replace").await.ok();
+    worker.run("topic ls").await.refused(1, "unknown token");
+}
+
+#[tokio::test]
+async fn resending_http_requests_needs_confirmation() {
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker
+        .run(&format!("webhook create w --on in --allow-private --url {}", receiver.url("/")))
+        .await
+        .ok();
+    broker.produce("in", &["a"]).await;
+    broker.settled("w").await;
+    let reset = ResetRequest {
+        name: "w".parse().unwrap(),
+        to: StartPosition::Earliest,
+        topic: None,
+        partition: None,
+        forget_claims: false,
+        forget_state: false,
+        confirmed: false,
+    };
+    let rejected = broker.admin().await.reset(reset).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
+    broker.run("module reset w --to earliest").await.refused(2, "new idempotency keys");
+
+    // Neither a second rotation nor an unconfirmed rollback ends a secret.
+    broker.run("webhook rotate w").await.ok();
+    broker.run("webhook rotate w").await.ok();
+    broker.run("module rollback w").await.refused(2, "discard newer secrets");
+    let confirmed = broker.run("module reset w --to earliest --yes").await.ok();
+    assert!(confirmed.stderr.contains("new idempotency keys"), "{confirmed}");
+    assert_eq!(receiver.received(2).await[1].headers["webhook-signature"].split(' ').count(), 3);
+}
