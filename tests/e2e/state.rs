@@ -168,7 +168,7 @@ async fn a_new_lane_does_not_inherit_the_state_of_an_ended_one() {
 }
 
 #[tokio::test]
-async fn an_attempt_that_exceeds_the_state_limit_fails_and_changes_nothing() {
+async fn a_lane_halts_at_its_state_limit_and_only_a_per_call_limit_fails_the_record() {
     let component = guest(STATEFUL).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -179,18 +179,24 @@ async fn an_attempt_that_exceeds_the_state_limit_fails_and_changes_nothing() {
     produce(&broker, "in", 0, &inputs).await;
     let flags = "--on in --out out --from earliest --max-attempts 1";
     broker.deploy("r", World::Consumer, &component, flags).await;
+    let halted = broker
+        .described("r", |deployment| deployment.has_halted_lanes() || deployment.lag() == 0)
+        .await;
+    assert_eq!((halted.counts.done, halted.counts.dead_lettered), (16, 0));
+    let status = broker.run("status").await.stdout;
+    assert!(status.contains("halted") && status.contains("--max-state"), "{status}");
+    broker.run("module limits r --max-state 32MiB").await.ok();
     let counts = broker.settled("r").await.counts;
-    assert_eq!((counts.done, counts.dead_lettered), (17, 3));
+    assert_eq!((counts.done, counts.dead_lettered), (19, 1));
     let dead_letters: Vec<Value> = broker.run("dlq show r -o json").await.ok().json();
     let said: Vec<(&str, &str)> = dead_letters
         .iter()
         .map(|it| (it["value"].as_str().unwrap(), it["dlq"]["reason"].as_str().unwrap()))
         .collect();
-    let values = ["16 large 1000000", "17 large 1000000", "99 large 1048577"];
-    assert_eq!(said, values.map(|value| (value, "state-limit")));
+    assert_eq!(said, [("99 large 1048577", "state-limit")]);
     let keys: Vec<Entry> = broker.run("module state r ls -o json").await.ok().json();
     let keys: Vec<&str> = keys.iter().map(|it| it.key.as_str()).collect();
-    assert_eq!((keys.len(), keys[15], keys[16]), (17, "15", "n"));
+    assert_eq!((keys.len(), keys[17], keys[18]), (19, "17", "n"));
 }
 
 #[tokio::test]

@@ -161,6 +161,7 @@ impl Life {
 
     async fn fill_topics(&self) {
         let header = |name: &str, value: &'static [u8]| Header {
+            role: logmill_model::HeaderRole::Native,
             name: name.to_owned(),
             value: Bytes::from_static(value),
         };

@@ -192,7 +192,12 @@ async fn change(
             let memory = form::parse::<u64>("memory", &change.memory)?;
             let memory_bytes = memory.map(|mib| mib.saturating_mul(1 << 20));
             let deadline_ms = form::parse("time limit", &change.deadline)?;
-            let request = Request::ModuleLimits { name: name.clone(), memory_bytes, deadline_ms };
+            let request = Request::ModuleLimits {
+                name: name.clone(),
+                memory_bytes,
+                deadline_ms,
+                max_state_bytes: None,
+            };
             (request, format!("The limits of {name} are changed."))
         }
         _ => return Err(Refusal::bad(format!("{action:?} can't be done with a deployment"))),

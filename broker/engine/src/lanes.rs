@@ -94,6 +94,8 @@ enum Next {
     Continue,
     /// Something the lane needs is unavailable, for this reason: it tries again later.
     Wait(String),
+    /// The lane cannot continue until an operator changes the deployment, for this reason.
+    Halt(String),
     /// These offsets can't be read.
     Corrupt(String, LostOffsets),
     /// The disk has no room for a commit of this class.
@@ -168,6 +170,10 @@ impl Lane {
                 Next::Wait(why) => {
                     self.report(0, Some(why));
                     self.wait(LANE_RETRY_WAIT).await;
+                }
+                Next::Halt(why) => {
+                    self.report_halted(why);
+                    return self.wait_for_stop().await;
                 }
                 Next::Corrupt(why, lost) => {
                     self.report_corrupt(why, Some(lost));
@@ -271,6 +277,7 @@ impl Lane {
             _ if self.is_stopped() => Next::Continue,
             Some(Blocker::DiskFull) => Next::WaitForSpace(CommitClass::Produce),
             Some(Blocker::Claim(wait)) => Next::WaitForClaim(wait),
+            Some(full @ Blocker::StateFull { .. }) => Next::Halt(full.to_string()),
             Some(blocker) => Next::Wait(blocker.to_string()),
             None => Next::Continue,
         }

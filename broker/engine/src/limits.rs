@@ -110,9 +110,7 @@ pub(crate) const ALARMS_MAX: usize = 64;
 /// Bytes that a lane reads at once.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of module state of a lane: its keys, their values, and 128 for each.
-pub(crate) const STATE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of module state that one call may change, counted the same way.
+/// Bytes of module state that one call may change: keys, values, and 128 for each.
 pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
 /// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
 pub(crate) const CLAIMS_MAX: usize = 10_800_000;

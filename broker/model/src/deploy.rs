@@ -65,6 +65,9 @@ pub struct DeployRequest {
     pub memory_bytes: Option<u64>,
     /// Time limit per call, in milliseconds.
     pub deadline_ms: Option<u64>,
+    /// Limit on the module state of a lane, in bytes. Consumers only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_state_bytes: Option<u64>,
     /// Whether to deploy it paused.
     pub paused: bool,
     /// A note for `module versions`.
@@ -102,6 +105,7 @@ impl DeployRequest {
             built_in: None,
             memory_bytes: None,
             deadline_ms: None,
+            max_state_bytes: None,
             paused: false,
             note: None,
             confirmed: false,

@@ -141,12 +141,43 @@ pub struct ModuleLimits {
     pub memory_bytes: u64,
     /// Time limit per call, in milliseconds.
     pub deadline_ms: u64,
+    /// Module state of one lane, in bytes: its keys, their values, and 128 for each. A lane halts before
+    /// it exceeds this. Consumers only.
+    #[serde(default = "default_state_bytes")]
+    pub max_state_bytes: u64,
 }
 
 impl Default for ModuleLimits {
-    /// 64 MiB and one second.
+    /// 64 MiB of memory, one second, and 16 MiB of state.
     fn default() -> Self {
-        Self { memory_bytes: 64 << 20, deadline_ms: 1000 }
+        Self { memory_bytes: 64 << 20, deadline_ms: 1000, max_state_bytes: default_state_bytes() }
+    }
+}
+
+fn default_state_bytes() -> u64 {
+    16 << 20
+}
+
+/// Changes of [`ModuleLimits`]; None keeps a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LimitsChange {
+    /// See [`ModuleLimits::memory_bytes`].
+    pub memory_bytes: Option<u64>,
+    /// See [`ModuleLimits::deadline_ms`].
+    pub deadline_ms: Option<u64>,
+    /// See [`ModuleLimits::max_state_bytes`].
+    pub max_state_bytes: Option<u64>,
+}
+
+impl ModuleLimits {
+    /// The limits after a change.
+    #[must_use]
+    pub fn changed(self, change: LimitsChange) -> Self {
+        Self {
+            memory_bytes: change.memory_bytes.unwrap_or(self.memory_bytes),
+            deadline_ms: change.deadline_ms.unwrap_or(self.deadline_ms),
+            max_state_bytes: change.max_state_bytes.unwrap_or(self.max_state_bytes),
+        }
     }
 }
 

@@ -123,14 +123,16 @@ impl DeploymentDescription {
             return state.to_owned();
         }
         let count = |state| self.lanes.iter().filter(|lane| lane.state == state).count();
-        let (corrupt, lost) = (count(LaneState::Corrupt), count(LaneState::Lost));
-        let (all, halted) = (self.lanes.len(), corrupt + lost);
+        let all = self.lanes.len();
+        let halted = all - count(LaneState::Running);
         let state = if halted == all { "halted" } else { state };
-        let why = match (corrupt, lost) {
-            (_, 0) => LaneState::Corrupt.as_str(),
-            (0, _) => LaneState::Lost.as_str(),
-            _ => "corrupt or lost",
-        };
+        let causes = [
+            (LaneState::Corrupt, "corrupt"),
+            (LaneState::Lost, "lost"),
+            (LaneState::Halted, "at the state limit"),
+        ];
+        let causes = causes.into_iter().filter(|(cause, _)| count(*cause) > 0);
+        let why = causes.map(|(_, text)| text).collect::<Vec<_>>().join(" or ");
         format!("{state}: {halted} of {all} lanes {why}")
     }
 }
@@ -160,6 +162,8 @@ named_enum! {
         Lost = "lost",
         /// Halted until the loss is accepted: its next records or its cursor can't be read.
         Corrupt = "corrupt",
+        /// Halted until the state limit of its deployment is raised.
+        Halted = "halted",
     }
 }
 

@@ -71,8 +71,8 @@ pub use dead_letter_status::{
 };
 pub use deploy::{DeployRequest, Deployed, SettingChange, StartOffset};
 pub use deployment::{
-    Backoff, BuiltIn, Counts, DeploymentSettings, DesiredState, ModuleLimits, Order, OutputGrant,
-    Unrouted,
+    Backoff, BuiltIn, Counts, DeploymentSettings, DesiredState, LimitsChange, ModuleLimits, Order,
+    OutputGrant, Unrouted,
 };
 pub use describe::{
     BackupProgress, BackupReport, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,

@@ -21,6 +21,8 @@ named_enum! {
         Paused = "paused",
         /// Retention has removed records that a lane had not handled.
         Lost = "lost",
+        /// A lane has reached its state limit.
+        Halted = "halted",
         /// The system clock is not believed.
         Clock = "clock",
         /// No records are removed by age.
@@ -112,6 +114,7 @@ impl DeploymentDescription {
             let kind = match lane.state {
                 LaneState::Running => ProblemKind::Waiting,
                 LaneState::Lost => ProblemKind::Lost,
+                LaneState::Halted => ProblemKind::Halted,
                 LaneState::Corrupt => ProblemKind::Corrupt,
             };
             problems.push(new(kind, format!("{}/{}: {why}", lane.topic, lane.partition)));

@@ -166,6 +166,9 @@ pub enum Request {
         /// Time limit per call, in milliseconds; absent keeps it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         deadline_ms: Option<u64>,
+        /// Limit on the module state of a lane, in bytes; absent keeps it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        max_state_bytes: Option<u64>,
     },
     /// Resets a deployment's cursors. Answered by [`Response::Moved`].
     #[serde(rename = "module.reset")]

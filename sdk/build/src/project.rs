@@ -106,6 +106,9 @@ pub struct Deploy {
     /// `deadline`: time limit per call, in milliseconds.
     #[serde(rename = "deadline", deserialize_with = "file::ms")]
     pub deadline_ms: Option<u64>,
+    /// `max_state`: limit on the module state of a lane, in bytes.
+    #[serde(rename = "max_state", deserialize_with = "file::bytes")]
+    pub max_state_bytes: Option<u64>,
     /// `paused`: whether to deploy it paused.
     pub paused: Option<bool>,
 }

@@ -14,7 +14,7 @@ mod versions;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, LimitsChange};
 
 use crate::confirm::ConfirmFlag;
 use crate::project;
@@ -99,6 +99,9 @@ pub(crate) enum Commands {
         /// Time limit per call, e.g. 1s
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         deadline: Option<u64>,
+        /// Limit on the module state of a lane, e.g. 64MiB; a lane halts there. Consumers only
+        #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+        max_state: Option<u64>,
     },
     State(state::Args),
     /// Delete a deployment with its cursors and state, but not its topics
@@ -148,9 +151,14 @@ impl Commands {
                 let admin = session.admin().await?;
                 versions::rollback(&mut session.output, &admin, name, to, confirm).await
             }
-            Self::Limits { name, memory, deadline } => {
+            Self::Limits { name, memory, deadline, max_state } => {
+                let change = LimitsChange {
+                    memory_bytes: memory,
+                    deadline_ms: deadline,
+                    max_state_bytes: max_state,
+                };
                 let admin = session.admin().await?;
-                versions::limits(&mut session.output, &admin, name, (memory, deadline)).await
+                versions::limits(&mut session.output, &admin, name, change).await
             }
             Self::State(args) => args.run(session).await,
             Self::Delete { name, confirm } => {

@@ -51,6 +51,7 @@ pub(crate) struct Consumer {
     pub(crate) idempotency: Idempotency,
     /// How long a claimed key is kept.
     pub(crate) window_ms: u64,
+    pub(crate) max_state_bytes: u64,
 }
 
 /// What handling records requires. The same for all runs of a lane.
@@ -171,6 +172,7 @@ impl Consumer {
             tracer: None,
             idempotency: settings.idempotency.clone(),
             window_ms: settings.idempotency_window_ms,
+            max_state_bytes: guest.limits.max_state_bytes,
         }
     }
 
@@ -233,7 +235,15 @@ impl Consumer {
             let text = format!("attempt failed: {}: {}", failure.reason, failure.detail);
             self.log.write(call.now, LogLevel::Error, Some(&call.message), &text);
         }
-        Ok(self.outcome(result, call))
+        match self.outcome(result, call) {
+            CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => {
+                Err(Blocker::StateFull {
+                    deployment: self.deployment.clone(),
+                    bytes_max: self.max_state_bytes,
+                })
+            }
+            outcome => Ok(outcome),
+        }
     }
 
     /// Calls the module, with a new instance if there is none.

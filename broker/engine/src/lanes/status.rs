@@ -11,6 +11,8 @@ pub(crate) struct LaneStatus {
     pub(crate) in_flight: u64,
     pub(crate) waiting: Option<String>,
     pub(crate) is_corrupt: bool,
+    /// It has reached a limit of its deployment.
+    pub(crate) is_halted: bool,
     /// The offsets that can't be read.
     pub(crate) lost: Option<LostOffsets>,
 }
@@ -18,7 +20,7 @@ pub(crate) struct LaneStatus {
 impl LaneStatus {
     /// It is halted, because something it needs can't be read.
     pub(crate) fn corrupt(why: String, lost: Option<LostOffsets>) -> Self {
-        Self { in_flight: 0, waiting: Some(why), is_corrupt: true, lost }
+        Self { in_flight: 0, waiting: Some(why), is_corrupt: true, is_halted: false, lost }
     }
 }
 
@@ -36,6 +38,12 @@ impl Lane {
             tracing::warn!(why, "the lane waits");
         }
         *status = LaneStatus { in_flight, waiting, ..LaneStatus::default() };
+    }
+
+    pub(super) fn report_halted(&self, why: String) {
+        tracing::error!(why, "the lane is halted");
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
+            LaneStatus { waiting: Some(why), is_halted: true, ..LaneStatus::default() };
     }
 
     pub(super) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {

@@ -36,6 +36,8 @@ pub(crate) trait CallStore {
     /// What the record waits for, after its call has ended at a claim.
     fn take_wait(&self) -> ClaimWait;
 
+    /// Whether the record has grown the lane's state beyond a limit.
+    fn exceeds(&self, state_bytes_max: u64) -> bool;
     /// The state and the claims, for the module.
     fn shared(&self) -> SharedStateBackend;
 }
@@ -132,6 +134,10 @@ impl CallStore for RunStore {
 
     fn take_wait(&self) -> ClaimWait {
         self.lock().claims.take_wait()
+    }
+
+    fn exceeds(&self, state_bytes_max: u64) -> bool {
+        self.lock().state.exceeds(state_bytes_max)
     }
 
     fn shared(&self) -> SharedStateBackend {

@@ -234,6 +234,7 @@ impl Bench {
             tracer: None,
             idempotency: self.idempotency.clone(),
             window_ms: self.window_ms,
+            max_state_bytes: ModuleLimits::default().max_state_bytes,
         };
         let context = LaneContext {
             consumer,

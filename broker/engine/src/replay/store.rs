@@ -214,6 +214,10 @@ impl CallStore for ReplayStore {
         self.lock().claims.take_wait()
     }
 
+    fn exceeds(&self, state_bytes_max: u64) -> bool {
+        self.lock().state.exceeds(state_bytes_max)
+    }
+
     fn shared(&self) -> SharedStateBackend {
         // Not `Arc::clone`, which would need the type of the result.
         self.0.clone()

@@ -1,7 +1,7 @@
 //! The durable keys and values of a lane's module.
 //!
 //! They are a fold over the lane's records of `_state`. Only the lane changes them, when one of its
-//! commits is durable; everyone else only reads. Their size is limited by `STATE_BYTES_MAX`.
+//! commits is durable; everyone else only reads. Their size is limited by the deployment's `max_state_bytes`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use logmill_console::describe;
 use logmill_engine::{CommittedOffset, Committer, Engine, Error};
 use logmill_model::{
-    DeploymentName, GroupName, MoveStep, Offset, PolicyChange, ReplayDescription, ShardId,
-    TopicName, TopicPartition,
+    DeploymentName, GroupName, LimitsChange, MoveStep, Offset, PolicyChange, ReplayDescription,
+    ShardId, TopicName, TopicPartition,
 };
 use logmill_wire::{ErrorCode, Fault, Message, Request, Response, limits};
 use serde::{Deserialize, Serialize};
@@ -214,8 +214,9 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::ModuleRollback { name, to, confirmed } => {
             A::Deployed(engine.rollback(principal, &name, to, confirmed).await?)
         }
-        R::ModuleLimits { name, memory_bytes, deadline_ms } => {
-            A::Limits(engine.set_limits(&name, memory_bytes, deadline_ms).await?)
+        R::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes } => {
+            let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
+            A::Limits(engine.set_limits(&name, change).await?)
         }
         R::ModuleReset(reset) => A::Moved(engine.reset(reset).await?),
         R::Trace { topic, partition, offset } => {

@@ -43,6 +43,7 @@ fn a_file_may_describe_a_single_module() {
         dir: "/p".into(),
         source: Source::Cargo,
         deploy: Deploy {
+            max_state_bytes: None,
             on: Some(vec!["github.events".into()]),
             out: Some(vec![
                 Grant { alias: Some("issues".into()), topic: "issues.opened".into() },

@@ -1,6 +1,8 @@
 //! Versions and limits of deployments.
 
-use logmill_model::{Deployed, DeploymentName, ModuleLimits, SettingChange, VersionDescription};
+use logmill_model::{
+    Deployed, DeploymentName, LimitsChange, ModuleLimits, SettingChange, VersionDescription,
+};
 use logmill_wire::{Request, Response};
 
 use crate::{Admin, Error};
@@ -49,10 +51,10 @@ impl Admin {
     pub async fn set_limits(
         &self,
         name: DeploymentName,
-        memory_bytes: Option<u64>,
-        deadline_ms: Option<u64>,
+        change: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
-        let request = Request::ModuleLimits { name, memory_bytes, deadline_ms };
+        let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
+        let request = Request::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes };
         ask!(self, request, Response::Limits(limits) => limits)
     }
 }

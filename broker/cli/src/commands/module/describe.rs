@@ -110,6 +110,9 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if it.world.has_lanes() {
         all.push(("counts", counts(&it.counts)));
     }
+    if it.world == World::Consumer {
+        all.push(("max state", format_bytes(it.limits.max_state_bytes)));
+    }
     if let Some(requests) = &it.requests {
         let RequestsDescription { waiting, sent, dead_lettered, reason } = requests;
         let why = reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();

@@ -1,7 +1,9 @@
 //! `logmill module versions`, `diff`, `rollback` and `limits`.
 
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, SettingChange, VersionDescription, format_duration};
+use logmill_model::{
+    DeploymentName, LimitsChange, SettingChange, VersionDescription, format_duration,
+};
 
 use super::deploy::{format_value, summary};
 use crate::confirm::ConfirmFlag;
@@ -62,10 +64,14 @@ pub(super) async fn limits(
     output: &mut Output,
     admin: &Admin,
     name: DeploymentName,
-    (memory, deadline): (Option<u64>, Option<u64>),
+    change: LimitsChange,
 ) -> Result<()> {
-    let limits = admin.set_limits(name.clone(), memory, deadline).await?;
+    let limits = admin.set_limits(name.clone(), change).await?;
     let (memory, deadline) =
         (format_bytes(limits.memory_bytes), format_duration(limits.deadline_ms));
-    output.show(&limits, format_args!("{name}: memory {memory}, deadline {deadline}"))
+    let state = format_bytes(limits.max_state_bytes);
+    output.show(
+        &limits,
+        format_args!("{name}: memory {memory}, deadline {deadline}, max state {state}"),
+    )
 }

@@ -1,6 +1,6 @@
 //! What keeps a lane from handling its next record, or from writing its outcome.
 
-use logmill_model::{CommitClass, Offset, TopicName};
+use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
 use logmill_wasm::Failure;
 
 use super::Run;
@@ -25,6 +25,10 @@ pub(crate) enum Blocker {
     NoDeadLetterTopic(TopicName),
     #[error("as many records are delayed as possible; the lane continues when some were delivered")]
     DelayFull,
+    #[error(
+        "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
+    )]
+    StateFull { deployment: DeploymentName, bytes_max: u64 },
     #[error("the lane is stopped")]
     Canceled,
 }

@@ -6,11 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_wasm::StateLimitExceeded;
 
-use crate::limits::{STATE_BYTES_MAX, STATE_CALL_BYTES_MAX};
+use crate::limits::STATE_CALL_BYTES_MAX;
 use crate::views::keyed_state::{KEY_OVERHEAD_BYTES, SharedKeyedState, StateChanges, cost};
 
-const STATE_FULL: StateLimitExceeded =
-    StateLimitExceeded { what: "state", bytes_max: STATE_BYTES_MAX as u64 };
 const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     what: "changes of the state in one call",
     bytes_max: STATE_CALL_BYTES_MAX as u64,
@@ -76,6 +74,11 @@ impl StateBuffer {
         !self.call.changes.is_empty()
     }
 
+    /// Whether the call has grown the state beyond a limit. Shrinking is always possible.
+    pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
+        self.call.state_bytes > self.run.state_bytes && self.call.state_bytes as u64 > bytes_max
+    }
+
     pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
         let changed = [&self.call, &self.run].into_iter().find_map(|it| it.changes.get(key));
         changed.map_or_else(|| self.before_run(key), Clone::clone)
@@ -99,9 +102,6 @@ impl StateBuffer {
             return Ok(());
         }
         let state_bytes = self.call.state_bytes - before + after;
-        if after > before && state_bytes > STATE_BYTES_MAX {
-            return Err(STATE_FULL);
-        }
         self.call.put(key.to_owned(), value);
         self.call.state_bytes = state_bytes;
         if self.call.bytes > STATE_CALL_BYTES_MAX { Err(CALL_FULL) } else { Ok(()) }

@@ -68,6 +68,7 @@ impl Engine {
                 state: match lost {
                     _ if status.is_corrupt => LaneState::Corrupt,
                     Some(_) => LaneState::Lost,
+                    None if status.is_halted => LaneState::Halted,
                     None => LaneState::Running,
                 },
                 lost: status.lost.or(lost),

@@ -68,9 +68,12 @@ impl ResolvedSettings {
         let mut limits = existing.map(|it| it.limits).unwrap_or_default();
         limits.memory_bytes = request.memory_bytes.unwrap_or(limits.memory_bytes);
         limits.deadline_ms = request.deadline_ms.unwrap_or(limits.deadline_ms);
+        limits.max_state_bytes = request.max_state_bytes.unwrap_or(limits.max_state_bytes);
         match world.has_module() {
-            true => check_limits(&limits, &request.name, catalog)?,
-            false => limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0 },
+            true => check_limits(&limits, world, &request.name, catalog)?,
+            false => {
+                limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() }
+            }
         }
         let asked = match request.paused {
             true => DesiredState::Paused { reason: BY_HAND.to_owned() },
@@ -330,6 +333,7 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
 /// Checks the limits of a deployment, and that the machine has the memory for one instance of each.
 pub(super) fn check_limits(
     limits: &ModuleLimits,
+    world: World,
     name: &DeploymentName,
     catalog: &Catalog,
 ) -> Result<(), Error> {
@@ -342,6 +346,15 @@ pub(super) fn check_limits(
     let others = catalog.deployments().filter(|(other, _)| *other != name);
     let others: u64 = others.map(|(_, it)| it.limits.memory_bytes).sum();
     let machine = machine_memory::total_bytes();
+    let state = limits.max_state_bytes;
+    if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
+        return Err(refused(format!("--max-state is for consumers, and this is a {world}")));
+    }
+    if !(1..=machine).contains(&state) {
+        return Err(refused(format!(
+            "the state limit must be between 1 and {machine} bytes (the machine's memory), got {state}"
+        )));
+    }
     if others + limits.memory_bytes > machine {
         let mib = |bytes: u64| bytes >> 20;
         return Err(refused(format!(

@@ -2,8 +2,8 @@
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
-    Counts, Deployed, DeploymentId, DeploymentName, DesiredState, ModuleLimits, SettingChange,
-    StartPosition, TopicId, TopicName, VersionDescription, World,
+    Counts, Deployed, DeploymentId, DeploymentName, DesiredState, LimitsChange, ModuleLimits,
+    SettingChange, StartPosition, TopicId, TopicName, VersionDescription, World,
 };
 
 use super::previous::{by_name, changes};
@@ -200,8 +200,7 @@ impl Engine {
     async fn try_limits(
         &self,
         name: &DeploymentName,
-        memory_bytes: Option<u64>,
-        deadline_ms: Option<u64>,
+        requested: LimitsChange,
     ) -> Result<(), Error> {
         let catalog = self.services().views.catalog();
         let record = catalog.existing(name)?;
@@ -211,8 +210,8 @@ impl Engine {
                 record.world
             )));
         }
-        let limits = changed(record.limits, memory_bytes, deadline_ms);
-        check_limits(&limits, name, &catalog)?;
+        let limits = record.limits.changed(requested);
+        check_limits(&limits, record.world, name, &catalog)?;
         if limits == record.limits {
             return Ok(());
         }
@@ -228,17 +227,16 @@ impl Engine {
     pub async fn set_limits(
         &self,
         name: &DeploymentName,
-        memory_bytes: Option<u64>,
-        deadline_ms: Option<u64>,
+        requested: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
         let (engine, name) = (self.clone(), name.clone());
         let change = async move {
-            engine.try_limits(&name, memory_bytes, deadline_ms).await?;
+            engine.try_limits(&name, requested).await?;
             let _control = engine.deployments().control.lock(&name).await;
             let plan = |catalog: &CatalogCopy| {
                 let (record, mut change) = (catalog.existing(&name)?, CatalogChange::default());
-                let limits = changed(record.limits, memory_bytes, deadline_ms);
-                check_limits(&limits, &name, catalog)?;
+                let limits = record.limits.changed(requested);
+                check_limits(&limits, record.world, &name, catalog)?;
                 let is_changed = limits != record.limits;
                 if is_changed {
                     let record = DeploymentRecord { limits, ..(**record).clone() };
@@ -253,17 +251,6 @@ impl Engine {
             Ok(limits)
         };
         to_its_end(change).await
-    }
-}
-
-fn changed(
-    limits: ModuleLimits,
-    memory_bytes: Option<u64>,
-    deadline_ms: Option<u64>,
-) -> ModuleLimits {
-    ModuleLimits {
-        memory_bytes: memory_bytes.unwrap_or(limits.memory_bytes),
-        deadline_ms: deadline_ms.unwrap_or(limits.deadline_ms),
     }
 }
 

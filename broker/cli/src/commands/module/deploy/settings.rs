@@ -75,6 +75,9 @@ pub(crate) struct Flags {
     /// Time limit per call, e.g. 1s
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     deadline: Option<u64>,
+    /// Limit on the module state of a lane, e.g. 64MiB; a lane halts there. Consumers only
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    max_state: Option<u64>,
     /// Deploy it paused
     #[arg(long)]
     paused: bool,
@@ -197,6 +200,7 @@ impl Flags {
             built_in: None,
             memory_bytes: typed.memory.or(file.memory_bytes),
             deadline_ms: typed.deadline.or(file.deadline_ms),
+            max_state_bytes: typed.max_state.or(file.max_state_bytes),
             paused: typed.paused || file.paused.unwrap_or(false),
             note: typed.note,
             confirmed: false,
@@ -256,6 +260,7 @@ mod tests {
 
     fn file() -> Deploy {
         Deploy {
+            max_state_bytes: None,
             on: Some(vec!["a".into()]),
             out: Some(vec!["x=b".to_owned().into()]),
             config: Some(vec![("team".into(), "core".into()), ("n".into(), "1".into())]),

@@ -72,6 +72,8 @@ fn a_run_commits_the_last_value_of_each_key_and_none_that_it_set_and_deleted() {
 
 #[test]
 fn the_state_of_a_lane_is_limited_and_can_always_shrink() {
+    const STATE_BYTES_MAX: usize = 16 << 20;
+    let is_full = |buffer: &StateBuffer| buffer.exceeds(STATE_BYTES_MAX as u64);
     let large = Bytes::from(vec![0; 1 << 20]);
     let lane = lane(&[]);
     let most = STATE_BYTES_MAX / cost("00", &large);
@@ -80,24 +82,28 @@ fn the_state_of_a_lane_is_limited_and_can_always_shrink() {
     }
     let mut buffer = run_of(&lane);
     buffer.begin();
-    assert_eq!(buffer.change("more", Some(large.clone())), Err(STATE_FULL));
+    buffer.change("more", Some(large.clone())).unwrap();
+    assert!(is_full(&buffer));
     buffer.begin();
     buffer.change("00", Some(large.clone())).unwrap();
     buffer.change("00", Some(Bytes::new())).unwrap();
     buffer.change("more", Some(large.slice(1 << 10..))).unwrap();
+    assert!(!is_full(&buffer));
     buffer.keep();
     buffer.begin();
-    assert_eq!(
-        buffer.change("01", Some([&large[..], &large[..]].concat().into())),
-        Err(STATE_FULL)
-    );
+    buffer.change("01", Some([&large[..], &large[256..]].concat().into())).unwrap();
+    assert!(is_full(&buffer));
     // As written by a broker with a higher limit.
     lane.apply([("over".to_owned(), Some(vec![0; STATE_BYTES_MAX].into()))].into(), 2);
     let mut buffer = run_of(&lane);
     buffer.begin();
     buffer.change("00", None).unwrap();
     buffer.change("01", Some(text("small"))).unwrap();
-    assert_eq!(buffer.change("new", Some(text(""))), Err(STATE_FULL));
+    assert!(!is_full(&buffer));
+    buffer.keep();
+    buffer.begin();
+    buffer.change("new", Some(text(""))).unwrap();
+    assert!(is_full(&buffer));
 }
 
 #[test]
