@@ -35,6 +35,7 @@ mod e2e {
     mod growth;
     mod headers;
     mod http;
+    mod identity;
     mod kafka;
     mod kafka_protocol;
     mod languages;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use logmill_log::{CleanerStats, Cluster, LogStore, Objects, OpenLog, Recovered};
+use logmill_model::internal::UpgradePoint;
 use logmill_model::{Csn, Epoch, Message, ShardId, Verdict};
 use logmill_wasm::CancelFlag;
 use tokio::sync::{mpsc, watch};
@@ -31,6 +32,7 @@ use crate::requests::deploy::pause_broken;
 use crate::secrets_key::SecretsKey;
 use crate::services::{Services, Started};
 use crate::spans::Tracer;
+use crate::upgrade::add_secrets;
 use crate::upkeep::retention;
 use crate::upkeep::snapshots::SnapshotTask;
 use crate::upkeep::{self, expired};
@@ -158,7 +160,11 @@ impl Engine {
             false => BTreeMap::new(),
         };
         let modules = (Arc::new(modules), objects, crashed);
-        Self::start(options, opened, recovered_state, modules, fatal, started)
+        let engine = Self::start(options, opened, recovered_state, modules, fatal, started)?;
+        let point = UpgradePoint { csn: engine.durable_csn(), time: engine.recovered().last_time };
+        add_secrets(engine.services(), point).await?;
+        engine.start_deployments();
+        Ok(engine)
     }
 
     fn start(
@@ -220,7 +226,6 @@ impl Engine {
         background.push(pauses);
         background.extend(upkeep::start(&engine, &stopped));
         drop(background);
-        engine.start_deployments();
         Ok(engine)
     }
 

@@ -37,7 +37,7 @@
 //! | apply retention | `upkeep/retention.rs`; `commit/capacity.rs`: reject records when a topic is full |
 //! | reclaim disk space | the log itself, with `upkeep/log_host.rs` |
 //! | know what the other shards of a cluster have | `directory.rs` |
-//! | recover state at the start | `recovery.rs` |
+//! | recover state at the start | `recovery.rs`, `upgrade.rs` |
 //! | commit a durable change | `commit.rs`, `commit/validator.rs`; `views.rs`: make it visible |
 //!
 //! No other crate uses both the log and the modules. **This one knows no network, no configuration file and
@@ -68,6 +68,7 @@ mod secrets_key;
 mod seed;
 mod services;
 mod spans;
+mod upgrade;
 pub(crate) mod upkeep;
 mod views;
 

@@ -297,7 +297,8 @@ impl Job {
         let module = self.modules.get(number).ok_or(Error::UnknownModule(version.digest))?.clone();
         let (config, cancel) = (version.settings.config.clone().into(), self.stop.clone());
         let (world, limits, log) = (World::Consumer, *limits, Arc::default());
-        let guest = Guest { module, world, limits, config, log, cancel };
+        let seed_key = self.services.views.catalog().existing(&self.record.name)?.as_ref().into();
+        let guest = Guest { module, seed_key, world, limits, config, log, cancel };
         let place = (&source.topic, source.partition.index);
         Ok(Consumer::new(&self.record.name, (*number, version), place, &guest))
     }

@@ -1,8 +1,60 @@
-//! Seeds for the random numbers of calls. They depend only on names, offsets and contents, so that the same
-//! attempt at the same record gets the same numbers on any machine at any time.
+//! Seeds. Those of modules are keyed with the secret of their deployment, so that an attempt can be
+//! repeated but not predicted. Those for jitter depend only on names and offsets.
 
-use logmill_model::{DeploymentName, Offset, TopicName};
+use logmill_model::internal::DeploymentRecord;
+use logmill_model::{DeploymentName, Offset, Secret, Timestamp, TopicName};
+use logmill_wasm::Seed;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use sha2::{Digest, Sha256};
+
+use crate::Error;
+
+/// The key of a deployment's random numbers.
+#[derive(Clone, Copy)]
+pub(crate) struct SeedKey([u8; 32]);
+
+impl From<&DeploymentRecord> for SeedKey {
+    fn from(record: &DeploymentRecord) -> Self {
+        // Only a quarantined catalog lacks secrets, and then no module runs.
+        Self(Sha256::digest(record.secret.as_ref().map_or(&[][..], Secret::expose)).into())
+    }
+}
+
+impl SeedKey {
+    /// For calls whose results are never stored: module tests, and the trial `init` of a deploy.
+    pub(crate) const FIXED: Self = Self([0; 32]);
+
+    /// The seed of an attempt, from 1, at a record. `lane` is the [`seed`] of its partition.
+    pub(crate) fn for_call(
+        self,
+        lane: u64,
+        offset: u64,
+        appended: Timestamp,
+        attempt: u32,
+    ) -> Seed {
+        Seed::Keyed { key: self.0, nonce: [lane, offset, appended.0, attempt.into()] }
+    }
+
+    /// The seed of `init`, which is given this time.
+    pub(crate) fn for_init(self, now: Timestamp) -> Seed {
+        self.for_call(0, 0, now, 0)
+    }
+}
+
+/// Bytes from the operating system's generator.
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| Error::Io {
+        what: "can't generate a secret".to_owned(),
+        source: std::io::Error::last_os_error(),
+    })?;
+    Ok(bytes)
+}
+
+/// A secret for a deployment.
+pub(crate) fn new_secret() -> Result<Secret, Error> {
+    Ok(Secret::new(random_bytes::<32>()?.to_vec()))
+}
 
 /// The seed of a deployment on a partition.
 pub(crate) fn seed(deployment: &DeploymentName, topic: &TopicName, partition: u32) -> u64 {
@@ -17,7 +69,7 @@ pub(crate) fn seed(deployment: &DeploymentName, topic: &TopicName, partition: u3
 }
 
 /// The seed of one attempt at one record: SplitMix64's finalizer (Steele, Lea, Flood 2014) over the
-/// arguments. `record` is the record's offset, or a hash of the record if it has none yet.
+/// arguments. `record` is the record's offset.
 pub(crate) fn mix(seed: u64, record: u64, attempt: u32) -> u64 {
     let mut z = seed
         .wrapping_add(record.wrapping_mul(0x9e37_79b9_7f4a_7c15))

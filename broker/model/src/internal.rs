@@ -60,7 +60,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use catalog::{
-    CatalogRecord, DeploymentRecord, Moving, TopicRecord, VersionRecord, WebhookRecord,
+    CatalogRecord, DeploymentRecord, Moving, TopicRecord, UpgradePoint, VersionRecord,
+    WebhookRecord,
 };
 pub use claims::ClaimRecord;
 pub use cursor::{

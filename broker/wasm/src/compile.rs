@@ -21,7 +21,7 @@ use crate::host::Host;
 use crate::instance::{new_store, run};
 use crate::module::Code;
 use crate::runtime::Shared;
-use crate::{CallContext, CancelFlag, Error, Limits, deserialize};
+use crate::{CallContext, CancelFlag, Error, Limits, Seed, deserialize};
 
 /// The niceness of the compiler's thread.
 pub(crate) const NICENESS: i32 = 10;
@@ -146,7 +146,12 @@ fn link(
 /// fails, the first real instance will report why.
 fn check_types(shared: &Shared, pre: &InstancePre<Host>, worlds: &[World]) -> wasmtime::Result<()> {
     let mut store = new_store(shared, &TRIAL_LIMITS, CancelFlag::default());
-    let call = CallContext { now: Timestamp::ZERO, seed: 0, log: &mut |_, _| {}, state: None };
+    let call = CallContext {
+        now: Timestamp::ZERO,
+        seed: Seed::Insecure(0),
+        log: &mut |_, _| {},
+        state: None,
+    };
     let instance = run(shared, &mut store, TRIAL_LIMITS.init_deadline_ms, call, |store| {
         pre.instantiate(store).map(Ok)
     });

@@ -13,7 +13,7 @@ use crate::from_guest;
 use crate::instance::Interrupt;
 use crate::lines::SharedLines;
 use crate::meter::Meter;
-use crate::splitmix::SplitMix64;
+use crate::random::{Random, Seed};
 use crate::wasi::Wasi;
 use crate::{
     CallContext, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, to_guest,
@@ -28,7 +28,7 @@ pub(crate) struct Host {
     pub cancel: CancelFlag,
     pub meter: Meter,
     pub lines: SharedLines,
-    pub random: SplitMix64,
+    pub random: Random,
     pub now: Timestamp,
     /// The state of the call; None is empty and stores nothing.
     pub state: Option<SharedStateBackend>,
@@ -45,7 +45,7 @@ impl Host {
             cancel,
             meter: Meter::default(),
             lines: SharedLines::new(limits.log_bytes),
-            random: SplitMix64::new(0),
+            random: Random::Unused(Seed::Insecure(0)),
             now: Timestamp::ZERO,
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
@@ -56,7 +56,7 @@ impl Host {
     /// Prepares for the next call.
     pub(crate) fn begin(&mut self, call: &mut CallContext<'_>, deadline_ms: u64) {
         self.now = call.now;
-        self.random = SplitMix64::new(call.seed);
+        self.random = Random::Unused(call.seed);
         self.state = call.state.take();
         self.meter.begin(deadline_ms);
         self.budget.begin();

@@ -10,7 +10,7 @@ use crate::bindings::logmill::module::types;
 use crate::guest::Guest;
 use crate::host::{Host, Requests};
 use crate::runtime::Shared;
-use crate::{CancelFlag, Failure, Limits, SharedStateBackend, from_guest, to_guest};
+use crate::{CancelFlag, Failure, Limits, Seed, SharedStateBackend, from_guest, to_guest};
 
 /// How much more than its output a guest may pass in one call: lists and strings take more space
 /// while they are passed than in a record.
@@ -38,7 +38,7 @@ pub struct CallContext<'a> {
     /// The time of the call; it does not advance during the call.
     pub now: Timestamp,
     /// The same seed gives the same random bytes.
-    pub seed: u64,
+    pub seed: Seed,
     /// Called after the guest returned, once for each log line, in order.
     pub log: &'a mut dyn FnMut(LogLevel, &str),
     /// The state of a consumer. With None, the state is empty, every key is free, and changes are

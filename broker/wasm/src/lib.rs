@@ -19,6 +19,7 @@ mod compile;
 mod compiler_process;
 mod deserialize;
 mod module;
+mod random;
 mod runtime;
 
 mod failure;
@@ -49,5 +50,6 @@ pub use instance::{CallContext, Called, Instance, InstanceOptions};
 pub use limits::Limits;
 pub use meter::thread_cpu_time;
 pub use module::Module;
+pub use random::Seed;
 pub use runtime::{Runtime, Settings};
 pub use state_backend::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};

@@ -1,4 +1,4 @@
-//! The random numbers of a call: SplitMix64, which never changes for the same seed.
+//! The generator of older brokers: SplitMix64, which never changes for the same seed.
 //!
 //! A replay must get the same bytes as the first run, even in a later version of the broker. So the
 //! generator (Steele, Lea and Flood, 2014) is part of Logmill's guarantees and written out here.

@@ -9,7 +9,7 @@ use logmill_model::{
     Backoff, DeadLetter, DeploymentName, Envelope, FailureReason, Idempotency, LogLevel, Message,
     ModuleDigest, NoIdempotencyKey, Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
 };
-use logmill_wasm::{CallContext, Called, Failure};
+use logmill_wasm::{CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 
 use super::breaker::CircuitBreaker;
@@ -25,7 +25,7 @@ use crate::modules::in_flight::InFlightFile;
 use crate::modules::log::ModuleLog;
 use crate::modules::outputs::{Grants, RecordWrite};
 use crate::outbox::module_requests::key_of;
-use crate::seed::{mix, seed};
+use crate::seed::{SeedKey, mix, seed};
 use crate::spans::Tracer;
 use crate::views::catalog::Catalog;
 
@@ -52,6 +52,9 @@ pub(crate) struct Consumer {
     /// How long a claimed key is kept.
     pub(crate) window_ms: u64,
     pub(crate) max_state_bytes: u64,
+    pub(crate) seed_key: SeedKey,
+    /// Whether a replay repeats a call of a broker whose seeds had no key.
+    pub(crate) uses_legacy_seeds: bool,
 }
 
 /// What handling records requires. The same for all runs of a lane.
@@ -173,6 +176,8 @@ impl Consumer {
             idempotency: settings.idempotency.clone(),
             window_ms: settings.idempotency_window_ms,
             max_state_bytes: guest.limits.max_state_bytes,
+            seed_key: guest.seed_key,
+            uses_legacy_seeds: false,
         }
     }
 
@@ -254,13 +259,13 @@ impl Consumer {
         call: &Call<'_>,
     ) -> Result<Result<Verdict, Failure>, Blocker> {
         let (now, message) = (call.now, &call.message);
-        let seed = mix(self.policy.seed, call.offset.0, message.attempt);
+        let seed = self.call_seed(call);
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, Some(message), text);
         let instance = match handler {
             Some(instance) => instance,
             None => {
                 // The same for each instance of the version, whichever record needs it.
-                let (now, seed) = (self.created_ts, mix(0, u64::from(self.version), 0));
+                let (now, seed) = (self.created_ts, self.init_seed());
                 let context = CallContext { now, seed, log: &mut log, state: None };
                 handler.insert(self.handlers.instantiate(context).map_err(Blocker::Init)?)
             }
@@ -285,6 +290,21 @@ impl Consumer {
                 }
                 Ok(Err(failure))
             }
+        }
+    }
+
+    fn init_seed(&self) -> Seed {
+        match self.uses_legacy_seeds {
+            true => Seed::Insecure(mix(0, self.version.into(), 0)),
+            false => self.seed_key.for_init(self.created_ts),
+        }
+    }
+
+    fn call_seed(&self, Call { offset, message, .. }: &Call<'_>) -> Seed {
+        let appended = message.append_ts.unwrap_or_default();
+        match self.uses_legacy_seeds {
+            true => Seed::Insecure(mix(self.policy.seed, offset.0, message.attempt)),
+            false => self.seed_key.for_call(self.policy.seed, offset.0, appended, message.attempt),
         }
     }
 

@@ -153,6 +153,7 @@ impl Deployments {
                     module,
                     world: record.world,
                     limits: record.limits,
+                    seed_key: record.as_ref().into(),
                     config: version.settings.config.clone().into(),
                     log: Arc::clone(&deployment.log),
                     cancel: CancelFlag::default(),

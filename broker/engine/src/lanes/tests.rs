@@ -170,6 +170,8 @@ impl Bench {
             limits: ModuleLimits::default(),
             records_before: 0,
             lease_key: None,
+            secret: None,
+            upgrade: None,
         };
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));
         self.append(PartitionId::CATALOG, &[deployment.encode()]).await;
@@ -235,6 +237,8 @@ impl Bench {
             idempotency: self.idempotency.clone(),
             window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
+            seed_key: crate::seed::SeedKey::FIXED,
+            uses_legacy_seeds: false,
         };
         let context = LaneContext {
             consumer,

@@ -1,5 +1,6 @@
 //! The active version of a deployment, with its compiled module.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
 
 use logmill_model::internal::VersionRecord;
@@ -19,6 +20,8 @@ pub(crate) struct ActiveVersion {
     pub(crate) unrouted: Unrouted,
     /// Permits for batches that a router handles, and for reads from disk of subscriptions that it filters.
     pub(crate) permits: Semaphore,
+    /// Counts the calls of a router.
+    pub(crate) calls: AtomicU64,
     /// Idle instances of a router.
     idle: Mutex<Vec<Instance>>,
 }
@@ -30,6 +33,7 @@ impl ActiveVersion {
             grants: Grants::new(&version.settings.out),
             unrouted: version.settings.unrouted.clone(),
             permits: Semaphore::new(BATCHES_MAX),
+            calls: AtomicU64::new(0),
             idle: Mutex::default(),
         }
     }

@@ -9,6 +9,7 @@ use logmill_wasm::{
 };
 
 use crate::modules::log::ModuleLog;
+use crate::seed::SeedKey;
 
 /// One instance of a consumer.
 pub(crate) trait Handler: Send {
@@ -43,6 +44,7 @@ pub(crate) struct Guest {
     pub(crate) module: Module,
     pub(crate) world: World,
     pub(crate) limits: ModuleLimits,
+    pub(crate) seed_key: SeedKey,
     pub(crate) config: Arc<[(String, String)]>,
     pub(crate) log: Arc<ModuleLog>,
     /// Cancels the calls of its instances.
@@ -60,7 +62,12 @@ impl Guest {
     /// As [`instance`](Self::instance), and writes to the deployment's log during initialization.
     pub(crate) fn logged_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, None, text);
-        self.instance(CallContext { now, seed: 0, log: &mut log, state: None })
+        self.instance(CallContext {
+            now,
+            seed: self.seed_key.for_init(now),
+            log: &mut log,
+            state: None,
+        })
     }
 }
 

@@ -14,7 +14,7 @@ use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::{Grants, RecordWrite};
 use crate::requests::deploy::settings::ResolvedSettings;
-use crate::seed::{mix, seed};
+use crate::seed::{SeedKey, seed};
 use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 
@@ -70,6 +70,7 @@ impl ModuleTest {
         let settings = resolved.settings;
         let world = settings.world;
         let guest = Guest {
+            seed_key: SeedKey::FIXED,
             module,
             world,
             limits: resolved.limits,
@@ -147,7 +148,7 @@ impl ModuleTest {
                 Ok(handled.map_err(|blocker| failed(blocker.to_string()))?.into())
             }
             Kind::Other { grants, seed, instance } => {
-                let seed = mix(*seed, offset.0, 1);
+                let seed = self.guest.seed_key.for_call(*seed, offset.0, now, 1);
                 let mut log = |_, _: &str| {};
                 let call = CallContext { now, seed, log: &mut log, state: None };
                 let used = match instance {

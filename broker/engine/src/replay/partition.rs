@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use logmill_model::internal::{
     Decision, DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplayRange, ReplayedVersion,
-    ReplaysRecord,
+    ReplaysRecord, UpgradePoint,
 };
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
@@ -64,6 +64,7 @@ pub(super) struct PartitionReplay<'a> {
     state_from: Offset,
     /// Whether the module keeps state: then records that are left out still change the copy of it.
     uses_state: bool,
+    upgrade: Option<UpgradePoint>,
     next: Offset,
     counts: ReplayCounts,
     /// What the next commit adds.
@@ -133,6 +134,7 @@ impl<'a> PartitionReplay<'a> {
             range,
             source,
             state_from: recorded.first_commit.map_or(range.from, |(.., from)| from),
+            upgrade: catalog.existing(&job.record.name)?.upgrade,
             uses_state: PartitionId::state_of(job.record.deployment)
                 .is_some_and(|it| job.services.log.end_offset(it) > Offset::ZERO),
             next: durable.as_ref().map_or(range.from, |it| it.next),
@@ -229,6 +231,13 @@ impl<'a> PartitionReplay<'a> {
             _ => ClaimCheck::First,
         });
         let is_real = self.is_live() && !is_silent;
+        // A record that is completed for the first time must not get predictable numbers.
+        let repeated = first.filter(|first| !is_real || first.decision == Decision::Done);
+        let is_legacy =
+            repeated.zip(self.upgrade).is_some_and(|(first, upgrade)| first.csn <= upgrade.csn);
+        for runner in self.baseline.iter_mut().chain([&mut self.runner]) {
+            runner.use_legacy_seeds(is_legacy);
+        }
         self.runner.store.expect(was_claimed.clone().filter(|_| !is_real));
         let handled = self.call((offset, envelope, record.clone()), recorded, is_real)?;
         let before = match &mut self.baseline {

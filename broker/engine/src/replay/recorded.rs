@@ -46,6 +46,8 @@ pub(super) struct RecordedOutcome {
     time: Option<Timestamp>,
     /// The offset of the decision in `_decisions`.
     pub(super) at: Offset,
+    /// The commit of the decision.
+    pub(super) csn: Csn,
 }
 
 impl Recorded {
@@ -129,7 +131,7 @@ impl Recorded {
                     continue;
                 }
                 let decision = range.decision;
-                record.first = Some(RecordedOutcome { decision, outputs, hash, time, at });
+                record.first = Some(RecordedOutcome { decision, outputs, hash, time, at, csn });
                 self.missing -= 1;
             }
         }

@@ -23,6 +23,7 @@ use crate::lanes::deployment::ModuleStatus;
 use crate::limits::CATALOG_TRIES_MAX;
 use crate::modules::handler::Guest;
 use crate::outbox::module_requests::ModuleRequests;
+use crate::seed::SeedKey;
 use crate::services::CatalogChange;
 use crate::views::cursors::LaneCursor;
 use crate::{Engine, Error, Principal};
@@ -168,6 +169,7 @@ impl Engine {
         module: &Module,
     ) -> Result<(), Error> {
         let guest = Guest {
+            seed_key: SeedKey::FIXED,
             module: module.clone(),
             world: settings.world,
             limits,

@@ -19,6 +19,7 @@ use crate::clock::Clock;
 use crate::limits::{FILTER_BYTES_MAX, FILTER_TIME_MAX};
 use crate::matching::{Expression, MatchInput};
 use crate::modules::active_version::ActiveVersion;
+use crate::seed::seed;
 use crate::services::Services;
 use crate::{Engine, Error};
 
@@ -249,9 +250,11 @@ impl Filter {
             None => guest.logged_instance(now),
         };
         let mut log = |level, text: &str| guest.log.write(now, level, Some(message), text);
+        let lane = seed(&self.deployment, &message.topic, message.partition);
+        let seed =
+            guest.seed_key.for_call(lane, offset.0, message.append_ts.unwrap_or_default(), 1);
         let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
-            instance
-                .matches(message, CallContext { now, seed: offset.0, log: &mut log, state: None })
+            instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
         });
         if result.is_ok() {
             self.instance = instance.ok();

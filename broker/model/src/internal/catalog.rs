@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::places::PLACE;
 use super::{Kind, PlaceRecord, PlacedName, key_parts};
 use crate::{
-    DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Error, ModuleDigest,
-    ModuleLimits, PartitionId, Record, SealedSecret, ShardId, Timestamp, TopicId, TopicName,
-    TopicPolicy, WebhookScheme, World,
+    Csn, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Error, ModuleDigest,
+    ModuleLimits, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
+    TopicName, TopicPolicy, WebhookScheme, World,
 };
 
 const TOPIC: Kind = Kind(1, "topic");
@@ -95,6 +95,23 @@ pub struct DeploymentRecord {
     /// The key that authenticates the ids of leases. Queues only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_key: Option<[u64; 2]>,
+    /// The source of its module's random numbers. No API returns it. It is not sealed, so that a replay
+    /// does not depend on the secrets key. None until the broker has upgraded an older record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+    /// Where the log ended when an older record got its secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradePoint>,
+}
+
+/// The last commit of a broker that derived random numbers and ids from positions alone. Records up to
+/// here keep those.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradePoint {
+    /// Its number.
+    pub csn: Csn,
+    /// Its time.
+    pub time: Timestamp,
 }
 
 impl DeploymentRecord {
@@ -249,6 +266,8 @@ mod tests {
             limits: ModuleLimits::default(),
             records_before: 0,
             lease_key: None,
+            secret: None,
+            upgrade: None,
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment)));
         let version = VersionRecord {

@@ -3,7 +3,7 @@
 
 use logmill_model::{LogLevel, Message, ModuleLimits, Offset, Record, Timestamp, World};
 use logmill_wasm::{
-    CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module,
+    CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module, Seed,
     SharedStateBackend,
 };
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
@@ -97,7 +97,8 @@ pub(crate) fn start_with(
 ) -> Result<Guest, Failure> {
     let mut log = Vec::new();
     let mut keep = |level: LogLevel, text: &str| log.push((level, text.to_owned()));
-    let call = CallContext { now: Timestamp(1000), seed: 1, log: &mut keep, state: None };
+    let call =
+        CallContext { now: Timestamp(1000), seed: Seed::Insecure(1), log: &mut keep, state: None };
     let options = InstanceOptions { world, limits, config: &[], cancel };
     let instance = module.instantiate(options, call)?;
     Ok(Guest { instance, log })
@@ -130,7 +131,8 @@ impl Guest {
     pub(crate) fn call(&mut self, state: Option<SharedStateBackend>) -> Result<Called, Failure> {
         self.log.clear();
         let mut keep = |level: LogLevel, text: &str| self.log.push((level, text.to_owned()));
-        let call = CallContext { now: Timestamp(2000), seed: 42, log: &mut keep, state };
+        let call =
+            CallContext { now: Timestamp(2000), seed: Seed::Insecure(42), log: &mut keep, state };
         self.instance.handle(&message(b"value"), call)
     }
 }

@@ -14,7 +14,7 @@ use logmill_model::{
     DeployRequest, DeploymentName, Message, ModuleLimits, Offset, OutputGrant, StartPosition,
     Timestamp, TopicName, TopicPolicy, Verdict, World,
 };
-use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime};
+use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime, Seed};
 use serde::Serialize;
 
 use super::latency::Tail;
@@ -233,7 +233,7 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
         InstanceOptions { world: World::Consumer, limits, config: &config, cancel: &cancel };
     let mut log = |_, _: &str| {};
     let now = Timestamp::ZERO;
-    let call = CallContext { now, seed: 0, log: &mut log, state: None };
+    let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };
     let mut instance = module.instantiate(options, call)?;
     let topic: TopicName = "bench".parse()?;
     let batch = payload.batch(0, batch, now)?;
@@ -251,7 +251,7 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
     let (started, mut calls) = (Instant::now(), 0_u64);
     while started.elapsed() < ALONE {
         for message in &messages {
-            let call = CallContext { now, seed: 0, log: &mut log, state: None };
+            let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };
             match instance.handle(message, call)? {
                 Called::Verdict(Verdict::Done(_)) => calls += 1,
                 other => anyhow::bail!("the module returned {other:?}"),

@@ -222,6 +222,8 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
         limits: ModuleLimits::default(),
         records_before: 0,
         lease_key: None,
+        secret: None,
+        upgrade: None,
     };
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])
 }

@@ -7,11 +7,11 @@ use logmill_model::{
     DeployRequest, Deployed, DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartOffset,
     StartPosition, TopicName, TopicPolicy,
 };
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::settings::ResolvedSettings;
 use super::start_of;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
+use crate::seed::{new_secret, random_bytes};
 use crate::services::CatalogChange;
 use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::views::cursors::{LaneCursor, stands_at};
@@ -87,6 +87,9 @@ impl Engine {
                 limits: plan.limits,
                 records_before,
                 lease_key,
+                secret: existing
+                    .map_or_else(|| new_secret().map(Some), |record| Ok(record.secret.clone()))?,
+                upgrade: existing.and_then(|record| record.upgrade),
             }),
         ));
         change.catalog.push(CatalogRecord::Version(
@@ -200,12 +203,7 @@ impl Engine {
 }
 
 fn new_lease_key() -> Result<[u64; 2], Error> {
-    let mut bytes = [[0; 8]; 2];
-    let filled = SystemRandom::new().fill(bytes.as_flattened_mut());
-    let refused =
-        |_| Error::DeploymentRefused("this machine has no random numbers; try again".into());
-    filled.map_err(refused)?;
-    Ok(bytes.map(u64::from_be_bytes))
+    Ok([random_bytes()?, random_bytes()?].map(u64::from_be_bytes))
 }
 
 impl CatalogChange {

@@ -1,10 +1,11 @@
 //! Routes produced records: what routers and bindings write besides a batch.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{DeploymentName, LogLevel, Message, PlainBatch, TopicName, Unrouted, murmur2};
+use logmill_model::{DeploymentName, LogLevel, Message, PlainBatch, TopicName, Unrouted};
 use logmill_wasm::{CallContext, Failure};
 
 use super::Produce;
@@ -15,7 +16,7 @@ use crate::matching::bindings::Bindings;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::outputs::{BatchAccumulator, RecordWrite, TopicMissing};
 use crate::modules::pool::give_way;
-use crate::seed::{mix, seed};
+use crate::seed::seed;
 use crate::services::Services;
 use crate::views::catalog::Catalog;
 
@@ -136,7 +137,9 @@ impl<'a> Route<'a> {
             let message = self.message(record.to_record(self.records.bytes()));
             let mut log =
                 |level, text: &str| active.guest.log.write(now, level, Some(&message), text);
-            let seed = mix(seed, u64::from(murmur2(record.encoded())), 1);
+            // The record has no offset yet, and routers are never replayed.
+            let number = active.calls.fetch_add(1, Ordering::Relaxed);
+            let seed = active.guest.seed_key.for_call(seed, number, now, 1);
             let call = CallContext { now, seed, log: &mut log, state: None };
             let routed = instance.route(&message, call);
             let routed = routed.and_then(|outputs| match outputs.is_empty() {

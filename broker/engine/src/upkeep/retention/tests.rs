@@ -314,6 +314,8 @@ fn consumer(window_ms: u64) -> [Record; 2] {
         limits: ModuleLimits::default(),
         records_before: 0,
         lease_key: None,
+        secret: None,
+        upgrade: None,
     };
     let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
     [

@@ -1,0 +1,39 @@
+//! Brings the catalog of an older broker up to date when its log is opened.
+
+use logmill_model::CommitClass;
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, UpgradePoint};
+
+use crate::Error;
+use crate::seed::new_secret;
+use crate::services::{CatalogChange, Services};
+use crate::views::catalog::CatalogCopy;
+
+/// The most deployments that one commit upgrades.
+const DEPLOYMENTS_MAX: usize = 1000;
+
+/// Gives each deployment without a secret a new one. Must finish before any deployment starts.
+pub(crate) async fn add_secrets(services: &Services, point: UpgradePoint) -> Result<(), Error> {
+    let is_old = |record: &DeploymentRecord| record.secret.is_none();
+    let plan = |catalog: &CatalogCopy| {
+        let mut change =
+            CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
+        for (name, record) in
+            catalog.deployments().filter(|(_, record)| is_old(record)).take(DEPLOYMENTS_MAX)
+        {
+            let record = DeploymentRecord {
+                secret: Some(new_secret()?),
+                upgrade: Some(point),
+                ..(**record).clone()
+            };
+            change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
+        }
+        Ok((change, ()))
+    };
+    // While the catalog is quarantined, it cannot change and no module runs.
+    while services.quarantine.everything().is_none()
+        && services.views.catalog().deployments().any(|(_, record)| is_old(record))
+    {
+        services.change_catalog(plan).await?;
+    }
+    Ok(())
+}
