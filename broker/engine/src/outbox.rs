@@ -9,6 +9,7 @@ mod breaker;
 pub(crate) mod gate;
 pub(crate) mod module_requests;
 mod outcome;
+pub(crate) mod request_key;
 pub(crate) mod selection;
 pub(crate) mod sender;
 pub(crate) mod signature;

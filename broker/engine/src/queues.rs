@@ -93,6 +93,8 @@ pub struct QueuedRecord {
     pub attempt: u32,
     /// When the first attempt failed, if one has.
     pub first_failed_ts: Option<Timestamp>,
+    /// When it was edited as a dead letter, if it was.
+    pub edited_ts: Option<Timestamp>,
     /// How many modules it has come through.
     pub hops: u8,
     /// The record.

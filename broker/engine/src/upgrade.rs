@@ -1,12 +1,12 @@
 //! Brings the catalog of an older broker up to date when its log is opened.
 
-use logmill_model::CommitClass;
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, UpgradePoint};
+use logmill_model::{CommitClass, Timestamp};
 
-use crate::Error;
 use crate::seed::new_secret;
 use crate::services::{CatalogChange, Services};
 use crate::views::catalog::CatalogCopy;
+use crate::{Engine, Error};
 
 /// The most deployments that one commit upgrades.
 const DEPLOYMENTS_MAX: usize = 1000;
@@ -36,4 +36,13 @@ pub(crate) async fn add_secrets(services: &Services, point: UpgradePoint) -> Res
         services.change_catalog(plan).await?;
     }
     Ok(())
+}
+
+impl Engine {
+    /// The time up to which records got ids from their position alone; None if there are no such records.
+    #[must_use]
+    pub fn upgrade_time(&self) -> Option<Timestamp> {
+        let catalog = self.services().views.catalog();
+        catalog.deployments().find_map(|(_, record)| Some(record.upgrade?.time))
+    }
 }

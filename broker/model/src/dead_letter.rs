@@ -25,8 +25,9 @@ const LAST_FAILED: &str = "dlq-last-failed-ts";
 const HISTORY: &str = "dlq-history";
 const HISTORY_MAX: usize = 16;
 const EDITED_FROM: &str = "dlq-edited-from";
+const EDITED_TS: &str = "dlq-edited-ts";
 /// Headers added by the first failure and by an edit.
-const OTHER_HEADERS: usize = 13;
+const OTHER_HEADERS: usize = 14;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -136,11 +137,20 @@ impl DeadLetter {
     }
 
     /// Copies the dead letter with another value, to replace the one at `offset`.
-    pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset) -> Record {
+    pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset, now: Timestamp) -> Record {
         let mut edited = Record { value: Some(value), ..dead_letter.clone() };
-        edited.headers.retain(|header| !header.is_control(EDITED_FROM));
-        edited.headers.push(Header::new(EDITED_FROM, offset.to_string()));
         edited
+            .headers
+            .retain(|header| !header.is_control(EDITED_FROM) && !header.is_control(EDITED_TS));
+        edited.headers.push(Header::new(EDITED_FROM, offset.to_string()));
+        let time = Self::edited_ts(dead_letter).map_or(now, |last| now.max(last.plus_ms(1)));
+        edited.headers.push(Header::new(EDITED_TS, time.to_string()));
+        edited
+    }
+
+    /// When a dead letter was last edited. Each edit of it has a later time.
+    pub fn edited_ts(dead_letter: &Record) -> Option<Timestamp> {
+        std::str::from_utf8(dead_letter.control(EDITED_TS)?).ok()?.parse().ok().map(Timestamp)
     }
 
     /// The same with the cause of its last failure, if it has failed again after a redrive.
@@ -240,8 +250,8 @@ mod tests {
     fn an_edited_dead_letter_has_the_new_value_and_names_the_one_it_replaces() {
         let record = Record { key: Some("k".into()), create_ts: Timestamp(1), ..Record::default() };
         let encoded = dead_letter(FailureReason::Trap).attach_to(&record);
-        let once = DeadLetter::edited(&encoded, "one".into(), Offset(8));
-        let twice = DeadLetter::edited(&once, "two".into(), Offset(9));
+        let once = DeadLetter::edited(&encoded, "one".into(), Offset(8), Timestamp(1));
+        let twice = DeadLetter::edited(&once, "two".into(), Offset(9), Timestamp(1));
         let expected =
             DeadLetter { edited_from: Some(Offset(9)), ..dead_letter(FailureReason::Trap) };
         assert_eq!(DeadLetter::of(&twice), Some(expected));
@@ -310,6 +320,7 @@ mod tests {
                 &dead_letter.attach_to(&encoded),
                 Bytes::new(),
                 Offset(u64::MAX),
+                Timestamp(1),
             );
         }
         let bytes = |record: &Record| crate::BatchBuilder::encoded_bytes(record);

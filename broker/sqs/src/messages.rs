@@ -162,10 +162,30 @@ fn is_allowed(it: char) -> bool {
     (' '..'\u{fffe}').contains(&it) || matches!(it, '\t' | '\n' | '\r') || it >= '\u{10000}'
 }
 
-/// The id of a message, computed from where its record is. `topic` is the topic's identity.
-pub(crate) fn message_id(topic: u64, partition: u32, offset: Offset) -> String {
-    let place = [&topic.to_be_bytes()[..], &partition.to_be_bytes(), &offset.0.to_be_bytes()];
-    as_uuid(digest::digest(&digest::SHA256, &place.concat()).as_ref())
+/// Computes the ids of messages from the position and append time of their records. The time tells
+/// apart records that get the same offset before and after a restore.
+#[derive(Clone, Copy)]
+pub(crate) struct MessageIds {
+    /// Records up to this time keep an id without their append time.
+    pub(crate) upgrade_ts: Option<Timestamp>,
+}
+
+impl MessageIds {
+    /// `topic` is the topic's identity.
+    pub(crate) fn id(
+        self,
+        topic: u64,
+        partition: u32,
+        offset: Offset,
+        append_ts: Option<Timestamp>,
+    ) -> String {
+        let mut input =
+            [&topic.to_be_bytes()[..], &partition.to_be_bytes(), &offset.0.to_be_bytes()].concat();
+        if let Some(time) = append_ts.filter(|_| append_ts > self.upgrade_ts) {
+            input.extend(time.0.to_be_bytes());
+        }
+        as_uuid(digest::digest(&digest::SHA256, &input).as_ref())
+    }
 }
 
 /// Formats the first 16 bytes as a UUID of version 8, which has no rules for its content.
@@ -230,6 +250,7 @@ pub(crate) struct Received<'a> {
     pub(crate) region: &'a str,
     pub(crate) partition: u32,
     pub(crate) now: Timestamp,
+    pub(crate) ids: MessageIds,
 }
 
 impl Received<'_> {
@@ -247,10 +268,13 @@ impl Received<'_> {
         // A message keeps its id when it becomes a dead letter.
         let id = record.control(MESSAGE_ID).map(|it| String::from_utf8_lossy(it).into_owned());
         let id = id.unwrap_or_else(|| match &dead_letter {
-            Some(DeadLetter { source, .. }) => {
-                message_id(identity(&source.topic), source.partition, source.offset)
-            }
-            None => message_id(identity(topic), self.partition, *offset),
+            Some(DeadLetter { source, source_append_ts, .. }) => self.ids.id(
+                identity(&source.topic),
+                source.partition,
+                source.offset,
+                *source_append_ts,
+            ),
+            None => self.ids.id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
         });
         let attributes = attributes::of(record, |name| wanted.has(name));
         let source = dead_letter.map(|it| arn(self.region, &it.deployment));

@@ -43,6 +43,11 @@ impl Delivery {
         self.cursor.next = next;
     }
 
+    /// Starts a new generation of idempotency keys for the lane's HTTP requests.
+    pub(crate) fn renew_request_keys(&mut self, now: Timestamp) {
+        self.cursor.reset_ts = Some(now).max(self.cursor.reset_ts.map(|last| last.plus_ms(1)));
+    }
+
     /// Removes a parked record that no longer exists. Compaction removes a record for a newer one of its
     /// key, but nothing replaces a dead letter: then the record is lost, and this returns where it was.
     pub(crate) fn remove_missing(&mut self, offset: Offset) -> Option<RecordPosition> {

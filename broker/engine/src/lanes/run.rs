@@ -14,8 +14,8 @@ use logmill_log::StoredBatch;
 use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Compression, DiskLevel, FailureReason, LaneId, Offset, PartitionId, PlainBatch,
-    Record, RecordBatch, RecordRef, Timestamp, TopicName,
+    BatchBuilder, Compression, DeadLetter, DiskLevel, FailureReason, LaneId, Offset, PartitionId,
+    PlainBatch, Record, RecordBatch, RecordRef, Timestamp, TopicName,
 };
 use logmill_wasm::Failure;
 use tokio::sync::watch;
@@ -30,6 +30,7 @@ use crate::limits::{BROKEN_RECORDS_MAX, IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::handler::Handler;
 use crate::modules::in_flight::{InFlightRanges, Slot};
 use crate::modules::outputs::{BatchAccumulator, OutputsHash, RecordWrite};
+use crate::outbox::request_key::Origin;
 use crate::seed::key_hash;
 use crate::views::catalog::CatalogCopy;
 use share::Next;
@@ -298,7 +299,17 @@ impl Run {
     ) -> Next {
         let mut attempt = call.message.attempt;
         let (decision, writes) = match (outcome, settlement) {
-            (CallOutcome::Done(outputs), _) => (Decision::Done, outputs),
+            (CallOutcome::Done(mut outputs), _) => {
+                let origin = Origin {
+                    source: self.lane.source,
+                    offset: call.offset,
+                    append_ts: call.message.append_ts,
+                    reset_ts: self.delivery.cursor().reset_ts,
+                    edited_ts: call.dead_letter.as_ref().and_then(DeadLetter::edited_ts),
+                };
+                origin.attach(&mut outputs);
+                (Decision::Done, outputs)
+            }
             (CallOutcome::Dropped(_), _) => (Decision::Dropped, Vec::new()),
             (CallOutcome::Duplicate, _) => (Decision::Duplicate, Vec::new()),
             (CallOutcome::TooManyHops, _) => (Decision::TooManyHops, Vec::new()),

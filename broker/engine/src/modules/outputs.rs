@@ -200,7 +200,8 @@ impl OutputsHash {
         self.field(Some(write.topic.as_str().as_bytes()));
         self.field(key.as_deref());
         self.field(value.as_deref());
-        for Header { name, value, .. } in headers {
+        // Without the broker's own headers, which a dry run does not add.
+        for Header { name, value, .. } in headers.iter().filter(|header| !header.is_reserved()) {
             self.field(Some(name.as_bytes()));
             self.field(Some(value));
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::HeaderName;
-use logmill_model::{AnswerOutcome, DeploymentId, FailureReason, LaneId};
+use logmill_model::{AnswerOutcome, FailureReason};
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -17,6 +17,7 @@ use super::access::Refused;
 use super::gate::Gate;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
+use super::request_key::KeyScope;
 use super::selection::{Instead, Selection};
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox};
@@ -52,7 +53,7 @@ pub(crate) enum Requests {
 
 /// The way to a lane.
 pub(crate) struct SenderLane {
-    pub(crate) id: LaneId,
+    pub(crate) keys: KeyScope,
     pub(crate) requests: mpsc::Sender<QueueRequest>,
     /// Changes when the lane has a record again after it had none.
     pub(crate) available: Arc<watch::Sender<()>>,
@@ -134,7 +135,7 @@ impl Sender {
                 let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
                 let Some(((_number, _memory), _share)) = slot else { return };
                 let (slot, lease) = (Slot { _number, _memory, _share }, leased.id);
-                let work = Arc::clone(self).handle((lane.id, lease), record, instead);
+                let work = Arc::clone(self).handle((lane.keys, lease), record, instead);
                 let report = report.clone();
                 // An error: the sender has ended.
                 sends.spawn(async move { drop(report.send((work.await, slot)).await) });
@@ -171,7 +172,7 @@ impl Sender {
     /// Sends a record, unless something else happens to it.
     async fn handle(
         self: Arc<Self>,
-        (lane, lease): (LaneId, u64),
+        (keys, lease): (KeyScope, u64),
         record: QueuedRecord,
         instead: Option<Instead>,
     ) -> SettledRecord {
@@ -179,7 +180,7 @@ impl Sender {
         let mut settled = match instead {
             Some((result, detail)) => SettledRecord::new(result, detail),
             None => {
-                let id = self.id_of(lane, &record);
+                let id = keys.key(&self.key, &record);
                 let sent = self.send(&id, &record).await;
                 sent.unwrap_or_else(|(reason, detail)| {
                     // Another attempt would end the same way.
@@ -234,14 +235,6 @@ impl Sender {
             _ => None,
         };
         Ok(SettledRecord { reply, ..SettledRecord::new(outcome.result, outcome.detail) })
-    }
-
-    /// The id of a record's request: the same for each attempt, and for no other record.
-    fn id_of(&self, LaneId { deployment, source }: LaneId, record: &QueuedRecord) -> String {
-        let DeploymentId(deployment) = deployment;
-        let place = [deployment, source.topic.0, source.index.into(), record.offset.0];
-        let tag = hmac::sign(&self.key, &place.map(u64::to_be_bytes).concat());
-        tag.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 

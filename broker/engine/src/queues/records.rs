@@ -53,6 +53,7 @@ impl QueueLane {
                         append_ts,
                         attempt: 1,
                         first_failed_ts: None,
+                        edited_ts: None,
                         hops: batch.envelope.hops,
                         record,
                     }));
@@ -90,9 +91,18 @@ impl QueueLane {
             return Ok(None);
         };
         let StoredRecord { record, append_ts, hops } = stored;
+        let edited_ts = place.and_then(|_| DeadLetter::edited_ts(&record));
         let record = if place.is_some() { DeadLetter::original(&record) } else { record };
         let append_ts = append_ts.unwrap_or(record.create_ts);
-        Ok(Some(QueuedRecord { offset, append_ts, attempt: 1, first_failed_ts, hops, record }))
+        Ok(Some(QueuedRecord {
+            offset,
+            append_ts,
+            attempt: 1,
+            first_failed_ts,
+            edited_ts,
+            hops,
+            record,
+        }))
     }
 
     /// The record at an offset of the source, or its dead letter if it was redriven from there.

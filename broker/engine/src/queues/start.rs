@@ -17,6 +17,7 @@ use crate::limits::{
     REQUEST_BACKOFF_MS,
 };
 use crate::outbox::module_requests::ModuleRequests;
+use crate::outbox::request_key::KeyScope;
 use crate::outbox::selection::Selection;
 use crate::outbox::sender::{Requests, Sender, SenderLane};
 use crate::outbox::webhook::Webhook;
@@ -138,7 +139,9 @@ impl Deployments {
             QueueLaneContext { has_sender: true, ..context(parts, Arc::clone(&available)) };
         let requests = self.start_leased(lane, context, policy, stopped, lanes);
         if let Some((requests, status)) = requests.zip(lanes.statuses.get(&id).cloned()) {
-            let lane = SenderLane { id, requests, available, status, selection };
+            let upgrade_ts = parts.1.upgrade.map(|upgrade| upgrade.time);
+            let keys = KeyScope { lane: id, reset_ts: lane.2.record.reset_ts, upgrade_ts };
+            let lane = SenderLane { keys, requests, available, status, selection };
             lanes.tasks.push(tokio::spawn(Arc::clone(sender).run(lane, stopped.clone())));
         }
     }

@@ -29,6 +29,7 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
 use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
+use crate::outbox::request_key::Origin;
 use crate::views::cursors::LaneCursor;
 use crate::views::keyed_state::KeyedState;
 
@@ -239,7 +240,7 @@ impl<'a> PartitionReplay<'a> {
             runner.use_legacy_seeds(is_legacy);
         }
         self.runner.store.expect(was_claimed.clone().filter(|_| !is_real));
-        let handled = self.call((offset, envelope, record.clone()), recorded, is_real)?;
+        let mut handled = self.call((offset, envelope, record.clone()), recorded, is_real)?;
         let before = match &mut self.baseline {
             Some(baseline) => {
                 baseline.store.expect(was_claimed);
@@ -255,9 +256,25 @@ impl<'a> PartitionReplay<'a> {
         self.next = offset.next();
         self.compare(offset, &handled, first, before)?;
         if self.job.record.mode != ReplayMode::DryRun {
+            self.origin(offset, envelope, cursor).attach(&mut handled.outputs);
             self.write(offset, handled, open)?;
         }
         Ok(())
+    }
+
+    /// The origin of a record's HTTP requests. A replay with `again` gives them new keys, as a reset does.
+    fn origin(&self, offset: Offset, envelope: &Envelope, cursor: Option<&LaneCursor>) -> Origin {
+        let reset_ts = match self.job.record.again {
+            true => Some(self.job.record.created_ts),
+            false => cursor.and_then(|cursor| cursor.record.reset_ts),
+        };
+        Origin {
+            source: self.range.source,
+            offset,
+            append_ts: Some(envelope.append_ts),
+            reset_ts,
+            edited_ts: None,
+        }
     }
 
     /// Whether the replay leaves a record out; and its open dead letters. Without `again`, it handles only

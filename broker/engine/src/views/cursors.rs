@@ -34,15 +34,21 @@ pub(crate) struct LaneCursor {
 impl LaneCursor {
     pub(crate) fn new(generation: u32, next: Offset) -> Self {
         let (failed, counts) = (None, Counts::default());
-        let record = CursorRecord { generation, revision: 1, next, failed, counts };
+        let record = CursorRecord { generation, revision: 1, next, failed, counts, reset_ts: None };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
 
     /// The position of a lane whose cursor records are all lost.
     fn unknown((parked_records, leases): OpenRecords) -> Self {
         let (failed, counts) = (None, Counts::default());
-        let record =
-            CursorRecord { generation: 0, revision: 0, next: Offset::ZERO, failed, counts };
+        let record = CursorRecord {
+            generation: 0,
+            revision: 0,
+            next: Offset::ZERO,
+            failed,
+            counts,
+            reset_ts: None,
+        };
         Self { record, parked_records, leases }
     }
 

@@ -40,6 +40,10 @@ pub struct CursorRecord {
     pub failed: Option<FailedAttempts>,
     /// Counts of the records before `next`.
     pub counts: Counts,
+    /// When an operator last reset it. Part of the idempotency keys of HTTP requests: unlike the
+    /// generation, it does not recur after a restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reset_ts: Option<Timestamp>,
 }
 
 /// A record before a lane's cursor without an outcome.
@@ -248,7 +252,7 @@ mod tests {
     #[test]
     fn a_cursor_has_golden_bytes() {
         let (next, counts) = (Offset(3), Counts::default());
-        let cursor = CursorRecord { generation: 1, revision: 2, next, failed: None, counts };
+        let cursor = CursorRecord {reset_ts: None, generation: 1, revision: 2, next, failed: None, counts };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
         let record = cursor.encode();
         assert_eq!(
@@ -356,6 +360,7 @@ mod tests {
             retry_at: Timestamp(7),
         };
         let cursor = CursorRecord {
+            reset_ts: None,
             generation: 1,
             revision: 2,
             next: Offset(3),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::send::identity;
 use crate::Error;
 use crate::api::Caller;
-use crate::messages::{Message, Received, Wanted};
+use crate::messages::{Message, MessageIds, Received, Wanted};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -61,6 +61,7 @@ pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Message
         region: &caller.region,
         partition: polled.partition,
         now: engine.now(),
+        ids: MessageIds { upgrade_ts: engine.upgrade_time() },
     };
     let messages = polled.records.iter().map(|(lease, record)| {
         received

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use logmill_engine::{Ack, Engine, Produce};
+use logmill_engine::{Ack, Engine, Error as EngineError, Produce};
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{BatchBuilder, Offset, Record, Right, TopicName, partition_of_key};
+use logmill_model::{BatchBuilder, Offset, Record, Right, Timestamp, TopicName, partition_of_key};
 
 use super::batch::{self, Batch, Results};
 use crate::api::Caller;
-use crate::messages::{NewMessage, Sent, message_id, sequence_number};
+use crate::messages::{MessageIds, NewMessage, Sent, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
@@ -105,15 +105,33 @@ async fn produce(
     }
     let acks = engine.produce_all(topic, batches).await?.await?;
     let identity = engine.topic_id(topic)?;
+    let ids = MessageIds { upgrade_ts: engine.upgrade_time() };
     let mut all = Vec::new();
     for (ack, (partition, mut sent)) in acks.iter().zip(answers) {
         for (answer, (partition, offset)) in sent.iter_mut().zip(places(ack, partition)) {
-            answer.message_id = message_id(identity, partition, offset);
+            let append_ts = match ack.duplicates.is_empty() {
+                true => Some(ack.append_ts),
+                false => append_time(engine, topic, partition, offset).await?,
+            };
+            answer.message_id = ids.id(identity, partition, offset, append_ts);
             answer.sequence_number = queue.is_fifo().then(|| sequence_number(offset));
         }
         all.append(&mut sent);
     }
     Ok(all)
+}
+
+/// When a record was appended; None if retention has removed it.
+async fn append_time(
+    engine: &Engine,
+    topic: &TopicName,
+    partition: u32,
+    offset: Offset,
+) -> Result<Option<Timestamp>, Error> {
+    match engine.read_partition(topic, partition, offset, 1).await {
+        Err(EngineError::OffsetOutOfRange { .. }) => Ok(None),
+        chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
+    }
 }
 
 /// Where each record of a batch is. A duplicate is where the first one is.

@@ -29,7 +29,7 @@ impl Engine {
             Some(Lookup::Unreadable(why)) => return Err(dlq.not_editable(edit.offset, &why)),
             Some(Lookup::Other) | None => return Err(dlq.not_editable(edit.offset, NO_LETTER)),
         };
-        let record = DeadLetter::edited(&dead_letter.record, value, edit.offset);
+        let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.now());
         check_size(&record)?;
         self.replace(&dlq, edit.offset, &dead_letter, &record).await
     }

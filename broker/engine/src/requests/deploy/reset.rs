@@ -162,7 +162,13 @@ impl Engine {
             let to = self.services().position(lane.source, *to).await?;
             let (topic, from) = (source.clone(), cursor.low_watermark());
             let moved = MovedLane { topic, partition: index, from, to };
-            let changes = Delivery::move_cursor(&cursor, |it| it.reset_to(to));
+            let changes = Delivery::move_cursor(&cursor, |delivery| {
+                delivery.reset_to(to);
+                // Skipping forward keeps the keys of requests that were in flight.
+                if to < cursor.record.next {
+                    delivery.renew_request_keys(self.now());
+                }
+            });
             moves.push(Move { lane, cursor, changes, moved });
         }
         match (moves.len(), to) {
