@@ -230,3 +230,33 @@ async fn grants_are_checked_at_deploy() {
         broker.try_deploy("c", World::Consumer, &component, &flags).await.refused(1, says);
     }
 }
+
+#[tokio::test]
+async fn traces_and_replays_show_the_requests_of_a_module() {
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let broker = super::identity::sender(World::Consumer, &receiver).await;
+    let url = receiver.url("/charge");
+    broker.produce("in", &[format!("1 http {url}")]).await;
+    broker
+        .described("m", |deployment| {
+            deployment.requests.as_ref().is_some_and(|requests| requests.sent == 1)
+        })
+        .await;
+    let trace = broker.run("trace in/0@0").await.ok().stdout;
+    assert!(trace.contains(&format!("POST {url}")), "{trace}");
+    let reader = broker.with_token("reader", "--allow consume").await;
+    assert!(reader.run("trace in/0@0").await.ok().stdout.contains("made an HTTP request"));
+    assert_eq!(broker.json::<Value>("replay m --from earliest").await["differences"], 0);
+
+    let flags = "--config query=?v2 --check-last 1h --yes";
+    broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
+    for mode in ["dry-run", "shadow", "live --again --yes"] {
+        let shown = broker.run(&format!("replay m --from earliest --mode {mode}")).await;
+        for line in [format!("- POST {url} "), format!("+ POST {url}?v2 ")] {
+            assert!(shown.stdout.contains(&line), "{shown}");
+        }
+    }
+    let received = receiver.received(2).await;
+    assert_eq!(received[1].target, "POST /charge?v2");
+    assert_ne!(received[0].key(), received[1].key());
+}

@@ -107,6 +107,8 @@ pub(crate) const RUN_BATCHES_MAX: usize = 1000;
 pub(crate) const BROKEN_RECORDS_MAX: u32 = 20;
 /// Requests to pause such a deployment that may wait.
 pub(crate) const ALARMS_MAX: usize = 64;
+/// Bytes of completed HTTP requests that a deployment keeps for traces and replays.
+pub(crate) const SENT_REQUESTS_BYTES: u64 = 64 << 20;
 /// Bytes that a lane reads at once.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use logmill_log::StoredBatch;
 use logmill_model::internal::{DecisionsRecord, ReplayRecord, ReplayedVersion, ReplaysRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Csn, Envelope, Offset, PartitionId, Record, RecordBatch, ReplayId,
+    Append, Commit, CommitClass, Csn, Offset, PartitionId, Record, RecordBatch, ReplayId,
     ReplayState, Timestamp, TopicName, World,
 };
 use logmill_wasm::{CancelFlag, Module};
@@ -330,20 +330,6 @@ impl Job {
         Ok((claims, Box::new(find)))
     }
 
-    /// The record at an offset, and the envelope of its batch; None if it was removed.
-    async fn record_at(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Result<Option<(Envelope, Record)>, Error> {
-        let batches = match self.services.read(partition, offset, 1).await {
-            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
-            batches => batches?,
-        };
-        let Some(stored) = batches.first() else { return Ok(None) };
-        Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
-    }
-
     /// The decisions at an offset of `_decisions`, with their commit.
     async fn decision_at(
         &self,
@@ -351,7 +337,7 @@ impl Job {
     ) -> Result<Option<((Csn, Timestamp), DecisionsRecord)>, Error> {
         let partition = PartitionId::decisions_of(self.record.deployment);
         let Some(partition) = partition else { return Ok(None) };
-        let Some((envelope, record)) = self.record_at(partition, offset).await? else {
+        let Some((envelope, record)) = self.services.record_at(partition, offset).await? else {
             return Ok(None);
         };
         let decisions = DecisionsRecord::decode(record.value.as_deref())?;

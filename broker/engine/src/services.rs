@@ -8,8 +8,8 @@ use std::time::Duration;
 use logmill_log::{Cluster, Log, LogUpkeep, OpenLog, Recovered, StoredBatch};
 use logmill_model::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Committed, DiskLevel, Offset, Outcome, PartitionId, Precondition,
-    Record, RecordBatch, Refusal, Timestamp,
+    Append, Commit, CommitClass, Committed, DiskLevel, Envelope, Offset, Outcome, PartitionId,
+    Precondition, Record, RecordBatch, Refusal, Timestamp,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -175,6 +175,20 @@ impl Services {
             return Ok(batches);
         }
         self.read_disk(partition, from, bytes_max).await
+    }
+
+    /// The record at an offset, and the envelope of its batch; None if it was removed.
+    pub(crate) async fn record_at(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<(Envelope, Record)>, Error> {
+        let batches = match self.read(partition, offset, 1).await {
+            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
+            batches => batches?,
+        };
+        let Some(stored) = batches.first() else { return Ok(None) };
+        Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
     }
 
     /// Reads batches starting at `from`, which are not in memory.

@@ -2,7 +2,7 @@
 
 use logmill_engine::{Engine, Grant, Principal};
 use logmill_model::{
-    DeploymentName, GroupName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName,
+    DeploymentName, GroupName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName, Trace,
 };
 use logmill_wire::{Fault, Request, Request as R};
 use tokio::time::{Instant, sleep};
@@ -140,7 +140,7 @@ impl Access {
 
     /// Removes recorded outputs that the client may not read: an earlier version may have written to
     /// other topics than the replayed one.
-    pub(crate) fn redact(&self, mut replay: ReplayDescription) -> ReplayDescription {
+    pub(crate) fn redact_replay(&self, mut replay: ReplayDescription) -> ReplayDescription {
         for recorded in replay.examples.iter_mut().map(|example| &mut example.before) {
             let count = recorded.outputs.len();
             recorded.outputs.retain(|output| {
@@ -152,6 +152,16 @@ impl Access {
             }
         }
         replay
+    }
+
+    /// Removes the URLs of requests, which may hold credentials, unless the client may manage their deployment.
+    pub(crate) fn redact_trace(&self, engine: &Engine, mut trace: Trace) -> Trace {
+        for attempt in &mut trace.attempts {
+            if !self.sees_deployment(engine, &attempt.deployment) {
+                attempt.outputs.iter_mut().for_each(|output| output.request = None);
+            }
+        }
+        trace
     }
 
     /// Requires the right to use a group with these topics.

@@ -146,7 +146,14 @@ fn show_attempt(output: &mut Output, it: &TracedAttempt, record: &str) -> Result
     output.text(format!(
         "{ts}  {record}{deployment} v{version} attempt {attempt}: {verdict}{reason}"
     ))?;
-    for TracedOutput { delayed, topic, partition, offset } in outputs {
+    for TracedOutput { delayed, http, request, topic, partition, offset } in outputs {
+        if *http {
+            output.text(match request {
+                Some(request) => format!("    made the HTTP request {request}"),
+                None => "    made an HTTP request".to_owned(),
+            })?;
+            continue;
+        }
         if *delayed {
             output.text("    delayed a record")?;
             continue;

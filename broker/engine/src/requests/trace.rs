@@ -7,8 +7,9 @@
 use logmill_log::StoredBatch;
 use logmill_model::internal::{AttemptOutcome, DecisionsRecord};
 use logmill_model::{
-    Csn, DecisionQuery, DecisionsPage, DeploymentId, DeploymentName, LaneId, Offset, PartitionId,
-    Timestamp, TopicName, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource, World,
+    Csn, DecisionQuery, DecisionsPage, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset,
+    PartitionId, Timestamp, TopicId, TopicName, Trace, TracedAttempt, TracedDecision, TracedOutput,
+    TracedSource, World,
 };
 
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
@@ -225,12 +226,27 @@ impl Search<'_> {
         let mut outputs = Vec::new();
         for (partition, place) in found.outputs {
             let topic = self.catalog.topic_name(partition.topic).cloned();
-            let offset = match &topic {
-                Some(_) => written(self.services, partition, (csn, ts), place).await?,
+            let http = partition.topic == TopicId::REQUESTS;
+            let offset = match http || topic.is_some() {
+                true => written(self.services, partition, (csn, ts), place).await?,
+                false => None,
+            };
+            let record = match offset.filter(|_| http) {
+                Some(offset) => self.services.record_at(partition, offset).await?,
                 None => None,
             };
+            let request = record.map(|(_, record)| {
+                HttpOutput::of(&record).map_or_else(|problem| problem, |request| request.line())
+            });
             let delayed = partition == PartitionId::SCHEDULES;
-            outputs.push(TracedOutput { delayed, topic, partition: partition.index, offset });
+            outputs.push(TracedOutput {
+                delayed,
+                http,
+                request,
+                topic,
+                partition: partition.index,
+                offset,
+            });
         }
         let (verdict, reason) = (found.decision.into(), found.decision.reason());
         let attempt = found.attempt;

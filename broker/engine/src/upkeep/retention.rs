@@ -20,7 +20,7 @@ use logmill_model::{
 use tokio::sync::watch;
 
 use crate::Error;
-use crate::limits::{AGE_CHECK_MS_MAX, STARTS_MAX};
+use crate::limits::{AGE_CHECK_MS_MAX, SENT_REQUESTS_BYTES, STARTS_MAX};
 use crate::services::Services;
 use crate::views::catalog::Catalog;
 
@@ -116,9 +116,7 @@ impl Retention {
         }
         let is_there: HashSet<PartitionId> = limited.iter().map(Limited::first).collect();
         self.aged.retain(|first, _| is_there.contains(first));
-        limited.retain(|it| {
-            it.cutoff.is_some() || it.bytes.is_some() || it.of.is_some() || it.before.is_some()
-        });
+        limited.retain(|it| it.cutoff.is_some() || it.bytes.is_some() || it.of.is_some());
         limited
     }
 
@@ -175,7 +173,7 @@ impl Retention {
         })
     }
 
-    /// HTTP requests are kept until they are answered.
+    /// HTTP requests are kept until they are answered, and the recent ones for traces and replays.
     fn of_requests(
         &mut self,
         services: &Services,
@@ -187,8 +185,8 @@ impl Retention {
         Some(Limited {
             topic: lane.source.topic,
             partitions: lane.source.index..lane.source.index.saturating_add(1),
-            cutoff: None,
-            bytes: None,
+            cutoff: Some(services.state_since()),
+            bytes: Some(SENT_REQUESTS_BYTES),
             of: None,
             before: Some(cursor.low_watermark()),
         })
@@ -223,7 +221,7 @@ struct Limited {
     bytes: Option<u64>,
     /// Records at least as new as the oldest record of these partitions.
     of: Option<Vec<PartitionId>>,
-    /// Records from this offset on.
+    /// Records from this offset on, regardless of the other limits.
     before: Option<Offset>,
 }
 
@@ -272,7 +270,8 @@ impl Limited {
             Some(sources) => about(log, partition, sources).await,
             None => None,
         };
-        young.max(enough).max(about).max(self.before).filter(|start| *start > now)
+        let start = young.max(enough).max(about)?;
+        Some(self.before.map_or(start, |before| start.min(before))).filter(|start| *start > now)
     }
 }
 

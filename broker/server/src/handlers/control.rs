@@ -219,14 +219,14 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
             A::Limits(engine.set_limits(&name, change).await?)
         }
         R::ModuleReset(reset) => A::Moved(engine.reset(reset).await?),
-        R::Trace { topic, partition, offset } => {
-            A::Trace(engine.trace(&topic, partition, offset).await?)
-        }
+        R::Trace { topic, partition, offset } => A::Trace(
+            session.access.redact_trace(engine, engine.trace(&topic, partition, offset).await?),
+        ),
         R::TraceOf(query) => A::Decisions(engine.decisions(&query).await?),
         R::ReplayStart(request) => replay(engine.replay(principal, request).await?),
         R::ReplayLs => lists::replays(session),
         R::ReplayShow { replay: id, examples } => {
-            replay(session.access.redact(engine.describe_replay(id, examples)?))
+            replay(session.access.redact_replay(engine.describe_replay(id, examples)?))
         }
         R::ReplaySet { replay: id, state } => replay(engine.change_replay(id, state).await?),
         R::ModuleDelete { name } => done(engine.delete_deployment(&name).await?),

@@ -20,11 +20,15 @@
 
 use logmill_module::prelude::*;
 
-struct Stateful;
+#[derive(Default)]
+struct Stateful {
+    /// The config `query`, which is appended to the URL of each request.
+    query: String,
+}
 
 impl Consumer for Stateful {
-    fn init(_: &Config) -> Result<Self> {
-        Ok(Self)
+    fn init(config: &Config) -> Result<Self> {
+        Ok(Self { query: config.get("query").unwrap_or_default().to_owned() })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
@@ -68,7 +72,8 @@ impl Consumer for Stateful {
                 Ok(Verdict::Retry(Retry { after: Some(wait), reason: "scripted".to_owned() }))
             }
             "http" => {
-                let request = http::post(word(2)?).body(message.value_text()?);
+                let request =
+                    http::post(format!("{}{}", word(2)?, self.query)).body(message.value_text()?);
                 let request = request.secret_header("authorization", "Bearer ", "token");
                 match words.get(3) {
                     Some(output) => request.reply_to(*output).send(),
@@ -121,10 +126,10 @@ mod tests {
             ("1 get a", Ok(Verdict::done([output("a -")]))),
             ("1", Ok(Verdict::done([output("1")]))),
         ] {
-            assert_eq!(Stateful.handle(Message::new(value)), verdict, "{value}");
+            assert_eq!(Stateful::default().handle(Message::new(value)), verdict, "{value}");
         }
         assert_eq!(host.claims(), ["new", "b"]);
-        assert_eq!(Stateful.handle(Message::new("1 http http://a/")), Ok(Verdict::done([])));
+        assert_eq!(Stateful::default().handle(Message::new("1 http http://a/")), Ok(Verdict::done([])));
         let requests = host.requests();
         assert_eq!(
             (&*requests[0].url, &requests[0].body[..]),

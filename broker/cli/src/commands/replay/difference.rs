@@ -1,6 +1,6 @@
 //! Shows for people how the outcome of a record differs.
 
-use logmill_model::{ReplayDifference, ReplayOutcome, ReplayOutput};
+use logmill_model::{HttpOutput, ReplayDifference, ReplayOutcome, ReplayOutput};
 use serde_json::Value;
 
 use crate::record_json::OutputJson;
@@ -38,7 +38,11 @@ fn text(outcome: &ReplayOutcome) -> String {
 }
 
 fn shown(output: &ReplayOutput) -> String {
-    serde_json::to_string(&OutputJson::from(output)).unwrap_or_default()
+    let json = serde_json::to_string(&OutputJson::from(output)).unwrap_or_default();
+    match output.topic.as_str() {
+        HttpOutput::TOPIC => format!("{} {json}", output.destination()),
+        _ => json,
+    }
 }
 
 /// Lists the parts that differ if both are JSON, else both.
@@ -56,7 +60,7 @@ fn changed(before: &ReplayOutput, after: &ReplayOutput, lines: &mut Vec<String>)
     }
     let more = parts.len().saturating_sub(PARTS_MAX);
     parts.truncate(PARTS_MAX);
-    lines.push(format!("    {}:", after.topic));
+    lines.push(format!("    {}:", after.destination()));
     lines.extend(parts.into_iter().map(|part| format!("      {part}")));
     lines.extend((more > 0).then(|| format!("      and {more} more")));
 }

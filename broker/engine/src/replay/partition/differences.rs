@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 
 use logmill_model::internal::{Decision, ReplaysRecord};
 use logmill_model::{
-    Offset, PartitionId, RecordSource, ReplayDifference, ReplayOutcome, ReplayOutput, TopicName,
+    Offset, PartitionId, RecordSource, ReplayDifference, ReplayOutcome, ReplayOutput, TopicId,
+    TopicName,
 };
 
 use super::PartitionReplay;
@@ -73,7 +74,9 @@ impl PartitionReplay<'_> {
         if first.outputs > 0 && first.decision == Decision::Done {
             for (topic, partition, written) in self.job.wait(self.outputs_of(offset, first.at))? {
                 let record = match written {
-                    Some(offset) => self.job.wait(self.job.record_at(partition, offset))?,
+                    Some(offset) => {
+                        self.job.wait(self.job.services.record_at(partition, offset))?
+                    }
                     None => None,
                 };
                 match record {
@@ -101,7 +104,10 @@ impl PartitionReplay<'_> {
         let found = record.of(offset).into_iter().find(|it| is_final(&it.decision));
         let mut places = Vec::new();
         for (partition, place) in found.map(|it| it.outputs).unwrap_or_default() {
-            let topic = services.views.catalog().topic_name(partition.topic).cloned();
+            let topic = match partition.topic {
+                TopicId::REQUESTS => Some(TopicName::requests()),
+                id => services.views.catalog().topic_name(id).cloned(),
+            };
             if let Some(topic) = topic {
                 places.push((topic, partition, written(services, partition, commit, place).await?));
             }
