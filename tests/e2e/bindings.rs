@@ -6,7 +6,7 @@ use std::time::Duration;
 use logmill_client::{
     Client, Error, ErrorCode, Header, ProducerOptions, Record, SubscribeOptions, World,
 };
-use logmill_tests::{Broker, guest, record};
+use logmill_tests::{Broker, get, guest, record};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
@@ -218,4 +218,16 @@ async fn a_subscriber_gets_the_records_for_which_its_expression_is_true() {
         .logmill(&["consume", "t", "--where", "true", "--filter", "f"])
         .await
         .refused(2, "--filter");
+}
+
+#[tokio::test]
+async fn a_binding_mixes_number_types_and_shows_its_failures() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("binding create big --on in --to out --where value.price*2>800").await.ok();
+    broker.produce("in", &[r#"{"price":450}"#, r#"{"price":449.99}"#, "{}"]).await;
+    assert_eq!(broker.values("out").await.len(), 2);
+    let listed = broker.run("binding ls").await.ok().stdout;
+    assert!(listed.contains("1 (last: No such key: price)"), "{listed}");
+    let (_, metrics) = get(&broker, "/metrics").await;
+    assert!(metrics.contains(r#"logmill_expression_failures_total{deployment="big"} 1"#));
 }

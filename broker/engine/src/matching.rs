@@ -2,12 +2,15 @@
 
 pub(crate) mod bindings;
 mod expression;
+mod failures;
 mod input;
 mod key_pattern;
+mod number;
 
 use logmill_model::RecordConditions;
 
 pub(crate) use expression::{Expression, TooSlow};
+pub(crate) use failures::FailureCounter;
 pub(crate) use input::MatchInput;
 use key_pattern::KeyPattern;
 

@@ -1,5 +1,7 @@
 //! Descriptions that the broker returns. Field names are those of the CLI's JSON.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::forms::named_enum;
@@ -99,6 +101,24 @@ pub struct DeploymentDescription {
     /// The HTTP requests of its module; absent if it may send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestsDescription>,
+    /// Absent unless the expression of a binding or webhook has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expression_failures: Option<ExpressionFailures>,
+}
+
+/// Records that did not match because an expression had no result, since its deployment last started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpressionFailures {
+    /// Their number.
+    pub count: u64,
+    /// The most recent error, at most 1 KiB.
+    pub last_error: String,
+}
+
+impl fmt::Display for ExpressionFailures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (last: {})", self.count, self.last_error)
+    }
 }
 
 impl DeploymentDescription {

@@ -56,8 +56,10 @@ impl HttpOutput {
         name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("http-"))
     }
 
-/// Its method and URL.
-pub fn line(&self) -> String { format!("{} {}", self.method, self.url) }
+    /// Its method and URL.
+    pub fn line(&self) -> String {
+        format!("{} {}", self.method, self.url)
+    }
 
     /// The request as an output of its module.
     pub fn into_output(self) -> Output {

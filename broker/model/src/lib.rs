@@ -76,7 +76,7 @@ pub use deployment::{
 };
 pub use describe::{
     BackupProgress, BackupReport, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
-    LaneDescription, LaneState, LostOffsets, ModuleDescription, ModuleLogLine,
+    ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleDescription, ModuleLogLine,
     PartitionDescription, RequestsDescription, SkippedLane, TopicDescription, UnconfirmedClock,
 };
 pub use duration::{format_duration, parse_duration};

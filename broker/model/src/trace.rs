@@ -127,14 +127,14 @@ pub struct TracedOutput {
     /// Whether the record was delayed: then the rest is not known.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delayed: bool,
-/// Whether it is an HTTP request, which has no topic.
-#[serde(default, skip_serializing_if = "std::ops::Not::not")]
-pub http: bool,
-/// The method and URL of the request, if it is still kept and the client may manage its deployment.
-#[serde(default, skip_serializing_if = "Option::is_none")]
-pub request: Option<String>,
-/// The topic; None when it was deleted.
-pub topic: Option<TopicName>,
+    /// Whether it is an HTTP request, which has no topic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub http: bool,
+    /// The method and URL of the request, if it is still kept and the client may manage its deployment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<String>,
+    /// The topic; None when it was deleted.
+    pub topic: Option<TopicName>,
     /// The partition.
     pub partition: u32,
     /// The offset; None if the record was removed.

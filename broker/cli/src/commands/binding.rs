@@ -116,9 +116,12 @@ impl Commands {
                         conditions,
                         joined(to),
                         it.settings.unrouted.to_string(),
+                        it.expression_failures
+                            .as_ref()
+                            .map_or_else(|| "0".to_owned(), ToString::to_string),
                     ]
                 });
-                let columns = ["binding", "state", "on", "copies", "to", "unrouted"];
+                let columns = ["binding", "state", "on", "copies", "to", "unrouted", "failures"];
                 session.output.table(&columns, rows.collect())
             }
             Self::Delete { name, confirm } => {

@@ -12,6 +12,7 @@ use crate::lanes::LaneStatus;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::redrive::Redrive;
 use crate::limits::RUNS_MAX;
+use crate::matching::FailureCounter;
 use crate::matching::bindings::Binding;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::log::ModuleLog;
@@ -33,6 +34,7 @@ pub(crate) enum ModuleStatus {
 pub(crate) struct Deployment {
     pub(crate) name: DeploymentName,
     pub(crate) log: Arc<ModuleLog>,
+    pub(crate) expression_failures: Arc<FailureCounter>,
     condition: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
     /// The state of its lanes; None before its first use, and after a lane has panicked.
@@ -58,6 +60,7 @@ pub(crate) struct Lanes {
 impl Deployment {
     pub(super) fn new(name: DeploymentName, now: Timestamp) -> Self {
         Self {
+            expression_failures: Arc::new(FailureCounter::new(&name)),
             name,
             log: Arc::new(ModuleLog::starting_at(now)),
             condition: Mutex::new(ModuleStatus::Compiling),

@@ -138,7 +138,8 @@ impl Deployments {
             return;
         };
         if !record.world.has_module() {
-            deployment.set_condition(bindings::without_module(&version.settings));
+            deployment.expression_failures.reset();
+            deployment.set_condition(bindings::without_module(&deployment, &version.settings));
             if self.services.quarantine.everything().is_none()
                 && let Err(why) = self.start_built_in((&deployment, &record, &version))
             {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use logmill_model::{DeploymentName, DeploymentSettings, RecordConditions, TopicName, Unrouted};
 use tokio::sync::Semaphore;
 
-use super::{MatchInput, Matcher};
+use super::{FailureCounter, MatchInput, Matcher};
 use crate::limits::{BATCHES_MAX, HOPS_MAX};
 
 /// A binding with its compiled conditions.
@@ -40,6 +40,13 @@ impl Binding {
             unrouted: settings.unrouted.clone(),
             permits: Semaphore::new(BATCHES_MAX),
         })
+    }
+
+    /// Counts the failures of its expression as those of a deployment.
+    pub(crate) fn counted_in(mut self, failures: &Arc<FailureCounter>) -> Self {
+        self.matcher.expression =
+            self.matcher.expression.map(|expression| expression.counted_in(failures));
+        self
     }
 }
 

@@ -10,13 +10,14 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cel::common::types::{self, CelBool, CelString};
+use cel::common::types::{CelBool, CelString};
 use cel::common::value::CowVal;
 use cel::context::VariableResolver;
-use cel::{Context, Env, ExecutionError, IdedExpr, Value};
+use cel::{Context, Env, IdedExpr, Value};
 use logmill_wasm::thread_cpu_time;
 
 use super::input::MatchInput;
+use super::{FailureCounter, number};
 use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX};
 
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
@@ -27,33 +28,20 @@ const UNMEASURED: Duration = Duration::from_millis(1);
 
 /// A name that no expression can contain. It is true until the time is up, and then unknown.
 const HAS_TIME: &str = "@has_time";
-/// Adds numbers, but not texts and lists, which could grow without limit.
-const ADD_NUMBERS: &str = "@add";
 
 /// The functions that expressions may call, without optional values, regular expressions and times.
 static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
-    for (id, numbers) in [
-        ("add_int", vec![types::INT_TYPE, types::INT_TYPE]),
-        ("add_uint", vec![types::UINT_TYPE, types::UINT_TYPE]),
-        ("add_double", vec![types::DOUBLE_TYPE, types::DOUBLE_TYPE]),
-    ] {
-        env.add_overload(ADD_NUMBERS, id, numbers, add).expect("nothing else has this name");
-    }
+    number::declare_operators(&mut env);
     Arc::new(env)
 });
-
-fn add<'b, 'v>(numbers: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError> {
-    let [left, right] = &*numbers else { return Err(ExecutionError::MissingArgumentOrTarget) };
-    let adder = left.as_adder().ok_or(ExecutionError::MissingArgumentOrTarget)?;
-    Ok(CowVal::Owned(adder.add(right.as_ref())?.into_owned()))
-}
 
 /// A compiled expression.
 #[derive(Debug)]
 pub(crate) struct Expression {
     checked: IdedExpr,
     uses_value: bool,
+    failures: Arc<FailureCounter>,
 }
 
 /// An expression took too long for a record.
@@ -84,6 +72,11 @@ impl Expression {
         })
     }
 
+    /// Counts its failures as those of a deployment.
+    pub(crate) fn counted_in(self, failures: &Arc<FailureCounter>) -> Self {
+        Self { failures: Arc::clone(failures), ..self }
+    }
+
     fn parse(source: &str) -> Result<Self, String> {
         let parsed = ENV.parser().parse_with_source_info(source);
         let (mut expression, positions) = parsed.map_err(|errors| {
@@ -101,7 +94,7 @@ impl Expression {
             let column = before.iter().rev().take_while(|it| **it != '\n').count() + 1;
             format!("{line}:{column}: {}", refused.why)
         })?;
-        Ok(Self { checked: expression, uses_value })
+        Ok(Self { checked: expression, uses_value, failures: Arc::default() })
     }
 
     /// Whether it is true for this record of this topic. If it fails, such as for a field that the record doesn't
@@ -112,7 +105,7 @@ impl Expression {
             Err(NoResult::TooSlow) => Err(TooSlow),
             Err(NoResult::Failed(why)) => {
                 tracing::trace!(topic, why, "an expression has no result");
-                metrics::counter!("logmill_expression_failures_total").increment(1);
+                self.failures.count(&why);
                 Ok(false)
             }
         }

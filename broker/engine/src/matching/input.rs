@@ -6,12 +6,14 @@ use std::fmt;
 use std::sync::OnceLock;
 
 use cel::common::types::{
-    CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
+    CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
 };
 use cel::common::value::Val;
 use logmill_model::RecordRef;
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+
+use super::number::Number;
 
 /// A record to match. Its parts are converted when the first expression needs them, and once for all.
 pub(crate) struct MatchInput<'r> {
@@ -99,14 +101,11 @@ impl<'r> Visitor<'r> for JsonVisitor {
     }
 
     fn visit_u64<E>(self, number: u64) -> Result<Json<'r>, E> {
-        match i64::try_from(number) {
-            Ok(number) => Ok(Json(Box::new(CelInt::from(number)))),
-            Err(_) => Ok(Json(Box::new(CelUInt::from(number)))),
-        }
+        Ok(Json(Number::from(i128::from(number)).into_value()))
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelDouble::from(number))))
+        Ok(Json(Number::from(number).into_value()))
     }
 
     fn visit_borrowed_str<E>(self, text: &'r str) -> Result<Json<'r>, E> {

@@ -11,7 +11,7 @@ use crate::Error;
 use crate::delivery::AttemptResult;
 use crate::lanes::deployments::Deployments;
 use crate::limits::FILTER_TIME_MAX;
-use crate::matching::{Expression, MatchInput, TooSlow};
+use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
 use crate::queues::QueuedRecord;
 use crate::requests::subscribe::Filter;
 
@@ -37,8 +37,10 @@ impl Selection {
         deployments: Weak<Deployments>,
         WebhookSettings { expression, filter: name, .. }: &WebhookSettings,
         source: (TopicName, u32),
+        failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, String> {
-        let expression = expression.as_deref().map(Expression::new).transpose()?.map(Arc::new);
+        let expression = expression.as_deref().map(Expression::new).transpose()?;
+        let expression = expression.map(|expression| Arc::new(expression.counted_in(failures)));
         let (name, filter) = (name.clone(), Arc::default());
         let is_needed = name.is_some() || expression.is_some();
         Ok(is_needed.then_some(Self { deployments, expression, name, source, filter }))

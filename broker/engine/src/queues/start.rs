@@ -78,7 +78,12 @@ impl Deployments {
             let seed = seed(&deployment.name, topic, id.source.index);
             let policy = DeliveryPolicy::new(&version.settings, seed);
             let source = (topic.clone(), id.source.index);
-            let selection = Selection::new(self.itself.clone(), settings, source)?;
+            let selection = Selection::new(
+                self.itself.clone(),
+                settings,
+                source,
+                &deployment.expression_failures,
+            )?;
             let lane = (id, topic, &cursor);
             self.start_sending(parts, (lane, policy), (&sender, selection), &stopped, &mut lanes);
         }

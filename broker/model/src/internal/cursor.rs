@@ -252,7 +252,8 @@ mod tests {
     #[test]
     fn a_cursor_has_golden_bytes() {
         let (next, counts) = (Offset(3), Counts::default());
-        let cursor = CursorRecord {reset_ts: None, generation: 1, revision: 2, next, failed: None, counts };
+        let cursor =
+            CursorRecord { reset_ts: None, generation: 1, revision: 2, next, failed: None, counts };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
         let record = cursor.encode();
         assert_eq!(

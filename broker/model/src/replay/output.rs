@@ -1,10 +1,10 @@
 //! The outputs of replayed records.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::byte_string::ByteString;
-use crate::{Header, Record, TopicName, HttpOutput};
+use crate::{Header, HttpOutput, Record, TopicName};
 
 /// An output of a replayed record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,18 +28,18 @@ impl ReplayOutput {
         parts.chain(self.headers.iter().map(header)).sum()
     }
 
-/// Its topic, or the method and URL of an HTTP request.
-pub fn destination(&self) -> String {
-match HttpOutput::of(&Record { headers: self.headers.clone(), ..Record::default() }) {
-Ok(request) if self.topic.as_str() == HttpOutput::TOPIC => request.line(),
-_ => self.topic.to_string(),
-}
-}
+    /// Its topic, or the method and URL of an HTTP request.
+    pub fn destination(&self) -> String {
+        match HttpOutput::of(&Record { headers: self.headers.clone(), ..Record::default() }) {
+            Ok(request) if self.topic.as_str() == HttpOutput::TOPIC => request.line(),
+            _ => self.topic.to_string(),
+        }
+    }
 
     /// A record of a topic, without the broker's own headers.
     pub fn new(topic: TopicName, record: &Record) -> Self {
         let Record { key, value, mut headers, .. } = record.clone();
-headers.retain(|header| !header.is_reserved());
+        headers.retain(|header| !header.is_reserved());
         Self { topic, key, value, headers }
     }
 }
@@ -47,7 +47,7 @@ headers.retain(|header| !header.is_reserved());
 /// The encoded form.
 #[derive(Serialize, Deserialize)]
 struct OutputFields {
-#[serde(deserialize_with = "destination")]
+    #[serde(deserialize_with = "destination")]
     topic: TopicName,
     key: Option<ByteString>,
     value: Option<ByteString>,
@@ -56,10 +56,10 @@ struct OutputFields {
 
 /// Unlike the topics that clients name, a destination may be `_requests`.
 fn destination<'de, D: Deserializer<'de>>(source: D) -> Result<TopicName, D::Error> {
-match String::deserialize(source)?.as_str() {
-HttpOutput::TOPIC => Ok(TopicName::requests()),
-name => name.parse().map_err(serde::de::Error::custom),
-}
+    match String::deserialize(source)?.as_str() {
+        HttpOutput::TOPIC => Ok(TopicName::requests()),
+        name => name.parse().map_err(serde::de::Error::custom),
+    }
 }
 
 impl From<OutputFields> for ReplayOutput {

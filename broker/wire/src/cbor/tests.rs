@@ -91,6 +91,7 @@ fn topic() -> TopicDescription {
 
 fn deployment() -> DeploymentDescription {
     DeploymentDescription {
+        expression_failures: None,
         name: name("triage"),
         world: World::Consumer,
         state: DeploymentStatus::Failed,

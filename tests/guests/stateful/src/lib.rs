@@ -129,7 +129,10 @@ mod tests {
             assert_eq!(Stateful::default().handle(Message::new(value)), verdict, "{value}");
         }
         assert_eq!(host.claims(), ["new", "b"]);
-        assert_eq!(Stateful::default().handle(Message::new("1 http http://a/")), Ok(Verdict::done([])));
+        assert_eq!(
+            Stateful::default().handle(Message::new("1 http http://a/")),
+            Ok(Verdict::done([]))
+        );
         let requests = host.requests();
         assert_eq!(
             (&*requests[0].url, &requests[0].body[..]),

@@ -113,6 +113,7 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if it.world == World::Consumer {
         all.push(("max state", format_bytes(it.limits.max_state_bytes)));
     }
+    all.extend(it.expression_failures.as_ref().map(|failures| ("failures", failures.to_string())));
     if let Some(requests) = &it.requests {
         let RequestsDescription { waiting, sent, dead_lettered, reason } = requests;
         let why = reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();

@@ -7,7 +7,7 @@ use logmill_model::{BuiltIn, DeploymentSettings, TopicName, World};
 
 use super::Deployments;
 use crate::Error;
-use crate::lanes::deployment::ModuleStatus;
+use crate::lanes::deployment::{Deployment, ModuleStatus};
 use crate::matching::bindings::{Binding, Bindings};
 use crate::views::catalog::Catalog;
 
@@ -46,12 +46,17 @@ impl Deployments {
 }
 
 /// The status of a deployment that needs no module.
-pub(super) fn without_module(settings: &DeploymentSettings) -> ModuleStatus {
+pub(super) fn without_module(
+    deployment: &Deployment,
+    settings: &DeploymentSettings,
+) -> ModuleStatus {
     let Some(BuiltIn::Binding(conditions)) = &settings.built_in else {
         return ModuleStatus::NotNeeded;
     };
     match Binding::new(conditions, settings) {
-        Ok(binding) => ModuleStatus::Binding(Arc::new(binding)),
+        Ok(binding) => {
+            ModuleStatus::Binding(Arc::new(binding.counted_in(&deployment.expression_failures)))
+        }
         Err(why) => ModuleStatus::Failed(why),
     }
 }

@@ -7,8 +7,9 @@
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
 
-use super::{ADD_NUMBERS, HAS_TIME};
+use super::HAS_TIME;
 use crate::limits::EXPRESSION_DEPTH_MAX;
+use crate::matching::number;
 
 const NAMES: [&str; 4] = ["key", "headers", "value", "topic"];
 const FUNCTIONS: [&str; 10] = [
@@ -78,7 +79,10 @@ impl Check {
             return refused("it is nested too deeply");
         }
         match &mut node.expr {
-            Expr::Literal(_) => Ok(()),
+            Expr::Literal(literal) => {
+                number::canonicalize(literal);
+                Ok(())
+            }
             Expr::Ident(name) => {
                 self.check_name(id, name)?;
                 if !name.starts_with('@') {
@@ -91,7 +95,7 @@ impl Check {
             Expr::Comprehension(each) => self.visit_loop(id, each, depth),
             Expr::List(list) => {
                 match list.elements.iter().all(|it| matches!(it.expr, Expr::Literal(_))) {
-                    true => Ok(()),
+                    true => list.elements.iter_mut().try_for_each(|element| self.visit(element, 0)),
                     false => refused("a list can only have constants"),
                 }
             }
@@ -117,8 +121,8 @@ impl Check {
             let why = format!("unknown function {name}; there are {}", FUNCTIONS.join(", "));
             return Err(Refused { id, why });
         }
-        if name == operators::ADD {
-            call.func_name = ADD_NUMBERS.to_owned();
+        if let Some(function) = number::replacement(name) {
+            call.func_name = function.to_owned();
         }
         let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);
         parts.try_for_each(|it| self.visit(it, depth))

@@ -52,6 +52,28 @@ fn an_expression_sees_key_headers_value_and_topic() {
 }
 
 #[test]
+fn results_do_not_depend_on_how_a_number_is_spelled() {
+    for price in ["450", "450.0", "4.5e2"] {
+        let order = batch(
+            None,
+            &format!(r#"{{"price": {price}, "count": 2, "id": 9007199254740993}}"#),
+            &[],
+        );
+        for source in [
+            "value.price * value.count > 800 && value.price * 1.2 > 500.0",
+            "value.price + 0.5 == 450.5 && value.price - 500u == -50.0 && -value.price < 0",
+            "value.price / 4 == 112.5 && value.price / 4.0 == 112.5 && int(value.price / 4) == 112",
+            "value.price % 7 == 2 && value.price % 7.0 == 2 && double(value.price) * 2 == 900",
+            "value.price in [450] && value.price in [450.0] && string(value.price) == '450'",
+            "value.id == 9007199254740993 && value.id != 9007199254740992.0",
+            "value.id * 1.0 - 1 == 9007199254740992 && value.id * value.id > 1e31",
+        ] {
+            assert_eq!(result(source, &order), Ok(true), "{price}: {source}");
+        }
+    }
+}
+
+#[test]
 fn a_missing_field_or_a_wrong_type_gives_no_result() {
     let order = batch(Some("k"), r#"{"amount": 12, "name": "desk"}"#, &[]);
     for (source, says) in [

@@ -101,6 +101,7 @@ impl Engine {
                 false => 0,
             },
             requests: self.describe_requests(record.id, running.as_deref()),
+            expression_failures: running.and_then(|running| running.expression_failures.get()),
         })
     }
 

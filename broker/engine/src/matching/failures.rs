@@ -1,0 +1,39 @@
+//! Counts the records for which an expression has no result.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use logmill_model::limits::DETAIL_BYTES_MAX;
+use logmill_model::{DeploymentName, ExpressionFailures};
+
+/// The failures of a deployment's expression; by default, those of a subscription.
+#[derive(Debug, Default)]
+pub(crate) struct FailureCounter {
+    deployment: String,
+    failures: Mutex<Option<ExpressionFailures>>,
+}
+
+impl FailureCounter {
+    pub(crate) fn new(deployment: &DeploymentName) -> Self {
+        Self { deployment: deployment.to_string(), failures: Mutex::default() }
+    }
+
+    pub(super) fn count(&self, error: &str) {
+        metrics::counter!("logmill_expression_failures_total", "deployment" => self.deployment.clone()).increment(1);
+        let last_error = error[..error.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned();
+        let mut failures = self.lock();
+        let count = failures.as_ref().map_or(0, |failures| failures.count) + 1;
+        *failures = Some(ExpressionFailures { count, last_error });
+    }
+
+    pub(crate) fn get(&self) -> Option<ExpressionFailures> {
+        self.lock().clone()
+    }
+
+    pub(crate) fn reset(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<ExpressionFailures>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
