@@ -18,6 +18,7 @@ use crate::{Result, Session, usage};
 const VENDOR_DIR: &str = "vendor/logmill";
 const MANIFEST: &str = include_str!("../../../templates/Cargo.toml.in");
 const BUILD_PYTHON: &str = include_str!("../../../templates/build.sh.in");
+const ENTRY_PYTHON: &str = include_str!("../../../templates/entry.py");
 const PACKAGE_JSON: &str = include_str!("../../../templates/package.json.in");
 
 /// Create a module project ready to build, test and deploy
@@ -136,7 +137,7 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
     let (of_lang, ignored): (&[(&str, &str)], &str) = match lang {
         Lang::Rust => (&[("Cargo.toml", MANIFEST), ("src/lib.rs", template.rust)], "/target\n"),
         Lang::Python => (
-            &[("build.sh", BUILD_PYTHON), ("app.py", template.python)],
+            &[("build.sh", BUILD_PYTHON), ("entry.py", ENTRY_PYTHON), ("app.py", template.python)],
             "/.venv\n__pycache__\n/module.wasm\n",
         ),
         Lang::Js => (
