@@ -34,6 +34,7 @@ mod e2e {
     mod groups;
     mod growth;
     mod headers;
+    mod honored;
     mod http;
     mod identity;
     mod kafka;

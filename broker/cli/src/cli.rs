@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::Pin;
 
+use anyhow::Context as _;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
@@ -146,8 +147,16 @@ impl Cli {
     }
 }
 
+/// Runs the `setup` of a project file.
+pub(crate) async fn run_setup(lines: &[String], session: &mut Session) -> Result<()> {
+    for line in lines {
+        run_line(line, session).await.with_context(|| format!("setup failed: `{line}`"))?;
+    }
+    Ok(())
+}
+
 /// Runs a command line of a project file. Its words have no spaces.
-pub(crate) async fn run_line(line: &str, session: &mut Session) -> Result<()> {
+async fn run_line(line: &str, session: &mut Session) -> Result<()> {
     let words = ["logmill"].into_iter().chain(line.split_whitespace());
     let matches = command().try_get_matches_from(words).and_then(|it| Cli::from_arg_matches(&it));
     matches?.command.run(session).await

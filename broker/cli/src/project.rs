@@ -34,6 +34,7 @@ pub(crate) fn load(path: &Path) -> Result<Project> {
 
 fn single(path: &Path, name: &str, source: Source) -> Project {
     let module = Module {
+        has_project_file: false,
         name: name.to_owned(),
         world: None,
         dir: path.to_owned(),

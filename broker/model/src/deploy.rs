@@ -1,5 +1,7 @@
 //! The deploy request and its result. Field names are those of the CLI's JSON.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -76,6 +78,10 @@ pub struct DeployRequest {
     /// Confirms the removal of sources that have module state or unprocessed records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirmed: bool,
+    /// The [names](Self::setting_names) of the settings that a project file declares; None without a project
+    /// file. A setting that the file declared before, and that is absent now, returns to its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declared: Option<BTreeSet<String>>,
 }
 
 impl DeployRequest {
@@ -109,7 +115,36 @@ impl DeployRequest {
             paused: false,
             note: None,
             confirmed: false,
+            declared: None,
         }
+    }
+
+    /// The field names of the inheritable settings that it sets.
+    pub fn setting_names(&self) -> BTreeSet<String> {
+        let settings = [
+            ("on", self.on.is_some()),
+            ("out", self.out.is_some()),
+            ("config", self.config.is_some()),
+            ("max_attempts", self.max_attempts.is_some()),
+            ("backoff", self.backoff.is_some()),
+            ("order", self.order.is_some()),
+            ("max_parked", self.max_parked.is_some()),
+            ("dlq", self.dlq.is_some()),
+            ("idempotency", self.idempotency.is_some()),
+            ("idempotency_window_ms", self.idempotency_window_ms.is_some()),
+            ("unrouted", self.unrouted.is_some()),
+            ("allow_http", self.allow_http.is_some()),
+            ("allow_private", self.allow_private.is_some()),
+            ("secrets", self.secrets.is_some()),
+            ("memory_bytes", self.memory_bytes.is_some()),
+            ("deadline_ms", self.deadline_ms.is_some()),
+            ("max_state_bytes", self.max_state_bytes.is_some()),
+        ];
+        settings
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(name, _)| name.to_owned())
+            .collect()
     }
 
     /// The topics that it asks to write to, besides that of its dead letters.

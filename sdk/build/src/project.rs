@@ -38,6 +38,8 @@ pub struct Module {
     pub source: Source,
     /// How to deploy it.
     pub deploy: Deploy,
+    /// Whether it comes from a project file, and not from a bare crate or component.
+    pub has_project_file: bool,
     /// The file with the expected results of the input.
     pub expect: Option<PathBuf>,
 }

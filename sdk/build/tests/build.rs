@@ -141,6 +141,7 @@ fn a_library_without_exports_is_an_error() {
 
 fn module(dir: &Path, world: World, source: Source) -> Module {
     Module {
+        has_project_file: false,
         name: "test".to_owned(),
         world: Some(world),
         dir: dir.to_owned(),

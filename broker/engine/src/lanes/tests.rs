@@ -172,6 +172,7 @@ impl Bench {
             lease_key: None,
             secret: None,
             upgrade: None,
+            declared: Default::default(),
         };
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));
         self.append(PartitionId::CATALOG, &[deployment.encode()]).await;

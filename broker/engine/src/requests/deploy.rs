@@ -2,6 +2,7 @@
 
 mod breaker;
 mod commit;
+mod declared;
 mod describe;
 mod ended;
 mod lag;
@@ -25,6 +26,7 @@ use crate::modules::handler::Guest;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::seed::SeedKey;
 use crate::services::CatalogChange;
+use crate::views::catalog::CatalogCopy;
 use crate::views::cursors::LaneCursor;
 use crate::{Engine, Error, Principal};
 pub use lag::Lag;
@@ -141,6 +143,17 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let condition = self.deployments().get(name).map(|running| running.condition());
         let is_changed = plan.previous.as_ref().is_some_and(|it| !it.changed.is_empty());
+        let declare = |catalog: &CatalogCopy| {
+            let before = catalog.existing(name)?;
+            let mut change = CatalogChange::default();
+            if before.declared != plan.declared {
+                let record =
+                    DeploymentRecord { declared: plan.declared.clone(), ..(**before).clone() };
+                change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
+            }
+            Ok((change, ()))
+        };
+        self.services().change_catalog(declare).await?;
         if is_changed {
             self.commit_state(name, plan.state.clone()).await?;
         }

@@ -1,5 +1,7 @@
 //! `_catalog`: which topics and deployments exist.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::places::PLACE;
@@ -102,6 +104,9 @@ pub struct DeploymentRecord {
     /// Where the log ended when an older record got its secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradePoint>,
+    /// The settings that a project file set last; see [`DeployRequest::declared`](crate::DeployRequest::declared).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub declared: BTreeSet<String>,
 }
 
 /// The last commit of a broker that derived random numbers and ids from positions alone. Records up to
@@ -268,6 +273,7 @@ mod tests {
             lease_key: None,
             secret: None,
             upgrade: None,
+            declared: Default::default(),
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment)));
         let version = VersionRecord {

@@ -32,6 +32,7 @@ where
 
 fn deploy_request() -> DeployRequest {
     DeployRequest {
+        declared: None,
         max_state_bytes: Some(1 << 20),
         confirmed: true,
         name: name("triage"),

@@ -52,7 +52,7 @@ pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, String> {
         toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
     let input = file.input.take().map(|it| Input { file: dir.join(it.file), ..it });
     let (setup, mut modules) = (std::mem::take(&mut file.setup), Vec::<Module>::new());
-    if file.name.is_none() && file.modules.is_empty() && !setup.is_empty() {
+    if file.module_key().is_none() && file.modules.is_empty() && !setup.is_empty() {
         return Ok(Project { dir: dir.to_owned(), setup, modules, input });
     }
     for table in file.modules()? {
@@ -66,6 +66,19 @@ pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, String> {
 }
 
 impl ProjectFile {
+    /// A top-level key that describes a module, if there is one.
+    fn module_key(&self) -> Option<&'static str> {
+        let keys = [
+            ("name", self.name.is_some()),
+            ("world", self.world.is_some()),
+            ("build", self.build.is_some()),
+            ("component", self.component.is_some()),
+            ("deploy", self.deploy.is_some()),
+            ("expect", self.expect.is_some()),
+        ];
+        keys.into_iter().find_map(|(key, is_present)| is_present.then_some(key))
+    }
+
     /// The modules of the file: several tables, or the file itself.
     fn modules(self) -> Result<Vec<ModuleTable>, String> {
         if self.modules.is_empty() {
@@ -80,16 +93,8 @@ impl ProjectFile {
                 expect: self.expect,
             }]);
         }
-        let misplaced = [
-            ("name", self.name.is_some()),
-            ("world", self.world.is_some()),
-            ("build", self.build.is_some()),
-            ("component", self.component.is_some()),
-            ("deploy", self.deploy.is_some()),
-            ("expect", self.expect.is_some()),
-        ];
-        match misplaced.iter().find(|(_, present)| *present) {
-            Some((key, _)) => Err(format!(
+        match self.module_key() {
+            Some(key) => Err(format!(
                 "`{key}` belongs to one module, but there are several; move it below a [[module]]"
             )),
             None => Ok(self.modules),
@@ -111,6 +116,7 @@ impl ModuleTable {
             }
         };
         Ok(Module {
+            has_project_file: true,
             name,
             world: self.world,
             source,

@@ -38,6 +38,7 @@ file = "expected.ndjson"
 fn a_file_may_describe_a_single_module() {
     let project = parse(TRIAGE);
     let module = Module {
+        has_project_file: true,
         name: "triage".into(),
         world: Some(World::Consumer),
         dir: "/p".into(),

@@ -5,7 +5,6 @@ use std::io::BufRead as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use logmill_build::Project;
 use logmill_client::{Admin, Client};
 use logmill_engine::clock::Clock;
@@ -57,9 +56,7 @@ pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
     let (dir, started) = (project.dir.clone(), Clock::machine().now());
     let mut input = project.input.as_ref().map(ProjectInput::of).transpose()?;
     let mut names = deploy_all(session, project.modules, &Flags::default()).await?;
-    for line in &project.setup {
-        cli::run_line(line, session).await.with_context(|| format!("setup failed: `{line}`"))?;
-    }
+    cli::run_setup(&project.setup, session).await?;
     let mut events = watch(&client, &names, &dir, started);
     // The last line shown for each deployment.
     let mut shown = HashMap::new();

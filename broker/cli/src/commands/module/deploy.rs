@@ -18,7 +18,7 @@ use crate::confirm::ConfirmFlag;
 use crate::project::{self, Component};
 use crate::quantity::counted;
 use crate::terminal::escaped;
-use crate::{Result, Session, usage};
+use crate::{Result, Session, cli, terminal, usage};
 
 pub(crate) use settings::{Flags, parse_unrouted};
 
@@ -28,6 +28,7 @@ const VALUE_CHARS_MAX: usize = 60;
 /// Deploy a module or a new version of it
 ///
 /// Settings come from flags, then logmill.toml, then the previous version, then the defaults.
+/// A setting that is removed from logmill.toml returns to its default.
 /// --config and --unset change single values; --on and --out replace the whole list. Deploying the
 /// same module with the same settings creates no new version.
 #[derive(Debug, clap::Args)]
@@ -40,6 +41,12 @@ pub(crate) struct Args {
     /// Deployment name [default: the module's name], then a module directory or a component
     #[arg(num_args = 0..=2, value_name = "NAME] [DIR|FILE.wasm")]
     words: Vec<String>,
+    /// Run the `setup` commands of logmill.toml after deploying
+    #[arg(long, conflicts_with = "skip_setup")]
+    run_setup: bool,
+    /// Deploy without the `setup` commands of logmill.toml
+    #[arg(long)]
+    skip_setup: bool,
     #[command(flatten)]
     flags: Flags,
 }
@@ -64,9 +71,20 @@ impl Args {
     }
 
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
+        let Self { run_setup, skip_setup, .. } = self;
         let plan = self.plan()?;
-        let modules = select(project::load(&plan.path)?.modules, &plan)?;
-        deploy_all(session, modules, &plan.flags).await.map(drop)
+        let project = project::load(&plan.path)?;
+        // They are arbitrary commands, which may be unsafe to repeat on a shared broker.
+        if !(project.setup.is_empty() || run_setup || skip_setup) {
+            return Err(usage(
+                "logmill.toml has `setup` commands; add --run-setup or --skip-setup",
+            ));
+        }
+        deploy_all(session, select(project.modules, &plan)?, &plan.flags).await?;
+        if run_setup {
+            cli::run_setup(&project.setup, session).await?;
+        }
+        Ok(())
     }
 }
 
@@ -91,12 +109,27 @@ pub(crate) async fn deploy_all(
         if let Some(last_ms) = flags.check_last {
             check_last(session, &admin, &request, (last_ms, flags.yes)).await?;
         }
+        let inherits_hosts = module.has_project_file && request.allow_http.is_none();
         let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
         session.output.json(&deployed)?;
         session.output.lines(summary(&deployed, "deployed"))?;
+        if inherits_hosts && deployed.previous_version.is_some() {
+            report_inherited_hosts(&admin, &deployed.name).await?;
+        }
         names.push(deployed.name);
     }
     Ok(names)
+}
+
+/// Points out an HTTP grant that the project file does not show.
+async fn report_inherited_hosts(admin: &Admin, name: &DeploymentName) -> Result<()> {
+    let hosts = admin.deployment(name.clone()).await?.settings.http.hosts.join(", ");
+    if !hosts.is_empty() {
+        terminal::note(&format!(
+            "{name} keeps its HTTP access to {hosts}; `allow_http = []` in logmill.toml removes it"
+        ));
+    }
+    Ok(())
 }
 
 /// Deploys, and asks for confirmation if the broker requires it.
@@ -206,7 +239,9 @@ async fn request(
     }
     let uploaded = admin.upload(component.bytes.into()).await?;
     let world = module.world.map(model_world);
-    flags.request(name, uploaded.digest, world, &file)
+    let of_file = Flags::default().request(name.clone(), uploaded.digest, world, &file)?;
+    let declared = module.has_project_file.then(|| of_file.setting_names());
+    Ok(DeployRequest { declared, ..flags.request(name, uploaded.digest, world, &file)? })
 }
 
 /// Lets the new version handle the last records without effect. Refuses it if any outcome changes, unless

@@ -225,6 +225,7 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
         lease_key: None,
         secret: None,
         upgrade: None,
+        declared: Default::default(),
     };
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])
 }

@@ -90,6 +90,7 @@ impl Engine {
                 secret: existing
                     .map_or_else(|| new_secret().map(Some), |record| Ok(record.secret.clone()))?,
                 upgrade: existing.and_then(|record| record.upgrade),
+                declared: plan.declared.clone(),
             }),
         ));
         change.catalog.push(CatalogRecord::Version(

@@ -1,6 +1,8 @@
 //! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
 //! defaults. Checks that the result fits the module and its world.
 
+use std::collections::BTreeSet;
+
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
     HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions,
@@ -8,6 +10,7 @@ use logmill_model::{
 };
 use logmill_wasm::Module;
 
+use super::declared;
 use super::previous::Previous;
 use crate::limits::{LEASE_MS, LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
@@ -31,6 +34,8 @@ pub(crate) struct ResolvedSettings {
     pub(crate) settings: DeploymentSettings,
     pub(crate) limits: ModuleLimits,
     pub(super) state: DesiredState,
+    /// The settings that belong to a project file.
+    pub(super) declared: BTreeSet<String>,
     /// The previous version; None for a new deployment.
     pub(super) previous: Option<Previous>,
 }
@@ -59,13 +64,18 @@ impl ResolvedSettings {
         if before.is_none() {
             built_in_defaults(&mut settings);
         }
+        let mut limits = existing.map(|it| it.limits).unwrap_or_default();
+        let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
+        if request.declared.is_some() {
+            declared::reset(&declared, &mut settings, &mut limits, || defaults(request, world));
+        }
+        let declared = declared::after(&declared, request);
         overlay(&mut settings, request);
         change_config(&mut settings.config, request)?;
         check(&settings)?;
         let active = before.map(|version| &version.settings);
         principal.authorize_version(&settings, active)?;
         approve_hosts(principal, request, &mut settings.http, active)?;
-        let mut limits = existing.map(|it| it.limits).unwrap_or_default();
         limits.memory_bytes = request.memory_bytes.unwrap_or(limits.memory_bytes);
         limits.deadline_ms = request.deadline_ms.unwrap_or(limits.deadline_ms);
         limits.max_state_bytes = request.max_state_bytes.unwrap_or(limits.max_state_bytes);
@@ -80,11 +90,11 @@ impl ResolvedSettings {
             false => DesiredState::Running,
         };
         let Some((record, version)) = existing.zip(before) else {
-            return Ok(Self { settings, limits, state: asked, previous: None });
+            return Ok(Self { settings, limits, declared, state: asked, previous: None });
         };
         let now = (request.digest, &settings, limits);
         let (previous, state) = Previous::of(record, version, now, asked);
-        Ok(Self { settings, limits, state, previous: Some(previous) })
+        Ok(Self { settings, limits, declared, state, previous: Some(previous) })
     }
 
     /// Whether it needs a key, for the ids of leases or of HTTP requests.

@@ -2,13 +2,14 @@
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
-    Counts, Deployed, DeploymentId, DeploymentName, DesiredState, LimitsChange, ModuleLimits,
-    SettingChange, StartPosition, TopicId, TopicName, VersionDescription, World,
+    Counts, DeployRequest, Deployed, DeploymentId, DeploymentName, DesiredState, LimitsChange,
+    ModuleDigest, ModuleLimits, SettingChange, StartPosition, TopicId, TopicName,
+    VersionDescription, World,
 };
 
 use super::previous::{by_name, changes};
 use super::settings::{check_limits, refused};
-use super::to_its_end;
+use super::{declared, to_its_end};
 use crate::services::CatalogChange;
 use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::{Engine, Error, Principal};
@@ -239,7 +240,15 @@ impl Engine {
                 check_limits(&limits, record.world, &name, catalog)?;
                 let is_changed = limits != record.limits;
                 if is_changed {
-                    let record = DeploymentRecord { limits, ..(**record).clone() };
+                    let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = requested;
+                    let as_flags = DeployRequest {
+                        memory_bytes,
+                        deadline_ms,
+                        max_state_bytes,
+                        ..DeployRequest::new(name.clone(), ModuleDigest::NONE)
+                    };
+                    let declared = declared::after(&record.declared, &as_flags);
+                    let record = DeploymentRecord { limits, declared, ..(**record).clone() };
                     change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
                 }
                 Ok((change, (limits, is_changed)))

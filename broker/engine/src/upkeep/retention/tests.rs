@@ -316,6 +316,7 @@ fn consumer(window_ms: u64) -> [Record; 2] {
         lease_key: None,
         secret: None,
         upgrade: None,
+        declared: Default::default(),
     };
     let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
     [

@@ -204,6 +204,7 @@ impl Flags {
             paused: typed.paused || file.paused.unwrap_or(false),
             note: typed.note,
             confirmed: false,
+            declared: None,
         })
     }
 }
