@@ -1,6 +1,7 @@
 //! Input is honored or rejected, never ignored.
 
-use logmill_tests::{Broker, CommandResult, guest};
+use logmill_tests::{Broker, CommandResult, HttpAnswer, guest, http, read_all};
+use serde_json::Value;
 
 use crate::PROGRAM;
 
@@ -38,4 +39,54 @@ async fn the_setup_of_a_project_is_run_or_skipped_explicitly() {
         deploy(&broker, settings, flag).await.ok();
         assert_eq!(broker.has_topic("extra").await, exists);
     }
+}
+
+async fn post(broker: &Broker, query: &str, headers: &[(&str, &str)]) -> HttpAnswer {
+    let bearer = format!("Bearer {}", broker.token());
+    let headers = [headers, &[("authorization", &bearer)]].concat();
+    http(broker, &format!("POST /topics/t/records?{query}"), &headers, br#"{"value":"v"}"#).await
+}
+
+#[tokio::test]
+async fn control_headers_take_effect_in_the_native_apis() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --dedupe-window 1h").await.ok();
+    let later = broker.json::<Value>("produce t v --delay 1h").await["deliver_ts"].to_string();
+    assert_eq!(post(&broker, "", &[("Deliver-At", &later)]).await.status, 200);
+    assert_eq!(post(&broker, &format!("header=deliver-at={later}"), &[]).await.status, 200);
+    broker.run(&format!("produce t v --header deliver-at={later}")).await.ok();
+    assert_eq!(broker.run("schedule ls -o json").await.ok().json::<Value>().len(), 4);
+
+    assert_eq!(
+        post(&broker, "header=Idempotency-Key=k&tombstone=false", &[("ttl", "1h")]).await.status,
+        200
+    );
+    broker.run("produce t v --header Idempotency-Key=k").await.ok();
+    let stored = read_all(&broker.client().await, "t").await;
+    assert_eq!(stored.len(), 1);
+    assert_eq!(stored[0].record.header("ttl").unwrap(), "1h");
+}
+
+#[tokio::test]
+async fn input_that_cannot_be_honored_changes_nothing() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let list = ("content-type", "application/x-ndjson");
+    for (query, header, error) in [
+        ("header=deliver-at=1", Some(list), "deliver-at has no effect"),
+        ("header=idempotency-key=k", Some(list), "a list has its keys"),
+        ("", Some(("deliver-at", "noon")), "RFC 3339"),
+        ("", Some(("ttl", "soon")), "ttl must be"),
+        ("", Some(("content-encoding", "gzip")), "not supported"),
+        ("header=idempotency-key=a", Some(("idempotency-key", "b")), "twice"),
+        ("key=a&key=b", None, "twice"),
+        ("key=a&key-from=/value", None, "choose one"),
+        ("key=%FF", None, "not UTF-8"),
+    ] {
+        post(&broker, query, header.as_slice()).await.refused(400, error);
+    }
+    broker.run("produce t v --header ttl=soon").await.refused(1, "ttl must be");
+    broker.run("topic alter t --partitions 2 --on-full reject").await.refused(1, "retention-bytes");
+    let topic = broker.admin().await.topic("t".parse().unwrap()).await.unwrap();
+    assert_eq!((topic.partitions.len(), topic.partitions[0].records()), (1, 0));
 }

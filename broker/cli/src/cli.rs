@@ -13,7 +13,7 @@ use crate::commands::{
     module, produce, queue, replay, schedule, serve, status, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
-use crate::{Failure, Hooks, Output, Result, Session, logging};
+use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
 
 /// A durable log broker that runs your WebAssembly modules
 #[derive(Debug, Parser)]
@@ -137,6 +137,15 @@ impl Cli {
             _ => "warn,quinn=error",
         })?;
         let Global { output, connect, ca } = self.global;
+        let is_local = matches!(
+            self.command,
+            Commands::Demo | Commands::Dev(_) | Commands::Serve(_) | Commands::Inspect(_)
+        );
+        if is_local && (connect.is_some() || ca.is_some()) {
+            return Err(usage(
+                "this command does not connect to a broker; remove --connect and --ca",
+            ));
+        }
         let output = Output::stdout(output);
         let mut session = Session { output, hooks, connect, ca, client: None };
         let result = self.command.run(&mut session).await;

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow, bail};
 use logmill_build::project::{Deploy, Input, Module, Source};
 use logmill_build::{Built, Options, Progress, Project};
-use logmill_model::TopicName;
+use logmill_model::{Header, TopicName};
 
 use crate::mapping::{LineFormat, Mapping};
 use crate::{Result, terminal};
@@ -56,7 +56,8 @@ impl ProjectInput {
     pub(crate) fn of(input: &Input) -> Result<Self> {
         let pointer = |text: &Option<String>| text.as_deref().map(of_input).transpose();
         let headers = input.headers.iter();
-        let headers = headers.map(|(name, text)| Ok((name.clone(), of_input(text)?)));
+        let headers =
+            headers.map(|(name, text)| Ok((Header::typed_name(name).to_owned(), of_input(text)?)));
         let mapping = Mapping {
             format: LineFormat::Ndjson,
             key: pointer(&input.key)?,

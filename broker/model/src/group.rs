@@ -104,6 +104,7 @@ pub struct GroupAssignment {
 
 /// A request to move the offsets of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GroupReset {
     /// The group.
     pub group: GroupName,

@@ -72,6 +72,11 @@ impl Header {
         }
     }
 
+    /// The name for a header that a user typed. `Idempotency-Key`, as HTTP spells it, means the control.
+    pub fn typed_name(name: &str) -> &str {
+        if name.eq_ignore_ascii_case(Idempotency::HEADER) { Idempotency::HEADER } else { name }
+    }
+
     /// Whether it has this name, and the broker may interpret it.
     pub fn is_control(&self, name: &str) -> bool {
         self.role == HeaderRole::Native && self.name == name

@@ -105,6 +105,7 @@ serialize_as_text!(ReplayBaseline);
 
 /// What to replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplayRequest {
     /// The deployment.
     pub name: DeploymentName,

@@ -6,6 +6,7 @@ use crate::{DeploymentName, Offset, StartPosition, TopicName};
 
 /// Resets cursors of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ResetRequest {
     /// The deployment.
     pub name: DeploymentName,

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::forms::serialize_as_text;
-use crate::{CronName, Epoch, Error, Record, ShardId, Timestamp, TopicName, record_form};
+use crate::{CronName, Epoch, Error, Header, Record, ShardId, Timestamp, TopicName, record_form};
 
 /// The id of a delayed record. Never reused, but by the same idempotency key.
 ///
@@ -130,6 +130,21 @@ impl DeliverAt {
             false => Timestamp::from_rfc3339(text),
         };
         time.map(Self::Time)
+    }
+
+    /// Removes the control header from a record's headers, and returns its time.
+    ///
+    /// # Errors
+    /// [`Error::ControlHeader`] if its value is not a time.
+    pub fn take(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
+        let Some(position) = headers.iter().position(|header| header.is_control(Self::HEADER))
+        else {
+            return Ok(None);
+        };
+        let problem = "deliver-at must be milliseconds since 1970, or RFC 3339";
+        Self::parse_header(&headers.remove(position).value)
+            .map(Some)
+            .ok_or(Error::ControlHeader { index: 0, problem })
     }
 }
 

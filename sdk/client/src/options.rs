@@ -116,6 +116,11 @@ impl ConnectOptions {
         let pem = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
         let trust = Trust::roots_of_pem(&pem).map_err(|error| bad(error.to_string()))?;
         let is_pinned = self.file.is_some() && self.server_name.is_none();
+        if is_pinned {
+            tracing::warn!(path = %path.display(), "the CA file is not used, because the connection file pins the certificate");
+        } else if self.file.is_none() && matches!(self.trust, Trust::Fingerprint(_)) {
+            return Err(bad("a fingerprint is also set; choose one".to_owned()));
+        }
         Ok(if is_pinned { self } else { Self { trust, ..self } })
     }
 

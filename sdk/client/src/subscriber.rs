@@ -175,9 +175,11 @@ impl Subscriber {
     ///
     /// # Errors
     /// [`Error::Refused`] with [`ErrorCode::NotMember`](crate::ErrorCode::NotMember) if another member has one of the partitions
-    /// by now: it processes the records again.
+    /// by now: it processes the records again. [`Error::Options`] without a group.
     pub async fn commit(&self) -> Result<(), Error> {
-        let Some(Membership { member, progress, .. }) = &self.membership else { return Ok(()) };
+        let Some(Membership { member, progress, .. }) = &self.membership else {
+            return Err(Error::Options("only a member of a group can commit offsets".to_owned()));
+        };
         progress.finish();
         progress.commit(member).await
     }

@@ -3,8 +3,9 @@
 use clap::Subcommand;
 use logmill_model::{CronDescription, CronEntry, CronName, Header, Record, TopicName};
 
+use super::produce::parse_header;
 use crate::confirm::ConfirmFlag;
-use crate::quantity::{format_time, parse_assignment};
+use crate::quantity::format_time;
 use crate::record_json::CronJson;
 use crate::{Result, Session};
 
@@ -36,7 +37,7 @@ pub(crate) enum Commands {
         #[arg(long, value_name = "K", allow_hyphen_values = true)]
         key: Option<String>,
         /// Header of the record; repeatable
-        #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
+        #[arg(long, value_name = "N=V", value_parser = parse_header, allow_hyphen_values = true)]
         header: Vec<(String, String)>,
         /// Time zone of the expression, e.g. Europe/Vienna
         #[arg(long, value_name = "TZ", default_value = "UTC")]

@@ -58,6 +58,11 @@ impl Args {
         let (data, _temporary) = match self.data {
             Some(data) => (data, None),
             None => {
+                if std::env::var_os("LOGMILL_DATA").is_some() {
+                    tracing::warn!(
+                        "LOGMILL_DATA is for `logmill serve`; without --data, all data is deleted at exit"
+                    );
+                }
                 let dir = broker::temporary_dir(&std::env::temp_dir(), "logmill-dev-")?;
                 (dir.path().to_owned(), Some(dir))
             }

@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use logmill_client::{Producer, ProducerOptions};
 use logmill_model::{
-    Header, Idempotency, Pointer, Record, ScheduleDescription, ScheduleRequest, TopicName,
+    DeliverAt, Header, Idempotency, Pointer, Record, ScheduleDescription, ScheduleRequest,
+    TopicName,
 };
 use serde::Serialize;
 
@@ -43,7 +44,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "K", conflicts_with = "file", allow_hyphen_values = true)]
     key: Option<String>,
     /// Header of the record, or of every record of the file; repeatable
-    #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
+    #[arg(long, value_name = "N=V", value_parser = parse_header, allow_hyphen_values = true)]
     header: Vec<(String, String)>,
     /// Partition to produce to, regardless of the key
     #[arg(long, value_name = "P")]
@@ -86,8 +87,23 @@ pub(crate) struct Args {
     delay: DelayFlags,
 }
 
+/// Parses `NAME=VALUE`, and warns of a name that only resembles a control.
+pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
+    let (name, value) = parse_assignment(text)?;
+    let name = Header::typed_name(&name);
+    if let Some(control) = Header::CONTROLS
+        .iter()
+        .find(|control| **control != name && control.eq_ignore_ascii_case(name))
+    {
+        terminal::note(&format!(
+            "warning: the header {name} is only data; the control is spelled {control}"
+        ));
+    }
+    Ok((name.to_owned(), value))
+}
+
 fn parse_header_from(text: &str) -> Result<(String, Pointer), String> {
-    let (name, pointer) = parse_assignment(text)?;
+    let (name, pointer) = parse_header(text)?;
     Ok((name, pointer.parse()?))
 }
 
@@ -170,8 +186,12 @@ impl Args {
         let (topic, partition) = (self.topic.clone(), self.partition);
         let options =
             ProducerOptions { compression: self.compression.into(), ..ProducerOptions::default() };
-        let deliver = self.delay.deliver();
-        match self.plan()? {
+        let mut deliver = self.delay.deliver();
+        let mut plan = self.plan()?;
+        if let (Plan::One(record), None) = (&mut plan, deliver) {
+            deliver = DeliverAt::take(&mut record.headers)?;
+        }
+        match plan {
             Plan::One(record) if let Some(deliver) = deliver => {
                 delayed(session, ScheduleRequest { topic, partition, record, deliver }).await
             }

@@ -119,6 +119,10 @@ impl Commands {
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
+                if partitions.is_some() || webhook.is_some() {
+                    // First, because the other changes cannot be undone.
+                    admin.topic(topic.clone()).await?.policy.changed(&change)?;
+                }
                 if let Some(webhook) = webhook {
                     admin.set_webhook(topic.clone(), webhook).await?;
                 }

@@ -118,14 +118,11 @@ fn take_delay(
     headers: &mut Vec<Header>,
     now: Timestamp,
 ) -> Result<Option<Timestamp>, Failure> {
-    let Some(at) = headers.iter().position(|it| it.is_control(DeliverAt::HEADER)) else {
-        return Ok(None);
-    };
-    let header = headers.remove(at);
-    let deliver = DeliverAt::parse_header(&header.value).ok_or_else(|| {
+    let deliver = DeliverAt::take(headers).map_err(|_| {
         let what = "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339";
         invalid(index, what.to_owned())
     })?;
+    let Some(deliver) = deliver else { return Ok(None) };
     let time = deliver.time(now).map_err(|error| invalid(index, format!("is refused: {error}")))?;
     Ok(Some(time).filter(|time| *time > now))
 }

@@ -282,6 +282,8 @@ async fn alter(
     accepts_moved_keys: bool,
 ) -> Result<Response, Error> {
     if let Some(partitions) = partitions {
+        // First, because partitions cannot be removed.
+        engine.topic(topic)?.policy.changed(change)?;
         engine.add_partitions(topic, partitions, accepts_moved_keys).await?;
     }
     Ok(Response::Topic(engine.alter_topic(topic, change).await?))

@@ -14,10 +14,12 @@ mod read;
 mod scan;
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 
 use axum::Router;
 use axum::routing::{get, post};
 use logmill_model::TopicName;
+use percent_encoding::percent_decode_str;
 
 use super::Failure;
 pub(super) use produce::append;
@@ -39,9 +41,21 @@ fn topic_of(path: &str) -> Result<TopicName, Failure> {
     Ok(path.parse::<TopicName>()?)
 }
 
-/// The parameters of a query.
-fn parameters(query: Option<&str>) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
-    form_urlencoded::parse(query.unwrap_or_default().as_bytes())
+/// A name and a value.
+type Parameter<'a> = (Cow<'a, str>, Cow<'a, str>);
+
+/// The parameters of a query. They must be UTF-8, and only `header` may repeat.
+fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
+    let query = query.unwrap_or_default();
+    percent_decode_str(query).decode_utf8().map_err(|_| {
+        Failure::bad("the query is not UTF-8; send binary keys and headers as NDJSON")
+    })?;
+    let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
+    let mut seen = HashSet::new();
+    match parameters.iter().find(|(name, _)| name != "header" && !seen.insert(name)) {
+        Some((name, _)) => Err(Failure::bad(format!("the parameter {name:?} is given twice"))),
+        None => Ok(parameters),
+    }
 }
 
 fn number<T: std::str::FromStr>(name: &str, value: &str) -> Result<T, Failure> {

@@ -32,7 +32,9 @@ pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failur
         let Some(name) = name.as_str().strip_prefix("ce-") else { continue };
         let value = percent_decode(value.as_bytes()).decode_utf8();
         let value = value.map_err(|_| bad(format!("attribute {name} is not UTF-8")))?;
-        attributes.insert(name.into(), value.into_owned());
+        if attributes.insert(name.into(), value.into_owned()).is_some() {
+            return Err(bad(format!("attribute {name} is given twice")));
+        }
     }
     let kind = headers.get(CONTENT_TYPE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
     record(attributes, kind, Some(body.clone()))

@@ -6,10 +6,12 @@
 //! | `application/cloudevents+json`, `application/cloudevents-batch+json`, or headers `ce-…` | events (`cloud_events.rs`) |
 //! | any other | one, whose value is the body |
 
-use axum::http::header::{CONTENT_TYPE, HeaderMap};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
-use logmill_model::{Header, Idempotency, Pointer, Record, Timestamp, record_from_json};
+use logmill_model::{
+    DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, record_from_json,
+};
 
 use super::{cloud_events, number, parameters};
 use crate::http::Failure;
@@ -82,7 +84,7 @@ struct Parameters {
 impl Parameters {
     fn read(query: Option<&str>) -> Result<Self, Failure> {
         let mut read = Self::default();
-        for (name, value) in parameters(query) {
+        for (name, value) in parameters(query)? {
             match &*name {
                 "partition" => read.partition = Some(number("partition", &value)?),
                 "key" => read.key = Some(value.into_owned().into()),
@@ -91,7 +93,7 @@ impl Parameters {
                 }
                 "header" => match value.split_once('=') {
                     Some((name, value)) if !name.is_empty() => {
-                        read.headers.push(Header::new(name, value.to_owned()));
+                        read.headers.push(Header::new(Header::typed_name(name), value.to_owned()));
                     }
                     _ => {
                         return Err(Failure::bad(format!(
@@ -99,7 +101,17 @@ impl Parameters {
                         )));
                     }
                 },
-                "tombstone" => read.is_tombstone = true,
+                "tombstone" => {
+                    read.is_tombstone = match &*value {
+                        "" | "true" | "1" => true,
+                        "false" | "0" => false,
+                        _ => {
+                            return Err(Failure::bad(format!(
+                                "bad tombstone {value:?}; use true or false"
+                            )));
+                        }
+                    }
+                }
                 _ => {
                     let text = format!(
                         "unknown parameter {name:?}; there are partition, key, key-from, header and tombstone"
@@ -108,7 +120,33 @@ impl Parameters {
                 }
             }
         }
+        if read.key.is_some() && read.key_from.is_some() {
+            return Err(Failure::bad("the request has both key and key-from; choose one"));
+        }
         Ok(read)
+    }
+
+    /// Adds the controls among the request's headers, and rejects headers that cannot be honored.
+    fn with_headers(mut self, headers: &HeaderMap) -> Result<Self, Failure> {
+        if let Some(encoding) =
+            headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity")
+        {
+            return Err(Failure::bad(format!(
+                "content-encoding {encoding:?} is not supported; send the body uncompressed"
+            )));
+        }
+        for name in Header::CONTROLS {
+            let in_query = self.headers.iter().filter(|header| header.name == name).count();
+            if in_query + headers.get_all(name).iter().count() > 1 {
+                return Err(Failure::bad(format!("the header {name} is given twice")));
+            }
+        }
+        for name in [TTL_HEADER, DeliverAt::HEADER] {
+            self.headers.extend(
+                headers.get(name).map(|value| Header::new(name, value.as_bytes().to_vec())),
+            );
+        }
+        Ok(self)
     }
 }
 
@@ -119,7 +157,7 @@ pub(super) fn read(
     body: &Bytes,
     now: Timestamp,
 ) -> Result<Posted, Failure> {
-    let (form, parameters) = (Form::of(headers), Parameters::read(query)?);
+    let (form, parameters) = (Form::of(headers), Parameters::read(query)?.with_headers(headers)?);
     let mut records = match form {
         Form::Value if parameters.is_tombstone && !body.is_empty() => {
             return Err(Failure::bad("a tombstone has no value; send an empty body"));
@@ -127,6 +165,9 @@ pub(super) fn read(
         Form::Value => {
             let value = (!parameters.is_tombstone).then(|| body.clone());
             vec![Record { value, ..Record::default() }]
+        }
+        Form::Event | Form::StructuredEvent if parameters.is_tombstone => {
+            return Err(Failure::bad("a CloudEvent cannot be a tombstone"));
         }
         Form::Lines => lines(body)?,
         Form::Event => vec![cloud_events::binary(headers, body)?],
@@ -142,7 +183,11 @@ pub(super) fn read(
         Some(pointer) => pointed(pointer, body)?,
         None => parameters.key.clone(),
     };
-    let is_for_one = idempotency_key.is_some() || key.is_some() || parameters.is_tombstone;
+    let is_for_one = idempotency_key.is_some()
+        || parameters.headers.iter().any(|header| header.name == IDEMPOTENCY_KEY)
+        || key.is_some()
+        || parameters.key_from.is_some()
+        || parameters.is_tombstone;
     if form.is_list() && is_for_one {
         let text = "a list has its keys, tombstones and idempotency keys in its records; remove them from the request";
         return Err(Failure::bad(text));

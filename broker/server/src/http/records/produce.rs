@@ -12,7 +12,10 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{BatchBuilder, Header, Offset, Right, Timestamp, TopicName, partition_of_key};
+use logmill_model::{
+    BatchBuilder, DeliverAt, Header, Offset, Record, Right, ScheduleRequest, Timestamp, TopicName,
+    partition_of_key,
+};
 use logmill_wire::{ErrorCode, Fault};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -67,13 +70,18 @@ pub(super) async fn produce(
     let partitions = engine.partition_count(&topic).await.map_err(|it| engine.located(it))?;
     let (now, is_small) = (engine.now(), body.len() <= INLINE_BYTES_MAX);
     let prepare = move || Batches::of(&head, &body, signed, partitions, now);
-    let Batches { batches, is_list } = match is_small {
+    let Batches { batches, is_list, delayed } = match is_small {
         true => prepare()?,
         false => {
             let _permit = PARSERS.acquire().await;
             spawn_blocking(prepare).await.map_err(|_| fault::shutting_down())??
         }
     };
+    if let Some(Delayed { partition, record, deliver }) = delayed {
+        let scheduled =
+            engine.schedule(ScheduleRequest { topic, partition, record, deliver }).await;
+        return Ok(Json(scheduled.map_err(|error| engine.located(error))?).into_response());
+    }
     // The records were copied.
     let bytes = batches.iter().map(|it| it.batch.bytes().len()).sum();
     memory.shrink(bytes);
@@ -159,6 +167,15 @@ struct Produced<'a> {
 pub(super) struct Batches {
     pub(super) batches: Vec<Produce>,
     is_list: bool,
+    /// Instead of batches.
+    delayed: Option<Delayed>,
+}
+
+/// A single record with a `deliver-at` header.
+struct Delayed {
+    partition: Option<u32>,
+    record: Record,
+    deliver: DeliverAt,
 }
 
 impl Batches {
@@ -171,6 +188,13 @@ impl Batches {
     ) -> Result<Self, Failure> {
         let mut posted = posted::read(&head.headers, head.uri.query(), body, now)?;
         posted.records.iter_mut().for_each(|it| drop(it.headers.splice(0..0, signed.clone())));
+        if let ([record], false) = (&mut posted.records[..], posted.is_list)
+            && let Some(deliver) = DeliverAt::take(&mut record.headers)?
+        {
+            let delayed =
+                Some(Delayed { partition: posted.partition, record: record.clone(), deliver });
+            return Ok(Self { batches: Vec::new(), is_list: false, delayed });
+        }
         let mut of_partition: BTreeMap<u32, BatchBuilder> = BTreeMap::new();
         let spread = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
         for record in &posted.records {
@@ -185,6 +209,6 @@ impl Batches {
             Ok(Produce::new(partition, batch))
         };
         let batches = of_partition.into_iter().map(batch).collect::<Result<_, Failure>>()?;
-        Ok(Self { batches, is_list: posted.is_list })
+        Ok(Self { batches, is_list: posted.is_list, delayed: None })
     }
 }

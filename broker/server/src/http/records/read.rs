@@ -38,7 +38,7 @@ impl Wanted {
     fn read(query: Option<&str>) -> Result<Self, Failure> {
         let (from, wait) = (StartPosition::Earliest, Duration::ZERO);
         let mut read = Self { partition: None, from, records_max: HTTP_ANSWER_RECORDS.1, wait };
-        for (name, value) in parameters(query) {
+        for (name, value) in parameters(query)? {
             match &*name {
                 "partition" => read.partition = Some(number("partition", &value)?),
                 "from" => read.from = value.parse::<StartPosition>()?,
