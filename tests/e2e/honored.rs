@@ -1,7 +1,7 @@
 //! Input is honored or rejected, never ignored.
 
-use logmill_tests::{Broker, CommandResult, HttpAnswer, guest, http, read_all};
-use serde_json::Value;
+use logmill_tests::{Broker, CommandResult, HttpAnswer, guest, http, read_all, sqs};
+use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
@@ -89,4 +89,40 @@ async fn input_that_cannot_be_honored_changes_nothing() {
     broker.run("topic alter t --partitions 2 --on-full reject").await.refused(1, "retention-bytes");
     let topic = broker.admin().await.topic("t".parse().unwrap()).await.unwrap();
     assert_eq!((topic.partitions.len(), topic.partitions[0].records()), (1, 0));
+}
+
+#[tokio::test]
+async fn sqs_requests_change_only_what_they_name() {
+    let broker = Broker::start(PROGRAM).await;
+    let call = async |operation, body| sqs(&broker, operation, &body).await.json::<Value>(200);
+    call("CreateQueue", json!({"QueueName": "q"})).await;
+    broker.run("topic alter q --retention-time unlimited").await.ok();
+    broker.run("queue create q --max-attempts 3").await.ok();
+    broker.run("queue create other --on q").await.ok();
+    broker.run("produce q v --delay 1h").await.ok();
+    call("SetQueueAttributes", json!({"QueueUrl": "q", "Attributes": {"VisibilityTimeout": "5"}}))
+        .await;
+    call("PurgeQueue", json!({"QueueUrl": "q"})).await;
+    assert!(broker.admin().await.topic("q".parse().unwrap()).await.unwrap().policy.is_default());
+    assert_eq!(broker.describe("q").await.settings.max_attempts, 3);
+    assert_eq!(broker.json::<Value>("schedule ls").await["topic"], "q");
+}
+
+#[tokio::test]
+async fn a_fifo_queue_removes_exactly_the_duplicates() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true", "DeduplicationScope": "messageGroup"}});
+    broker.create_topic("q.fifo", 1).await;
+    sqs(&broker, "CreateQueue", &create).await.refused(400, "--dedupe-window");
+    broker.run("topic alter q.fifo --dedupe-window 5m").await.ok();
+    assert_eq!(sqs(&broker, "CreateQueue", &create).await.status, 200);
+    let mut ids = Vec::new();
+    for (group, id) in [("a/b", "c"), ("a", "b/c"), ("a/b", "c")] {
+        let message = json!({"QueueUrl": "q.fifo", "MessageBody": id, "MessageGroupId": group, "MessageDeduplicationId": id});
+        ids.push(
+            sqs(&broker, "SendMessage", &message).await.json::<Value>(200)[0]["MessageId"].clone(),
+        );
+    }
+    assert_eq!(broker.values("q.fifo").await, ["c", "b/c"]);
+    assert_eq!(ids[0], ids[2]);
 }

@@ -123,6 +123,8 @@ impl NewMessage {
             missing("a message to this queue needs a MessageDeduplicationId, or the queue the attribute ContentBasedDeduplication")
         })?;
         let id = match queue.attributes.text("DeduplicationScope") {
+            // Neither part has a space, so different pairs never have the same key.
+            Some("messageGroup") if group.contains('/') => format!("{group} {id}"),
             Some("messageGroup") => format!("{group}/{id}"),
             _ => id,
         };
@@ -222,6 +224,7 @@ impl Wanted {
         self.message_attribute_names.iter().any(|it| {
             it == name
                 || it == "All"
+                || it == "*"
                 || it.strip_suffix(".*").is_some_and(|it| name.starts_with(it))
         })
     }
@@ -303,7 +306,7 @@ impl Received<'_> {
         let group = record.key.as_ref().map(text);
         let duplicate_id = record.control(Idempotency::HEADER).map(text).map(|id| {
             // With the scope `messageGroup`, the key begins with the group.
-            let inner = group.as_ref().and_then(|it| id.strip_prefix(it)?.strip_prefix('/'));
+            let inner = group.as_ref().and_then(|it| id.strip_prefix(it)?.strip_prefix(['/', ' ']));
             inner.map(str::to_owned).unwrap_or(id)
         });
         let is_fifo = self.queue.is_fifo();

@@ -23,9 +23,9 @@ const TAG: &str = "tag.";
 const OWN_TOPIC: &str = "own-topic";
 const TAGS_MAX: usize = 50;
 const VISIBILITY: &str = "VisibilityTimeout";
-const REDRIVE: &str = "RedrivePolicy";
+pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
-const RETENTION: &str = "MessageRetentionPeriod";
+pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
 
 /// The attributes that are numbers: their range, and their default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use logmill_engine::{Engine, Error as EngineError, Principal};
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName, ModuleDigest,
-    ResetRequest, Right, StartPosition, TopicName, World,
+    PolicyChange, ResetRequest, Right, StartPosition, TopicName, TopicPolicy, World,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{OfQueue, delay};
 use crate::api::Caller;
-use crate::settings::{Attributes, Queue, arn, is_fifo, name_of, order_of};
+use crate::settings::{Attributes, Queue, REDRIVE, RETENTION, arn, is_fifo, name_of, order_of};
 use crate::{Error, Kind};
 
 const LISTED_MAX: usize = 1000;
@@ -69,7 +69,18 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
     match engine.create_topic(&topic, 1, attributes.policy(&name)).await {
         Ok(_) => attributes.own_topic(),
         // Its records are the first messages.
-        Err(EngineError::TopicExists(_)) => {}
+        Err(EngineError::TopicExists(_)) => {
+            let policy = engine.topic(&topic)?.policy;
+            if asked.contains_key(RETENTION) {
+                check_retention(&topic, &policy, &attributes.policy(&name))?;
+            }
+            if is_fifo(&name) && policy.dedupe_window_ms.is_none() {
+                let text = format!(
+                    "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
+                );
+                return Err(Error::new(Kind::BadParameter, text));
+            }
+        }
         Err(error) => return Err(error.into()),
     }
     let on = Some(vec![topic.clone()]);
@@ -82,6 +93,21 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
         return Err(error.into());
     }
     Ok(address)
+}
+
+/// A queue does not change the retention of a topic that it did not create.
+fn check_retention(
+    topic: &TopicName,
+    actual: &TopicPolicy,
+    wanted: &TopicPolicy,
+) -> Result<(), Error> {
+    if actual.retention_time_ms == wanted.retention_time_ms {
+        return Ok(());
+    }
+    let text = format!(
+        "{RETENTION} does not apply to the existing topic {topic}; use `logmill topic alter {topic} --retention-time`"
+    );
+    Err(Error::new(Kind::BadParameter, text))
 }
 
 fn parse_name(name: &str) -> Result<DeploymentName, Error> {
@@ -156,12 +182,18 @@ fn dead_letter_topic(
     Ok(topic.clone())
 }
 
-/// Applies the attributes of an existing queue.
-pub(super) async fn deploy(caller: &Caller, engine: &Engine, queue: Queue) -> Result<(), Error> {
+/// Applies the attributes of an existing queue. Settings from `logmill queue create` stay, unless the
+/// request `sets_redrive` policy.
+pub(super) async fn deploy(
+    caller: &Caller,
+    engine: &Engine,
+    queue: Queue,
+    sets_redrive: bool,
+) -> Result<(), Error> {
     let mut request = request_of(caller, &queue.name, &queue.attributes)?;
-    if queue.attributes.redrive_policy().is_none() && !queue.attributes.has_own_topic() {
-        // One of `logmill queue create` keeps what it was created with.
-        (request.max_attempts, request.backoff, request.order, request.dlq) = Default::default();
+    (request.backoff, request.order) = (None, None);
+    if !sets_redrive {
+        (request.max_attempts, request.dlq) = (None, None);
     }
     caller.require(Right::Produce, request.dlq.iter().filter(|dlq| **dlq != queue.settings.dlq))?;
     engine.deploy(&Principal::Operator, request).await?;
@@ -178,11 +210,17 @@ pub(crate) async fn set_attributes(caller: &Caller, request: OfQueue) -> Result<
         queue.attributes.set(&queue.name, name, value)?;
     }
     let (topic, policy) = (queue.topic()?.clone(), queue.attributes.policy(&queue.name));
-    let has_own_topic = queue.attributes.has_own_topic();
+    let sets_retention = request.attributes.contains_key(RETENTION);
+    if sets_retention && !queue.attributes.has_own_topic() {
+        check_retention(&topic, &engine.topic(&topic)?.policy, &policy)?;
+    }
     // First, since it may be refused.
-    deploy(caller, engine, queue).await?;
-    if has_own_topic {
-        engine.alter_topic(&topic, &policy.as_change()).await?;
+    deploy(caller, engine, queue, request.attributes.contains_key(REDRIVE)).await?;
+    if sets_retention {
+        let retention_time_ms = policy.as_change().retention_time_ms;
+        engine
+            .alter_topic(&topic, &PolicyChange { retention_time_ms, ..PolicyChange::default() })
+            .await?;
     }
     Ok(())
 }
@@ -212,7 +250,12 @@ pub(crate) async fn delete(caller: &Caller, request: OfQueue) -> Result<(), Erro
 /// Skips all messages, also those that clients have.
 pub(crate) async fn purge(caller: &Caller, request: OfQueue) -> Result<(), Error> {
     let (engine, queue) = caller.queue(&request.queue_url, Right::Admin)?;
-    delay::cancel_all(engine, queue.topic()?).await?;
+    // Delayed records belong to the topic, so other readers would lose them too.
+    let topic = queue.topic()?;
+    let deployments = engine.describe_deployments();
+    if !deployments.iter().any(|other| other.name != queue.name && other.sources.contains(topic)) {
+        delay::cancel_all(engine, topic).await?;
+    }
     let (topic, partition, forget_claims, forget_state, confirmed) = Default::default();
     let (name, to) = (queue.name, StartPosition::Latest);
     engine

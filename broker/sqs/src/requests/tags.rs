@@ -24,11 +24,11 @@ pub(crate) fn list(caller: &Caller, request: OfQueue) -> Result<Tags, Error> {
 pub(crate) async fn add(caller: &Caller, request: OfQueue) -> Result<(), Error> {
     let (engine, mut queue) = caller.queue(&request.queue_url, Right::Admin)?;
     queue.attributes.set_tags(request.tags)?;
-    queues::deploy(caller, engine, queue).await
+    queues::deploy(caller, engine, queue, false).await
 }
 
 pub(crate) async fn remove(caller: &Caller, request: OfQueue) -> Result<(), Error> {
     let (engine, mut queue) = caller.queue(&request.queue_url, Right::Admin)?;
     queue.attributes.remove_tags(&request.tag_keys);
-    queues::deploy(caller, engine, queue).await
+    queues::deploy(caller, engine, queue, false).await
 }
