@@ -7,11 +7,13 @@ use std::sync::Arc;
 use logmill_engine::clock;
 use logmill_model::{Answer, World};
 use logmill_tests::golden::{
-    Credentials, Manifest, SECRET, Store, post_delivery, produce, settle_next,
+    Credentials, Manifest, SECRET, Store, kafka_record, post_delivery, produce, settle_next,
 };
-use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, guest, listing, until};
+use logmill_tests::kafka::{Api, Connection, fields};
+use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, listing, until};
 use serde_json::{Value, json};
 
+use crate::guest;
 use crate::storage::copy_kept;
 
 /// The commands whose output every later version must reproduce.
@@ -43,6 +45,8 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_consumers(&broker).await;
     add_queue(&broker).await;
     add_topics(&broker).await;
+    add_kafka(&broker).await;
+    add_random_numbers(&broker).await;
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
     let credentials =
         broker.json("token create app --allow admin --topic sqs* --expires 30d --aws").await;
@@ -160,6 +164,28 @@ async fn add_topics(broker: &Broker) {
     broker.logmill(&["cron", "create", "daily", "--on", "jobs", &daily, "cron"]).await.ok();
 }
 
+/// Data headers, and a retention limit that `cleanup.policy` keeps inactive.
+async fn add_kafka(broker: &Broker) {
+    const TOPIC: u8 = 2;
+    const SET: u8 = 0;
+    broker.run("topic create kafka").await.ok();
+    broker.run("topic create table --compact").await.ok();
+    let mut kafka = Connection::authenticated(broker, "").await;
+    assert_eq!(kafka.produce("kafka", &kafka_record()).await, 0);
+    let topic = fields().i32(1).raw(&[TOPIC]).string("table");
+    let request = topic.i32(1).string("retention.ms").raw(&[SET]).string("1").raw(&[0]);
+    kafka.call(Api::IncrementalAlterConfigs, 0, &request).await;
+    produce(broker, "table", "k", &["live"]).await;
+}
+
+/// Outputs that depend on the secret of a deployment, and a state limit.
+async fn add_random_numbers(broker: &Broker) {
+    let flags = "--on throws --out numbers --max-state 1MiB";
+    broker.deploy("dice", World::Consumer, &guest("scripted").await, flags).await;
+    produce(broker, "throws", "k", &["1 random"]).await;
+    broker.settled("dice").await;
+}
+
 /// A webhook and a module, each with a request that awaits its retry. Returns the webhook's secret and
 /// the idempotency key of its request.
 async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
@@ -171,6 +197,8 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
         "webhook create notifier --on events --url {url} --allow-private --backoff fixed:1h"
     );
     let created: Value = broker.json(&create).await;
+    // The time of a reset is part of the key.
+    broker.run("module reset notifier --to earliest --yes").await.ok();
     produce(broker, "events", "k", &["pending"]).await;
     let key = receiver.received(1).await[0].key().to_owned();
     broker

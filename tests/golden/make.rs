@@ -21,3 +21,21 @@ async fn main() {
     }
     storage::write(&to).await;
 }
+
+/// Builds a guest and blanks the directory of its dependencies, which panic messages contain.
+async fn guest(name: &'static str) -> PathBuf {
+    let built = logmill_tests::guest(name).await;
+    let mut component = std::fs::read(&built).unwrap();
+    let registries = std::env::var_os("CARGO_HOME")
+        .map_or_else(|| std::env::home_dir().unwrap().join(".cargo"), PathBuf::from)
+        .join("registry/src");
+    for registry in registries.read_dir().unwrap() {
+        let path = registry.unwrap().path().into_os_string().into_encoded_bytes();
+        while let Some(start) = component.windows(path.len()).position(|bytes| bytes == path) {
+            component[start..start + path.len()].fill(b'_');
+        }
+    }
+    let blanked = built.with_extension("golden.wasm");
+    std::fs::write(&blanked, component).unwrap();
+    blanked
+}

@@ -15,7 +15,9 @@ use logmill_engine::Options;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{ExpectedState, JournalStore, accept_losses};
 use logmill_server::{Config, Server};
-use logmill_tests::{DataDir, files, guest, listing, until};
+use logmill_tests::{DataDir, files, listing, until};
+
+use crate::guest;
 
 const JOURNAL_FILE_BYTES: u64 = 16 * 1024;
 /// The state in a data directory or a bucket; the rest is secrets and caches.

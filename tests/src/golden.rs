@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use crate::kafka::{Fields, record};
 use crate::{Connector, DataDir, Setup, http, text};
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
@@ -165,4 +166,10 @@ pub async fn settle_next(broker: &Connector, answer: Answer) -> String {
 #[must_use]
 pub fn hmac_sha256(key: &[u8], message: &str) -> Bytes {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message.as_bytes()).as_ref().to_vec().into()
+}
+
+/// A Kafka record with a header of each role. In golden data since v3.
+#[must_use]
+pub fn kafka_record() -> Fields {
+    record("value", &[("plain", Some("1")), ("ttl", Some("0")), ("null", None)])
 }

@@ -12,9 +12,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_model::{Answer, Timestamp, World};
 use logmill_tests::golden::{
-    Manifest, SECRET, Store, hmac_sha256, post_delivery, produce, settle_next,
+    Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
-use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, until};
+use logmill_tests::kafka::Connection;
+use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, Setup, http, until};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -36,6 +37,16 @@ async fn every_feature_continues_from_a_golden_data_directory() {
 async fn every_feature_continues_from_a_golden_bucket() {
     for path in golden(Store::Bucket.name()) {
         continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_deployment_from_before_secrets_replays_its_random_numbers() {
+    for path in golden("random") {
+        let time = std::fs::read_to_string(path.with_extension("time")).unwrap();
+        let variables = vec![(START_TIME_VARIABLE.to_owned(), time.trim().to_owned())];
+        let setup = Setup { variables, ..Setup::on(&DataDir::copy_of(&path)) };
+        random_numbers_are_replayed(&Broker::start_with(PROGRAM, setup).await).await;
     }
 }
 
@@ -108,6 +119,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     routing_continues(&broker).await;
     consumers_continue(&broker).await;
     queues_continue(&broker, &manifest).await;
+    if !golden.parent().unwrap().ends_with("v2") {
+        let fetched = Connection::authenticated(&broker, "").await.fetch("kafka").await;
+        assert!(fetched.ends_with(&kafka_record().0));
+        random_numbers_are_replayed(&broker).await;
+    }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
     let bearer = format!("Bearer {}", manifest.credentials.token);
     for (topic, status) in [("sqs.fifo", 200), ("orders", 403)] {
@@ -173,6 +189,14 @@ async fn consumers_continue(broker: &Broker) {
     ends_with(broker, "counts.out", &["a 3", "b -"]).await;
     broker.run("dlq redrive counter --offset 4").await.ok();
     ends_with(broker, "counts.out", &["b -", "edited 1"]).await;
+}
+
+/// Covers a record from before the upgrade and one from after it.
+async fn random_numbers_are_replayed(broker: &Broker) {
+    produce(broker, "throws", "k", &["2 random"]).await;
+    assert_eq!(broker.settled("dice").await.counts.done, 2);
+    let replay = broker.run("replay dice --from earliest").await.ok();
+    assert!(replay.stdout.contains("; 0 differences"), "{replay}");
 }
 
 async fn queues_continue(broker: &Broker, manifest: &Manifest) {
