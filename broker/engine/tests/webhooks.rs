@@ -204,7 +204,8 @@ async fn a_record_that_is_refused_or_fails_too_often_is_a_dead_letter_and_can_be
 async fn a_restart_sends_what_was_on_its_way_again_and_counts_no_attempt() {
     let mut bench = Bench::new(|_, _| None).await;
     bench.produce(&[("a", "1"), ("b", "2")]).await;
-    let first = bench.sent(2).await;
+    let mut first = bench.sent(2).await;
+    first.sort_by(|a, b| a.body.cmp(&b.body));
     for _ in 0..3 {
         bench.restart(|_, _| None).await;
         let mut again = bench.sent(2).await;
