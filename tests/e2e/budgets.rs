@@ -1,5 +1,6 @@
 //! Unauthenticated clients cost little, and a small request cannot allocate much memory.
 
+use logmill_tests::golden::{SECRET, post_delivery};
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, Setup, http, sqs};
 use serde_json::json;
@@ -78,4 +79,21 @@ async fn an_unsigned_sqs_request_is_authenticated_before_its_body() {
     let broker = Broker::start(PROGRAM).await;
     let headers = [("x-amz-target", "AmazonSQS.SendMessage"), ("content-length", "4000000")];
     http(&broker, "POST /sqs", &headers, b"").await.refused(401, "needs a token");
+}
+
+#[tokio::test]
+async fn a_signed_body_that_never_arrives_times_out() {
+    let broker = Broker::start(PROGRAM).await;
+    let secret = broker.data().path().join("secret");
+    std::fs::write(&secret, SECRET).unwrap();
+    broker.run("topic create hooks").await.ok();
+    broker
+        .run(&format!("topic alter hooks --webhook-secret github:file:{}", secret.display()))
+        .await
+        .ok();
+    let signature = format!("sha256={}", "0".repeat(64));
+    let headers = [("x-hub-signature-256", signature.as_str()), ("content-length", "1000000")];
+    let stalled = http(&broker, "POST /topics/hooks/records", &headers, b"{");
+    let (stalled, is_duplicate) = tokio::join!(stalled, post_delivery(&broker));
+    assert_eq!((stalled.status, is_duplicate), (503, false));
 }

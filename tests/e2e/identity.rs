@@ -12,7 +12,8 @@ async fn back_up(broker: &Broker) -> DataDir {
     let backup = DataDir::new();
     broker.run(&format!("backup {}", backup.path().display())).await.ok();
     // A backup does not include the secrets key.
-    let key = |data: &DataDir| data.path().join("secrets.key");
+    let key = |data: &DataDir| data.path().join("server/secrets.key");
+    std::fs::create_dir_all(backup.path().join("server")).unwrap();
     std::fs::copy(key(broker.data()), key(&backup)).unwrap();
     backup
 }
@@ -105,12 +106,11 @@ async fn a_redrive_keeps_the_key_and_an_edit_or_a_reset_changes_it() {
             async || broker.described("m", |deployment| deployment.open_dead_letters == 1).await;
         failed().await;
         broker.run("dlq redrive m").await.ok();
+        let edit = broker.data().path().join("edit");
+        std::fs::write(&edit, "edited").unwrap();
         for offset in ["1", "3"] {
             failed().await;
-            broker
-                .logmill_with_stdin(&["dlq", "edit", "m", offset, "--value-file", "-"], b"edited")
-                .await
-                .ok();
+            broker.run(&format!("dlq edit m {offset} --value-file {}", edit.display())).await.ok();
             broker.run("dlq redrive m").await.ok();
         }
         failed().await;

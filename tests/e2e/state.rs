@@ -146,7 +146,7 @@ async fn a_new_lane_does_not_inherit_the_state_of_an_ended_one() {
     assert_eq!(state(&broker, "ls").await, [of("a", "2"), of("b", "2")]);
     // It reads from the beginning again.
     for (restart, count) in [(false, "3"), (true, "4")] {
-        broker.deploy("r", World::Consumer, &component, "--on a").await;
+        broker.deploy("r", World::Consumer, &component, "--on a --yes").await;
         assert_eq!(state(&broker, "ls").await, [of("a", "2")]);
         if restart {
             let data = broker.kill().await;
