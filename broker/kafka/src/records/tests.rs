@@ -77,14 +77,18 @@ proptest! {
 }
 
 #[test]
-fn records_obey_the_rules_for_every_client() {
-    let header = Header::new("logmill-attempt", &b"1"[..]);
-    let reserved = Record { headers: vec![header], ..Record::default() };
-    for records in [vec![], vec![reserved]] {
-        let bytes = written(&RecordBatch::of(&records).unwrap());
-        let refused = read_batch(&bytes, Timestamp(1));
-        assert!(matches!(refused, Err(BadBatch::Invalid(_))), "{refused:?}");
-    }
+fn an_empty_batch_is_rejected() {
+    let refused = read_batch(&written(&RecordBatch::of(&[]).unwrap()), Timestamp(1));
+    assert!(matches!(refused, Err(BadBatch::Invalid(_))), "{refused:?}");
+}
+
+#[test]
+fn a_reserved_header_name_becomes_data() {
+    let batch =
+        |header| RecordBatch::of([&Record { headers: vec![header], ..Record::default() }]).unwrap();
+    let bytes = written(&batch(Header::new("logmill-attempt", "1")));
+    let produced = read_batch(&bytes, Timestamp(1)).unwrap();
+    assert_eq!(produced.batches, [batch(Header::data("logmill-attempt", "1"))]);
 }
 
 /// Clients split a refused batch by its bytes, so that many small records would never get through.
@@ -120,7 +124,7 @@ fn a_batch_has_golden_bytes() {
     };
     let bytes = written(&RecordBatch::of([&record]).unwrap());
     let expected = [
-        &[0, 0, 0, 0, 0, 0, 0, 40, 0, 0, 0, 61, 255, 255, 255, 255, 2][..],
+        &[0, 0, 0, 0, 0, 0, 0, 40, 0, 0, 0, 61, 0, 0, 0, 0, 2][..],
         &bytes[17..21],
         &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 232, 0, 0, 0, 0, 0, 0, 3, 232],
         &[255; 14],
