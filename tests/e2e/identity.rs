@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use logmill_client::World;
+use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, DataDir, Receiver, Reply, Setup, guest, sqs};
 use serde_json::{Value, json};
 
@@ -139,4 +140,23 @@ async fn an_sqs_message_id_does_not_recur_after_a_restore() {
         sent[0]["MessageId"].clone()
     };
     assert_ne!(id(&broker).await, id(&restored).await);
+}
+
+#[tokio::test]
+async fn receipt_handles_and_producer_ids_do_not_recur_after_a_restore() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on q").await.ok();
+    broker.produce("q", &["a"]).await;
+    let backup = back_up(&broker).await;
+    let ids = async || {
+        let restored = Broker::start_on(PROGRAM, &DataDir::copy_of(backup.path())).await;
+        let receive = json!({"QueueUrl": "q", "WaitTimeSeconds": 20});
+        let received: Vec<Value> = sqs(&restored, "ReceiveMessage", &receive).await.json(200);
+        let mut kafka = Connection::authenticated(&restored, "").await;
+        let producer = kafka.call(Api::InitProducerId, 0, &fields().i16(-1).i32(0)).await;
+        (received[0]["Messages"][0]["ReceiptHandle"].clone(), producer)
+    };
+    let (first, second) = (ids().await, ids().await);
+    assert_ne!(first.0, second.0);
+    assert_ne!(first.1, second.1);
 }

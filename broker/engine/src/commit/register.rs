@@ -14,6 +14,8 @@ use crate::views::table::InternalRecords;
 
 /// The bits of a producer's id that differ within a shard. Those above are the shard's number.
 const LOCAL_BITS: u32 = 40;
+/// Time advances ids at this rate, for which those bits last five centuries.
+const MS_PER_ID: u64 = 16;
 
 /// Who registers.
 #[derive(Debug, Clone)]
@@ -39,12 +41,14 @@ impl CommitValidator {
         now: Timestamp,
     ) -> Result<(Sequenced, ProducerIdentity), Refusal> {
         let (end, time) = (self.producers_end(), self.time(now));
+        // Neither term decreases and each registration advances the offset, so ids are unique. The time
+        // skips the ids that a restore has forgotten.
+        let issued = end.0 + time.0 / MS_PER_ID;
         let (name, id) = match registrant {
-            // One above the offset of its record, and therefore unique.
-            Registrant::New(name) => (name, u64::from(self.shard.0) << LOCAL_BITS | (end.0 + 1)),
+            Registrant::New(name) => (name, u64::from(self.shard.0) << LOCAL_BITS | (issued + 1)),
             // Kafka's producers use one id in all shards.
             Registrant::Forgotten(id) if id >> LOCAL_BITS != u64::from(self.shard.0) => (None, id),
-            Registrant::Forgotten(id) if (1..=end.0).contains(&(id & ((1 << LOCAL_BITS) - 1))) => {
+            Registrant::Forgotten(id) if (1..=issued).contains(&(id & ((1 << LOCAL_BITS) - 1))) => {
                 (None, id)
             }
             Registrant::Forgotten(id) => return Err(Refusal::UnknownProducer(id)),

@@ -13,6 +13,8 @@ use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
 
 /// The leases that one commit may grant, and so the distance between the first ids of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
+/// Spaces the lease ids of two milliseconds 2,048 commits apart.
+const TIME_SHIFT: u32 = 21;
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
@@ -75,9 +77,11 @@ fn first_end(lease: &Lease) -> Option<Timestamp> {
 
 impl Delivery {
     /// The id of a new lease, which the next commit grants; None if it grants enough already.
-    pub(crate) fn new_lease(&mut self) -> Option<u64> {
+    ///
+    /// The revision makes it unique within a log. The time keeps it unique when a restore repeats revisions.
+    pub(crate) fn new_lease(&mut self, now: Timestamp) -> Option<u64> {
         let first = (self.cursor.revision + 1).checked_mul(LEASES_PER_COMMIT)?;
-        let id = first + self.granted;
+        let id = (first + self.granted).wrapping_add(now.0 << TIME_SHIFT);
         (self.granted < LEASES_PER_COMMIT).then(|| {
             self.granted += 1;
             id

@@ -299,7 +299,7 @@ impl World {
 
     /// Gives the records whose turn it is to a worker: those that are due, then new ones.
     fn receive(&mut self, max: usize, ms: u64) {
-        let (id, until) = (self.delivery.new_lease().unwrap(), self.now + ms);
+        let (id, until) = (self.delivery.new_lease(Timestamp(self.now)).unwrap(), self.now + ms);
         let due = self.delivery.due_records(Timestamp(self.now), max);
         let mut turns: Vec<usize> = due.into_iter().map(|it| it.0 as usize).collect();
         turns.retain(|at| self.delivery.is_due(Offset(*at as u64), Timestamp(self.now)));

@@ -205,7 +205,7 @@ impl QueueLane {
         }
         let now = self.services.clock.now();
         let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.context.lease_ms));
-        let Some(id) = self.delivery.new_lease() else { return Leased::default() };
+        let Some(id) = self.delivery.new_lease(now) else { return Leased::default() };
         let mut leased = Leased { id, until, records: Vec::new() };
         let mut bytes = 0;
         for offset in self.delivery.due_records(now, wanted.records_max) {
