@@ -231,3 +231,13 @@ async fn a_binding_mixes_number_types_and_shows_its_failures() {
     let (_, metrics) = get(&broker, "/metrics").await;
     assert!(metrics.contains(r#"logmill_expression_failures_total{deployment="big"} 1"#));
 }
+
+#[tokio::test]
+async fn json_numbers_are_parsed_exactly() {
+    let broker = Broker::start(PROGRAM).await;
+    let expression = "value.x==985.6906946328695||value.x==9007199254740991";
+    broker.run(&format!("binding create b --on in --to out --where {expression}")).await.ok();
+    let values = [r#"{"x":985.6906946328695}"#, r#"{"x":9007199254740991.0}"#];
+    broker.produce("in", &values).await;
+    assert_eq!(broker.values("out").await, values);
+}
