@@ -45,7 +45,12 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
     let module = guest("scripted").await;
     broker.deploy("a.m", World::Consumer, &module, "--on b.pay --out a.out").await;
     broker.deploy("a.m", World::Consumer, &module, "--on a.in").await;
-    for line in ["module rollback a.m", "replay a.m --version 1 --from earliest --mode shadow"] {
+    for line in [
+        "module logs a.m",
+        "module diff a.m 1 2",
+        "module rollback a.m",
+        "replay a.m --version 1 --from earliest --mode shadow",
+    ] {
         tenant.run(line).await.refused(1, "no right to deploy on topic b.pay");
     }
     assert!(broker.admin().await.replays().await.unwrap().is_empty());
@@ -162,4 +167,11 @@ async fn a_named_producer_of_foreign_topics_cannot_be_fenced() {
     };
     produce(&broker, "b.in").await.unwrap();
     assert_eq!(produce(&tenant, "a.in").await.unwrap_err().code(), Some(ErrorCode::Forbidden));
+}
+
+#[tokio::test]
+async fn a_reset_needs_rights_on_the_dead_letter_topic() {
+    let (broker, tenant) = start().await;
+    broker.deploy("a.m", World::Consumer, &guest("scripted").await, "--on a.in --dlq b.dead").await;
+    tenant.run("module reset a.m --to earliest --yes").await.refused(1, "topic b.dead");
 }

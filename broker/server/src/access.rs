@@ -238,18 +238,20 @@ impl Access {
             R::CronCreate(entry) => self.require_deploy([&entry.topic]),
             R::CronDelete { name } => self.require_deploy(&engine.topic_of_cron(name)),
             R::ReplayStart(replay) => self.require_deploy(&engine.topics_of(&replay.name)),
-            R::ModuleReset(reset) => self.require_deploy(&engine.topics_of(&reset.name)),
-            R::TraceOf(query) => self.require_deploy(&engine.topics_of(&query.name)),
+            R::ModuleReset(reset) => self.require_deploy(&engine.topics_with_dlq(&reset.name)),
+            R::TraceOf(query) => self.require_deploy(&engine.topics_of_all_versions(&query.name)),
+            R::ModuleVersions { name }
+            | R::ModuleDiff { name, .. }
+            | R::ModuleLogs { name, .. } => {
+                self.require_deploy(&engine.topics_of_all_versions(name))
+            }
             R::ModuleState(query) => self.require_deploy(&engine.topics_of(&query.name)),
             R::ModuleDescribe { name }
             | R::ModulePause { name }
             | R::ModuleResume { name, .. }
-            | R::ModuleVersions { name }
-            | R::ModuleDiff { name, .. }
             | R::ModuleRollback { name, .. }
             | R::ModuleLimits { name, .. }
             | R::ModuleDelete { name }
-            | R::ModuleLogs { name, .. }
             | R::WebhookRotate { name } => self.require_deploy(&engine.topics_of(name)),
             R::DlqLs { name, .. } | R::DlqRedrive { name, .. } | R::DlqPurge { name, .. } => {
                 self.require_deploy(&engine.topics_with_dlq(name))

@@ -224,6 +224,19 @@ impl Engine {
         version.flat_map(|version| version.settings.topics()).cloned().collect()
     }
 
+    /// The topics that any stored version of a deployment reads and writes. Its logs and history may
+    /// contain data from all of them.
+    #[must_use]
+    pub fn topics_of_all_versions(&self, name: &DeploymentName) -> Vec<TopicName> {
+        let catalog = self.services().views.catalog();
+        let mut topics = Vec::new();
+        for number in catalog.version_numbers(name) {
+            let Some(version) = catalog.version(name, number) else { continue };
+            topics.extend(version.settings.on.iter().chain(version.settings.outputs()).cloned());
+        }
+        topics
+    }
+
     /// The topics that a deployment reads and writes.
     #[must_use]
     pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {
