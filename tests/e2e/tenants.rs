@@ -175,3 +175,19 @@ async fn a_reset_needs_rights_on_the_dead_letter_topic() {
     broker.deploy("a.m", World::Consumer, &guest("scripted").await, "--on a.in --dlq b.dead").await;
     tenant.run("module reset a.m --to earliest --yes").await.refused(1, "topic b.dead");
 }
+
+#[tokio::test]
+async fn a_restricted_token_has_a_quota_of_group_memory() {
+    const GROUP_MAX_SIZE_REACHED: i16 = 81;
+    let broker = Broker::start(PROGRAM).await;
+    let metadata = vec![0; 1_000_000];
+    for name in ["a", "b"] {
+        let tenant = broker.with_token(name, &format!("--allow consume --topic {name}.*")).await;
+        let mut kafka = Connection::authenticated(&tenant, name).await;
+        for index in 0..9 {
+            let group = format!("{name}.{index}");
+            let joined = kafka.join(&group, &group, &metadata).await;
+            assert_eq!(joined.err(), (index == 8).then_some(GROUP_MAX_SIZE_REACHED), "{group}");
+        }
+    }
+}

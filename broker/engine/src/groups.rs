@@ -9,6 +9,7 @@
 pub(crate) mod classic;
 mod kafka;
 pub(crate) mod member;
+mod memory;
 mod shares;
 
 use std::collections::{BTreeSet, HashMap};
@@ -20,30 +21,25 @@ use logmill_model::{
     Append, Commit, CommitClass, GroupAssignment, GroupName, GroupPoll, Offset, Outcome,
     PartitionId, RecordBatch, TopicPartition,
 };
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
-use crate::limits::{GROUPS_MAX, MEMBERS_KIB_MAX};
+use crate::limits::GROUPS_MAX;
 use crate::services::Services;
 use crate::{Engine, Error};
 use classic::Classic;
 use member::MemberError;
+use memory::MemberMemory;
 pub(crate) use shares::{CLUSTER_SESSION, SESSION, Shares, Topics};
 
 /// How long a member waits for an assignment at most before it has to ask again.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The groups that have members.
+#[derive(Default)]
 pub(crate) struct Groups {
     by_name: Mutex<HashMap<GroupName, Arc<Group>>>,
-    /// For the metadata of members, in KiB.
-    room: Arc<Semaphore>,
-}
-
-impl Default for Groups {
-    fn default() -> Self {
-        Self { by_name: Mutex::default(), room: Arc::new(Semaphore::new(MEMBERS_KIB_MAX)) }
-    }
+    memory: MemberMemory,
 }
 
 /// The members of a group.

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use logmill_model::{GroupState, Right, TopicName};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::member::{ClassicMember, Join, Joined, MemberError};
+use super::memory::Reservation;
 use crate::Principal;
 use crate::limits::GROUP_MEMBERS_MAX;
 
@@ -63,7 +63,7 @@ struct Member {
     is_joining: bool,
     assignment: Bytes,
     /// The memory of its metadata.
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<Reservation>,
 }
 
 impl Classic {
@@ -76,7 +76,7 @@ impl Classic {
         &mut self,
         now: Instant,
         join: Join,
-        room: Option<OwnedSemaphorePermit>,
+        room: Option<Reservation>,
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<String, MemberError> {
         self.advance(now);

@@ -1,17 +1,16 @@
 //! Requests of members that speak Kafka's protocol. Some wait for what others do.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_model::GroupName;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout_at;
 
 use super::classic::Classic;
 use super::member::{Join, Joined, MemberError};
+use super::memory::Reservation;
 use super::{Group, SESSION};
-use crate::{Engine, Error};
+use crate::{Engine, Error, Principal};
 
 /// The memory of a protocol or a topic of a member, without its text.
 const ENTRY_BYTES: usize = 64;
@@ -19,7 +18,7 @@ const ENTRY_BYTES: usize = 64;
 /// An assignment with its share of the memory for members.
 struct Assignment {
     bytes: Vec<u8>,
-    _memory: OwnedSemaphorePermit,
+    _memory: Reservation,
 }
 
 impl AsRef<[u8]> for Assignment {
@@ -67,12 +66,6 @@ impl Group {
 }
 
 impl Engine {
-    /// Reserves memory for the metadata or assignments of members.
-    fn member_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, MemberError> {
-        let kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        Arc::clone(&self.groups().room).try_acquire_many_owned(kib).map_err(|_| MemberError::Full)
-    }
-
     /// Joins a group with Kafka's protocol. Waits until its next generation has formed.
     ///
     /// # Errors
@@ -83,7 +76,9 @@ impl Engine {
         let entries = join.protocols.len() + join.topics().len();
         let names = join.protocol_type.len() + join.instance.as_ref().map_or(0, String::len);
         let bytes: usize = join.protocols.iter().map(|(name, it)| name.len() + it.len()).sum();
-        let room = Some(self.member_memory(bytes + names + entries * ENTRY_BYTES)?);
+        let room = Some(
+            self.groups().memory.reserve(&join.principal, bytes + names + entries * ENTRY_BYTES)?,
+        );
         // Copied, because they would keep the whole request in memory.
         let copied = |(name, it): (String, Bytes)| (name, Bytes::copy_from_slice(&it));
         let protocols = join.protocols.into_iter().map(copied).collect();
@@ -99,13 +94,14 @@ impl Engine {
     /// [`Error::Member`].
     pub async fn sync_group(
         &self,
+        principal: &Principal,
         group: &GroupName,
         (member, generation): (&str, i32),
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, Error> {
         let group = self.groups().get(group)?;
         let copied = |(id, assignment): (String, Bytes)| {
-            let _memory = self.member_memory(assignment.len())?;
+            let _memory = self.groups().memory.reserve(principal, assignment.len())?;
             Ok((id, Bytes::from_owner(Assignment { bytes: assignment.to_vec(), _memory })))
         };
         let assignments =

@@ -119,9 +119,11 @@ pub(crate) async fn sync_group(
     let assignments = request.assignments.into_iter();
     let assignments = assignments.map(|Assignment { member, assignment }| (member, assignment));
     let member = (&request.member[..], request.generation);
-    let synced = match group(session, &request.group) {
-        Ok(group) => {
-            let synced = session.engine().sync_group(&group, member, assignments.collect()).await;
+    let principal = session.principal.as_ref().ok_or(GROUP_AUTHORIZATION_FAILED);
+    let synced = match group(session, &request.group).and_then(|group| Ok((principal?, group))) {
+        Ok((principal, group)) => {
+            let synced =
+                session.engine().sync_group(principal, &group, member, assignments.collect()).await;
             synced.map_err(|error| of_member(session, &group, request.instance.as_deref(), &error))
         }
         Err(error) => Err(error),
