@@ -33,6 +33,7 @@ async fn kafka_headers_round_trip_and_stay_data_when_copied() {
     let exported = broker.run("consume copied --from earliest -o json").await.ok().stdout;
     let import = ["produce", "imported", "--file", "-", "--format", "record"];
     broker.logmill_with_stdin(&import, exported.as_bytes()).await.ok();
+    assert!(kafka.fetch("imported").await.ends_with(&sent.0));
     let received: Vec<Value> =
         sqs(&broker, "ReceiveMessage", &json!({"QueueUrl": "imported"})).await.json(200);
     assert_eq!(received[0]["Messages"][0]["Body"], "1 copy");

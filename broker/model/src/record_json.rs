@@ -54,7 +54,8 @@ pub struct RecordJson<'a> {
     offset: Offset,
     key: Option<BytesJson>,
     value: Option<BytesJson>,
-    headers: Vec<(&'a str, BytesJson)>,
+    /// A value is null if it is null in Kafka.
+    headers: Vec<(&'a str, Option<BytesJson>)>,
     /// The indices of the headers that are application data despite their names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     data_headers: Vec<usize>,
@@ -71,14 +72,17 @@ impl<'a> RecordJson<'a> {
     ) -> Self {
         let headers = record.headers.iter();
         let data =
-            headers.clone().enumerate().filter(|(_, header)| header.role != HeaderRole::Native);
+            headers.clone().enumerate().filter(|(_, header)| header.role == HeaderRole::Data);
+        let value = |header: &Header| {
+            (header.role != HeaderRole::Null).then(|| BytesJson(header.value.clone()))
+        };
         Self {
             topic,
             partition,
             offset,
             key: record.key.clone().map(BytesJson),
             value: record.value.clone().map(BytesJson),
-            headers: headers.map(|it| (it.name.as_str(), BytesJson(it.value.clone()))).collect(),
+            headers: headers.map(|header| (header.name.as_str(), value(header))).collect(),
             data_headers: data.map(|(index, _)| index).collect(),
             create_ts: record.create_ts,
             append_ts,
@@ -96,7 +100,7 @@ struct ReadRecord {
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<BytesJson>,
     #[serde(default)]
-    headers: Vec<(String, BytesJson)>,
+    headers: Vec<(String, Option<BytesJson>)>,
     #[serde(default)]
     data_headers: BTreeSet<usize>,
     #[serde(default)]
@@ -124,9 +128,10 @@ pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
     if read.data_headers.last().is_some_and(|index| *index >= read.headers.len()) {
         return Err(serde::de::Error::custom("data_headers has an index without a header"));
     }
-    let header = |(index, (name, BytesJson(value)))| match read.data_headers.contains(&index) {
-        true => Header::data(name, value),
-        false => Header::new(name, value),
+    let header = |(index, (name, value))| match value {
+        None => Header { name, value: Bytes::new(), role: HeaderRole::Null },
+        Some(BytesJson(value)) if read.data_headers.contains(&index) => Header::data(name, value),
+        Some(BytesJson(value)) => Header::new(name, value),
     };
     Ok(Record {
         key: read.key.map(|bytes| bytes.0),
