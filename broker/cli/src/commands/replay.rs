@@ -115,7 +115,9 @@ impl Args {
         let (Some(name), Some(from)) = (name, from) else { unreachable!("clap requires them") };
         if self.mode == ReplayMode::Live {
             let what = match self.again {
-                true => format!("handle all these records of {name} again, with real outputs"),
+                true => format!(
+                    "handle all these records of {name} again, with real outputs, and send their HTTP requests under new idempotency keys"
+                ),
                 false => format!("handle the failed records of {name} again, with real outputs"),
             };
             confirm.require(&what)?;
@@ -291,7 +293,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     if counts.skipped > 0 {
         let skipped = counted(counts.skipped, "record");
         output.text(format_args!(
-            "{skipped} left out: they have no open dead letter; --again handles them too"
+            "{skipped} left out: they have no open dead letter; --again handles them too. For failed HTTP requests, use `logmill dlq redrive`"
         ))?;
     }
     if counts.not_compared > 0 {

@@ -113,7 +113,8 @@ impl Commands {
                 webhooks.retain(|it| it.world == World::Webhook);
                 webhooks.iter().try_for_each(|it| session.output.json(it))?;
                 let rows = webhooks.iter().map(row).collect();
-                let columns = ["webhook", "url", "state", "on", "lag", "done", "dead-lettered"];
+                let columns =
+                    ["webhook", "url", "state", "on", "lag", "done", "dead-lettered", "failures"];
                 session.output.table(&columns, rows)
             }
             Self::Delete { name, confirm } => {
@@ -167,5 +168,6 @@ fn row(it: &DeploymentDescription) -> Vec<String> {
         it.lag().to_string(),
         it.counts.done.to_string(),
         it.counts.dead_lettered.to_string(),
+        it.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string),
     ]
 }

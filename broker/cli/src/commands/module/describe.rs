@@ -86,6 +86,7 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
             let http = &settings.http;
             let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
             all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
+            all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
             if !settings.idempotency.is_none() {
                 let window = format_duration(settings.idempotency_window_ms);
                 all.push(("idempotency", format!("{} within {window}", settings.idempotency)));
