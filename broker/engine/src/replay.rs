@@ -42,6 +42,8 @@ use store::{FindClaim, Source};
 const SLEEP: Duration = Duration::from_millis(50);
 /// The niceness of its threads: they get what others leave.
 const NICENESS: i32 = 19;
+/// Why the replays of a deleted deployment have failed.
+pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 
 /// The replays that run.
 pub(crate) struct Replays {

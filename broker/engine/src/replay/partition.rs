@@ -47,6 +47,7 @@ impl From<Error> for End {
     fn from(error: Error) -> Self {
         match error {
             Error::ShuttingDown => Self::Stopped,
+            Error::UnknownDeployment(_) => Self::Failed(super::DEPLOYMENT_DELETED.to_owned()),
             error => Self::Failed(error.to_string()),
         }
     }

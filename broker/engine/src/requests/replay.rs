@@ -340,7 +340,7 @@ impl Engine {
         let ids = replays.all().filter(|(_, it, _)| it.deployment == deployment);
         for id in ids.map(|(id, ..)| id).collect::<Vec<_>>() {
             self.replays().stop(id).await;
-            let reason = "its deployment was deleted".to_owned();
+            let reason = crate::replay::DEPLOYMENT_DELETED.to_owned();
             let ended = self.services().end_replay(id, ReplayState::Failed, Some(reason)).await;
             if let Err(error) = ended {
                 tracing::warn!(replay = %id, %error, "can't end a replay");
