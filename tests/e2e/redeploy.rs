@@ -76,9 +76,13 @@ async fn the_project_file_has_the_whole_config_and_flags_change_single_values() 
     let flags = ["--config", "region=south", "--unset", "tag"];
     deploy_file(&broker, &component, "[deploy.config]\ntag = \"us\"", &flags).await;
     assert_eq!(config(&broker).await, ["region=south"]);
-    // A file without a config leaves it unchanged.
+    // Removing the table removes the config.
+    deploy_file(&broker, &component, "", &[]).await;
+    assert!(config(&broker).await.is_empty());
+    // From then on, the file leaves the config to the flags.
+    deploy_file(&broker, &component, "", &["--config", "region=south"]).await;
     let report = deploy_file(&broker, &component, "", &[]).await;
-    assert!(report.starts_with("nothing changed: c version 3"), "{report}");
+    assert!(report.starts_with("nothing changed: c version 5"), "{report}");
     assert_eq!(config(&broker).await, ["region=south"]);
 }
 
