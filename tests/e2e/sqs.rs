@@ -11,7 +11,7 @@ use crate::PROGRAM;
 
 /// The address of the API, an access key and its secret.
 async fn access(broker: &Broker, flags: &str) -> [String; 3] {
-    let created: Value = broker.json(&format!("token create {flags} --aws")).await;
+    let created: Value = broker.json(&format!("token create {flags} --aws --replace")).await;
     let text = |name: &str| created[name].as_str().unwrap().to_owned();
     let url = format!("http://{}/sqs", broker.connection().http.as_ref().unwrap());
     [url, text("access_key"), text("secret_key")]
