@@ -66,7 +66,8 @@ async fn produce(python: &PathBuf, broker: &str, first: u32, end: u32) {
     assert!(produced.wait().await.unwrap().success());
 }
 
-#[tokio::test]
+// On one thread, counting the records would starve the tasks that read the members' output.
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs confluent-kafka"]
 async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
     const RECORDS: u32 = 100_000;

@@ -51,9 +51,8 @@ def consume(broker, topic, group):
     while not stopping:
         for message in consumer.consume(500, 0.1):
             if not message.error():
-                print(message.value().decode(), flush=False)
+                print(message.value().decode(), flush=True)
                 consumer.store_offsets(message)
-        sys.stdout.flush()
     consumer.close()
 
 
