@@ -169,7 +169,6 @@ pub fn hmac_sha256(key: &[u8], message: &str) -> Bytes {
 }
 
 /// A Kafka record with a header of each role. In golden data since v3.
-#[must_use]
 pub fn kafka_record() -> Fields {
     record("value", &[("plain", Some("1")), ("ttl", Some("0")), ("null", None)])
 }
