@@ -60,9 +60,9 @@ async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twi
             broker.create_topic("t", 3).await;
         }
         let ids = std::mem::take(&mut again).into_iter();
-        let ids = ids.chain(round * RECORDS..(round + 1) * RECORDS).collect();
+        let ids: Vec<u64> = ids.chain(round * RECORDS..(round + 1) * RECORDS).collect();
         let life = rng.time_up_to(Duration::from_millis(1200));
-        let delaying = delay(&broker, ids, rng.fork());
+        let delaying = delay(&broker, ids.clone(), rng.fork());
         // The kill interrupts it.
         let answers = tokio::time::timeout(life, delaying).await;
         broker.kill().await;
@@ -73,9 +73,7 @@ async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twi
                 sent.extend(answers);
             }
             // Which of them the broker has is not known; those with a key may come again.
-            Err(_) => {
-                again.extend((round * RECORDS..(round + 1) * RECORDS).filter(|id| id % 2 == 0))
-            }
+            Err(_) => again.extend(ids.into_iter().filter(|id| id % 2 == 0)),
         }
     }
     let broker = Broker::start_on(PROGRAM, &data).await;
