@@ -6,7 +6,7 @@ use logmill_client::{Error, ErrorCode};
 use crate::{Result, terminal, usage};
 
 /// The flag of every command that destroys data.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ConfirmFlag {
     /// Skip the confirmation
     #[arg(long)]

@@ -77,7 +77,7 @@ impl Principal {
         active: Option<&DeploymentSettings>,
     ) -> Result<(), Error> {
         for version in active.into_iter().chain([settings]) {
-            self.require(Right::Deploy, version.on.iter().chain(version.outputs()))?;
+            self.require(Right::Deploy, version.sources_and_outputs())?;
         }
         if settings.world.has_lanes() && !self.allows(Right::Deploy, &settings.dlq) {
             let resource = format!("topic {}, the dead-letter topic", settings.dlq);

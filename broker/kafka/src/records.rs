@@ -185,7 +185,7 @@ impl Records {
             headers.push(match self.optional()? {
                 Some(key) if name == Idempotency::HEADER => Header::new(name, key),
                 Some(value) => Header::data(name, value),
-                None => Header { name, value: Bytes::new(), role: HeaderRole::Null },
+                None => Header::null(name),
             });
         }
         if self.bytes.len() != end {

@@ -79,9 +79,14 @@ impl DeploymentSettings {
         self.out.iter().map(|it| &it.topic).chain(self.unrouted.alternate())
     }
 
+    /// The topics that it reads or writes, without its dead-letter topic. May repeat topics.
+    pub fn sources_and_outputs(&self) -> impl Iterator<Item = &TopicName> {
+        self.on.iter().chain(self.outputs())
+    }
+
     /// Every topic that it reads or writes, including its dead-letter topic. May repeat topics.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.on.iter().chain(self.outputs()).chain(self.world.has_lanes().then_some(&self.dlq))
+        self.sources_and_outputs().chain(self.world.has_lanes().then_some(&self.dlq))
     }
 
     /// The settings as people see them: without secrets, which are encrypted here.

@@ -72,6 +72,11 @@ impl Header {
         }
     }
 
+    /// Creates a data header whose value is null in Kafka.
+    pub fn null(name: impl Into<String>) -> Self {
+        Self { name: name.into(), value: Bytes::new(), role: HeaderRole::Null }
+    }
+
     /// The name for a header that a user typed. `Idempotency-Key`, as HTTP spells it, means the control.
     pub fn typed_name(name: &str) -> &str {
         if name.eq_ignore_ascii_case(Idempotency::HEADER) { Idempotency::HEADER } else { name }

@@ -129,7 +129,7 @@ pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
         return Err(serde::de::Error::custom("data_headers has an index without a header"));
     }
     let header = |(index, (name, value))| match value {
-        None => Header { name, value: Bytes::new(), role: HeaderRole::Null },
+        None => Header::null(name),
         Some(BytesJson(value)) if read.data_headers.contains(&index) => Header::data(name, value),
         Some(BytesJson(value)) => Header::new(name, value),
     };

@@ -232,7 +232,7 @@ impl Engine {
         let mut topics = Vec::new();
         for number in catalog.version_numbers(name) {
             let Some(version) = catalog.version(name, number) else { continue };
-            topics.extend(version.settings.on.iter().chain(version.settings.outputs()).cloned());
+            topics.extend(version.settings.sources_and_outputs().cloned());
         }
         topics
     }
@@ -242,7 +242,7 @@ impl Engine {
     pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {
         let catalog = self.services().views.catalog();
         let Some(version) = catalog.active_version(name) else { return Vec::new() };
-        version.settings.on.iter().chain(version.settings.outputs()).cloned().collect()
+        version.settings.sources_and_outputs().cloned().collect()
     }
 }
 

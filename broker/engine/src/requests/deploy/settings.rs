@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
-    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions,
-    Right, StartOffset, StartPosition, TopicName, Unrouted, World,
+    HttpGrants, Idempotency, LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant,
+    RecordConditions, Right, StartOffset, StartPosition, TopicName, Unrouted, World,
 };
 use logmill_wasm::Module;
 
@@ -76,9 +76,8 @@ impl ResolvedSettings {
         let active = before.map(|version| &version.settings);
         principal.authorize_version(&settings, active)?;
         approve_hosts(principal, request, &mut settings.http, active)?;
-        limits.memory_bytes = request.memory_bytes.unwrap_or(limits.memory_bytes);
-        limits.deadline_ms = request.deadline_ms.unwrap_or(limits.deadline_ms);
-        limits.max_state_bytes = request.max_state_bytes.unwrap_or(limits.max_state_bytes);
+        let DeployRequest { memory_bytes, deadline_ms, max_state_bytes, .. } = *request;
+        limits = limits.changed(LimitsChange { memory_bytes, deadline_ms, max_state_bytes });
         match world.has_module() {
             true => check_limits(&limits, world, &request.name, catalog)?,
             false => {
