@@ -1,5 +1,6 @@
 //! Unauthenticated clients cost little, and a small request cannot allocate much memory.
 
+use futures_util::future::join_all;
 use logmill_tests::golden::{SECRET, post_delivery};
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, Setup, http, sqs};
@@ -82,7 +83,7 @@ async fn an_unsigned_sqs_request_is_authenticated_before_its_body() {
 }
 
 #[tokio::test]
-async fn a_signed_body_that_never_arrives_times_out() {
+async fn unverified_bodies_have_their_own_budget_and_deadline() {
     let broker = Broker::start(PROGRAM).await;
     let secret = broker.data().path().join("secret");
     std::fs::write(&secret, SECRET).unwrap();
@@ -93,7 +94,13 @@ async fn a_signed_body_that_never_arrives_times_out() {
         .ok();
     let signature = format!("sha256={}", "0".repeat(64));
     let headers = [("x-hub-signature-256", signature.as_str()), ("content-length", "1000000")];
-    let stalled = http(&broker, "POST /topics/hooks/records", &headers, b"{");
-    let (stalled, is_duplicate) = tokio::join!(stalled, post_delivery(&broker));
-    assert_eq!((stalled.status, is_duplicate), (503, false));
+    let incomplete = vec![b' '; 999_999];
+    let before = broker.peak_memory();
+    let stalled =
+        (0..150).map(|_| http(&broker, "POST /topics/hooks/records", &headers, &incomplete));
+    let (stalled, is_duplicate) = tokio::join!(join_all(stalled), post_delivery(&broker));
+    assert!(!is_duplicate);
+    assert!(stalled.iter().all(|response| response.status == 503));
+    let growth = broker.peak_memory() - before;
+    assert!(growth < GROWTH_MAX, "{growth} bytes");
 }

@@ -117,12 +117,15 @@ async fn pipelined_batches_stay_in_order_with_a_producer_id_of_another_shard() {
     let mut kafka = Connection::authenticated(broker, "").await;
     let id = producer_id(&mut kafka).await;
     let values: Vec<String> = (0..200).map(|number| number.to_string()).collect();
-    for (sequence, value) in (0..).zip(&values) {
-        let request = produce("t", id, sequence, &record(value, &[]));
-        kafka.0.write_all(&frame(Api::Produce, 3, &request)).await.unwrap();
-    }
+    let mut requests = (0..).zip(&values).map(|(sequence, value)| {
+        frame(Api::Produce, 3, &produce("t", id, sequence, &record(value, &[])))
+    });
+    // A sliding window: each response releases a batch, which must not overtake those in flight.
+    let window: Vec<u8> = requests.by_ref().take(20).flatten().collect();
+    kafka.0.write_all(&window).await.unwrap();
     for value in &values {
         assert_eq!(after_partition(kafka.receive().await.unwrap()).get_i16(), 0, "batch {value}");
+        kafka.0.write_all(&requests.next().unwrap_or_default()).await.unwrap();
     }
     assert_eq!(broker.values("t").await, values);
 }
