@@ -6,10 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use logmill_log::Contents;
-use logmill_model::internal::ShardContents;
-use logmill_model::{Epoch, ShardId};
+use logmill_model::internal::{ShardContents, TokenRecord};
+use logmill_model::{Epoch, ShardId, Timestamp};
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
+use serde::Deserialize as _;
+use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -112,8 +114,13 @@ impl Members {
             let contents = match serde_json::from_slice(&json) {
                 Ok(contents) => contents,
                 Err(error) => {
-                    tracing::error!(%shard, %error, "can't decode the contents of a shard; its topics and tokens are out of date on this broker");
-                    continue;
+                    tracing::error!(%shard, %error, "can't decode the contents of a shard; this broker keeps its last known topics and denies tokens that it cannot decode");
+                    let known = self.contents.contents.borrow().get(&shard).cloned();
+                    match known {
+                        // Empty contents would release the shard's names.
+                        None if shard != ShardId::FIRST => continue,
+                        known => salvage_tokens(known.unwrap_or_default(), &json),
+                    }
                 }
             };
             let is_new = {
@@ -128,5 +135,47 @@ impl Members {
             }
         }
         Ok(())
+    }
+}
+
+/// Updates `known` with the decodable tokens of undecodable contents, such as those of a newer broker.
+/// All other tokens expire, since they may have been revoked.
+fn salvage_tokens(mut known: ShardContents, json: &[u8]) -> ShardContents {
+    for token in known.tokens.values_mut() {
+        token.expires_ts = Some(Timestamp::ZERO);
+    }
+    let json: Value = serde_json::from_slice(json).unwrap_or_default();
+    for (name, token) in json["tokens"].as_object().into_iter().flatten() {
+        if let (Ok(name), Ok(token)) = (name.parse(), TokenRecord::deserialize(token)) {
+            known.tokens.insert(name, token);
+        }
+    }
+    known
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Rights;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn undecodable_contents_keep_no_token_that_may_be_revoked() {
+        let token = TokenRecord {
+            hash: Some([1; 32]),
+            rights: Rights::all(),
+            created_ts: Timestamp(1),
+            expires_ts: None,
+            access_key: None,
+        };
+        let tokens =
+            ["changed", "kept", "revoked"].map(|name| (name.parse().unwrap(), token.clone()));
+        let known = ShardContents { tokens: tokens.into(), ..ShardContents::default() };
+        let newer = json!({"topics": 1, "tokens": {"kept": token, "changed": 1}}).to_string();
+        for (json, expected) in [(newer.as_str(), [false, true, false]), ("{", [false; 3])] {
+            let tokens = salvage_tokens(known.clone(), json.as_bytes()).tokens;
+            assert!(tokens.values().map(|token| token.expires_ts.is_none()).eq(expected));
+        }
     }
 }
