@@ -71,7 +71,7 @@ async fn a_recovery_killed_at_any_step_loses_nothing() {
 
 /// Makes all but the newest of the topic's large records obsolete, and fills another file meanwhile.
 async fn expire_large(broker: &Broker) {
-    broker.run("topic alter large --retention-bytes 1").await;
+    broker.run("topic alter large --retention-bytes 1 --yes").await;
     send_large(broker, FILLER, 0..18).await;
 }
 

@@ -83,3 +83,40 @@ async fn resending_http_requests_needs_confirmation() {
     assert!(confirmed.stderr.contains("new idempotency keys"), "{confirmed}");
     assert_eq!(receiver.received(2).await[1].headers["webhook-signature"].split(' ').count(), 3);
 }
+
+#[tokio::test]
+async fn a_policy_that_removes_existing_records_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    for value in ["a", "b", "c"] {
+        broker.produce("t", &[&value.repeat(300_000)]).await;
+    }
+    broker.run("topic alter t --retention-time 7d").await.ok();
+    for (flags, consequence) in [
+        ("--retention-time 1ms --partitions 2", "oldest records of topic t (3)"),
+        ("--retention-bytes 1", "oldest records of topic t (2)"),
+        ("--compact", "all but the latest record of each key"),
+    ] {
+        broker.run(&format!("topic alter t {flags}")).await.refused(2, consequence);
+    }
+    assert_eq!(broker.admin().await.topic("t".parse().unwrap()).await.unwrap().partitions.len(), 1);
+    assert_eq!(broker.values("t").await.len(), 3);
+}
+
+#[tokio::test]
+async fn replacing_a_webhook_secret_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let file = broker.data().path().join("secret");
+    let set = async |secret, flags| {
+        std::fs::write(&file, secret).unwrap();
+        broker
+            .run(&format!("topic alter t --webhook-secret github:file:{} {flags}", file.display()))
+            .await
+    };
+    set("a", "").await.ok();
+    set("a", "").await.ok();
+    set("b", "").await.refused(2, "discard the webhook secret");
+    broker.run("topic alter t --webhook-secret off").await.refused(2, "discard the webhook secret");
+    set("b", "--yes").await.ok();
+}

@@ -71,7 +71,7 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     let broker = start().await;
     broker.create_topic("t", 1).await;
     broker.produce("t", &["a", "b", "c"]).await;
-    broker.json::<Value>("topic alter t --retention-time 1ms").await;
+    broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
     starts_at(&broker, "t", 3).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
     for _ in 0..2 {
@@ -100,7 +100,7 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("short", &["0 done", "1 done", "2 done"]).await;
     broker.produce("long", &["3 done", "4 done"]).await;
-    broker.json::<Value>("topic alter short --retention-time 1ms").await;
+    broker.json::<Value>("topic alter short --retention-time 1ms --yes").await;
     starts_at(&broker, "short", 3).await;
     broker.json::<Value>("topic alter short --retention-time unlimited").await;
     broker.produce("short", &["5 done"]).await;
@@ -133,7 +133,7 @@ async fn a_queue_that_lost_records_is_halted_and_still_answers_its_workers() {
     broker.run("queue create q --on t").await.ok();
     broker.produce("t", &["a", "b"]).await;
     let leased: Value = broker.json("queue receive q --wait 10s").await;
-    broker.json::<Value>("topic alter t --retention-time 1ms").await;
+    broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
     starts_at(&broker, "t", 2).await;
     broker.described("q", |it| it.lanes[0].state == LaneState::Lost).await;
     let lease = leased["lease"]["id"].as_str().unwrap();
@@ -161,6 +161,6 @@ async fn a_full_topic_rejects_records_until_it_has_room() {
     let partition = &described["partitions"][0];
     assert_eq!((&partition["start"], &partition["end"]), (&json!(0), &json!(taken)));
     assert!(partition["bytes"].as_u64().unwrap() >= 300, "{partition}");
-    broker.json::<Value>("topic alter t --retention-bytes 1MiB").await;
+    broker.json::<Value>("topic alter t --retention-bytes 1MiB --yes").await;
     broker.run("produce t more").await.ok();
 }

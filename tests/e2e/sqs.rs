@@ -64,7 +64,7 @@ async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_m
     broker.run("queue create mails --on mails").await.ok();
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
-    broker.run("topic alter mails --retention-time 1ms").await.ok();
+    broker.run("topic alter mails --retention-time 1ms --yes").await.ok();
     broker.described("mails", |it| it.lanes[0].state == LaneState::Lost).await;
     run(&broker, "paused", "app --allow admin").await;
     broker.described("mails", |it| it.state == DeploymentStatus::Paused).await;

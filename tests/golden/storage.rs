@@ -9,7 +9,7 @@ use bytes::Bytes;
 use logmill_client::{
     Admin, Backoff, Client, Compression, ConnectOptions, ConnectionFile, DeployRequest, Header,
     LaneState, OnFull, OutputGrant, PolicyChange, ProducerOptions, Record, RetentionLimit,
-    StartPosition, Timestamp, TopicPolicy, World,
+    StartPosition, Timestamp, TopicChange, TopicPolicy, World,
 };
 use logmill_engine::Options;
 use logmill_log::storage::DiskStorage;
@@ -288,6 +288,7 @@ impl Life {
         self.put(topic, 0, &["0 done", "1 done"].map(|value| record("k", value))).await;
         let keep = async |limit| {
             let change = PolicyChange { retention_time_ms: Some(limit), ..PolicyChange::default() };
+            let change = TopicChange { policy: change, confirmed: true, ..TopicChange::default() };
             self.admin.alter_topic(topic.parse().unwrap(), change).await.unwrap();
         };
         keep(RetentionLimit::Of(1)).await;

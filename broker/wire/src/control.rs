@@ -43,6 +43,9 @@ pub enum Request {
         /// Whether later records of a key may be in another partition, though deployments need them together.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         accepts_moved_keys: bool,
+        /// Whether the change may remove existing records.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        confirmed: bool,
     },
     /// Sets the secret with which a sender of webhooks signs what it sends to a topic over HTTP. Answered by
     /// [`Response::Topic`].
@@ -53,6 +56,9 @@ pub enum Request {
         /// The scheme and the secret; absent removes them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         webhook: Option<(WebhookScheme, Secret)>,
+        /// Whether it may replace or remove another secret.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        confirmed: bool,
     },
     /// Lists the topics. Answered by [`Response::Topics`].
     #[serde(rename = "topic.ls")]

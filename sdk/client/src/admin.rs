@@ -29,7 +29,7 @@ mod queues;
 mod replays;
 mod schedules;
 mod tokens;
-mod topics;
+pub(crate) mod topics;
 mod versions;
 mod webhooks;
 

@@ -50,6 +50,7 @@ mod tls;
 mod transport;
 mod worker;
 
+pub use admin::topics::TopicChange;
 pub use admin::{Admin, AwsToken, LogQuery};
 pub use client::Client;
 pub use connection_file::ConnectionFile;

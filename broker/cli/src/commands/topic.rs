@@ -4,13 +4,14 @@ mod policy;
 mod webhook;
 
 use clap::Subcommand;
+use logmill_client::TopicChange;
 use logmill_model::{
     PartitionDescription, PolicyChange, ShardId, TopicDescription, TopicName, TopicPolicy,
 };
 
 use crate::confirm::ConfirmFlag;
 use crate::quantity::{counted, format_bytes, format_time};
-use crate::{Output, Result, Session, usage};
+use crate::{Output, Result, Session, terminal, usage};
 
 use policy::{Flags, show_policy};
 use webhook::WebhookFlag;
@@ -39,7 +40,8 @@ pub(crate) enum Commands {
     /// Change a topic's retention, or add partitions
     ///
     /// Only the given settings change, and records that exceed a new limit are removed within
-    /// seconds. `unlimited` removes a limit. With more partitions, later records of a key may be in
+    /// seconds; that needs confirmation if the topic has such records. `unlimited` removes a limit.
+    /// With more partitions, later records of a key may be in
     /// another one than earlier records. So this needs --yes if a module that reads the topic keeps
     /// state, or the order of keys. Groups read new partitions at once; producers and other subscribers do
     /// once they connect again.
@@ -55,8 +57,8 @@ pub(crate) enum Commands {
         /// New number of partitions; it can only grow
         #[arg(long, value_name = "N")]
         partitions: Option<u32>,
-        /// Add partitions though modules need the records of a key together
-        #[arg(long, requires = "partitions")]
+        /// Confirm removing records, replacing a webhook secret, or moving keys to new partitions
+        #[arg(long)]
         yes: bool,
         /// Accept webhooks over HTTP that are signed with this secret: `github:` or `standard:`, then `env:NAME` or
         /// `file:PATH`; or `off`
@@ -119,17 +121,27 @@ impl Commands {
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
-                if partitions.is_some() || webhook.is_some() {
-                    // First, because the other changes cannot be undone.
-                    admin.topic(topic.clone()).await?.policy.changed(&change)?;
-                }
+                let confirm = ConfirmFlag { yes };
+                let alter = async |confirmed| {
+                    let change = TopicChange {
+                        policy: change,
+                        partitions,
+                        accepts_moved_keys: yes,
+                        confirmed,
+                    };
+                    admin.alter_topic(topic.clone(), change).await
+                };
+                let mut topic = confirm.send(alter).await?;
                 if let Some(webhook) = webhook {
-                    admin.set_webhook(topic.clone(), webhook).await?;
+                    let set = async |confirmed| {
+                        admin.set_webhook(topic.name.clone(), webhook.clone(), confirmed).await
+                    };
+                    topic = confirm.send(set).await.inspect_err(|_| {
+                        if has_policy || partitions.is_some() {
+                            terminal::note("all settings except the webhook secret were changed");
+                        }
+                    })?;
                 }
-                if let Some(partitions) = partitions {
-                    admin.add_partitions(topic.clone(), partitions, yes).await?;
-                }
-                let topic = admin.alter_topic(topic, change).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("altered topic {}, which has {partitions}", topic.name);
                 session.output.show(&topic, text)?;
@@ -153,7 +165,12 @@ impl Commands {
                 confirm.check(&format!("delete topic {topic} and its records"))?;
                 let admin = session.admin().await?;
                 let records = record_count(&admin.topic(topic.clone()).await?);
-                confirm.require(&format!("delete topic {topic} and its {records} records"))?;
+                let delayed = match admin.schedules(Some(topic.clone()), 0).await?.total {
+                    0 => String::new(),
+                    count => format!(", and cancel {}", counted(count, "delayed record")),
+                };
+                confirm
+                    .require(&format!("delete topic {topic} and its {records} records{delayed}"))?;
                 admin.delete_topic(topic.clone()).await?;
                 let deleted = serde_json::json!({"deleted": topic, "records": records});
                 session.output.show(&deleted, format_args!("deleted topic {topic}"))

@@ -9,6 +9,7 @@ use logmill_model::{
 };
 
 use crate::services::{CatalogChange, Services};
+use crate::upkeep::retention;
 use crate::views::catalog::{CatalogCopy, GroupTopic};
 use crate::{Engine, Error};
 
@@ -82,6 +83,34 @@ impl Engine {
             .await?;
         self.services().policies.send_replace(());
         self.topic(name)
+    }
+
+    /// Checks a change of a topic's policy without applying it.
+    ///
+    /// # Errors
+    /// As [`alter_topic`](Self::alter_topic); [`Error::ConfirmationRequired`] if it would remove existing
+    /// records and is not `confirmed`.
+    pub async fn check_policy_change(
+        &self,
+        name: &TopicName,
+        change: &PolicyChange,
+        confirmed: bool,
+    ) -> Result<(), Error> {
+        let services = self.services();
+        let topic = services.topic(name)?;
+        let policy = topic.policy.changed(change)?;
+        if confirmed {
+            return Ok(());
+        }
+        let has_records = topic.partition_ids().any(|id| !services.log.ends(id).is_empty());
+        let consequence = match retention::removed_by(services, &topic, &policy).await {
+            0 if policy.compact && !topic.policy.compact && has_records => {
+                format!("delete all but the latest record of each key in topic {name}")
+            }
+            0 => return Ok(()),
+            records => format!("delete the oldest records of topic {name} ({records})"),
+        };
+        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
     }
 
     /// Deletes a topic and its records.

@@ -10,20 +10,32 @@ impl Engine {
     /// Stores the secret of a topic's sender, encrypted; None removes it.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if it can't be a secret of this scheme; [`Error::Secret`].
+    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if it can't be a secret of this scheme; [`Error::Secret`];
+    /// [`Error::ConfirmationRequired`] if another secret is set and the change is not `confirmed`.
     pub async fn set_webhook(
         &self,
         name: &TopicName,
         webhook: Option<(WebhookScheme, Secret)>,
+        confirmed: bool,
     ) -> Result<TopicDescription, Error> {
-        let sealed = webhook.map(|(scheme, secret)| {
-            scheme.key(&secret)?;
-            let secret = self.seal(&purpose(name), &secret)?;
-            Ok::<_, Error>(WebhookRecord { scheme, secret })
+        let is_unchanged = |stored: &WebhookRecord| {
+            let secret = self.unseal(&purpose(name), &stored.secret);
+            secret.is_ok_and(|secret| webhook == Some((stored.scheme, secret)))
+        };
+        let sealed = webhook.as_ref().map(|(scheme, secret)| {
+            scheme.key(secret)?;
+            let secret = self.seal(&purpose(name), secret)?;
+            Ok::<_, Error>(WebhookRecord { scheme: *scheme, secret })
         });
         let sealed = sealed.transpose()?;
         let change = |catalog: &crate::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
+            if !confirmed && !topic.webhook.as_ref().is_none_or(is_unchanged) {
+                let consequence = format!(
+                    "discard the webhook secret of topic {name} and reject deliveries signed with it"
+                );
+                return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+            }
             let topic = TopicRecord { webhook: sealed.clone(), ..(**topic).clone() };
             let catalog = vec![CatalogRecord::Topic(name.clone(), Some(topic))];
             Ok((CatalogChange { catalog, ..CatalogChange::default() }, ()))

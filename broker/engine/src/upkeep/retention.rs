@@ -15,7 +15,7 @@ use logmill_log::Log;
 use logmill_model::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
 use logmill_model::{
     Append, Commit, CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Refusal,
-    Timestamp, TopicId, World,
+    Timestamp, TopicId, TopicPolicy, World,
 };
 use tokio::sync::watch;
 
@@ -121,15 +121,9 @@ impl Retention {
     }
 
     fn of_topic(&mut self, topic: &TopicRecord, now: Timestamp) -> Limited {
-        let policy = &topic.policy;
-        Limited {
-            topic: topic.id,
-            partitions: 0..topic.partitions,
-            cutoff: self.cutoff(PartitionId::new(topic.id, 0), policy.retention_time_ms, now),
-            bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
-            of: None,
-            before: None,
-        }
+        let cutoff =
+            self.cutoff(PartitionId::new(topic.id, 0), topic.policy.retention_time_ms, now);
+        Limited { cutoff, ..Limited::new(topic, &topic.policy, now) }
     }
 
     /// Decisions are kept as long as the records that they are about.
@@ -242,7 +236,38 @@ async fn starts(log: &dyn Log, limited: &[Limited]) -> Vec<(PartitionId, Offset)
     starts
 }
 
+/// The number of records that the topic's current policy keeps and `policy` would remove now.
+pub(crate) async fn removed_by(
+    services: &Services,
+    topic: &TopicRecord,
+    policy: &TopicPolicy,
+) -> u64 {
+    let log = &*services.log;
+    let now = services.clock.now();
+    let current = Limited::new(topic, &topic.policy, now);
+    let proposed = Limited::new(topic, policy, now);
+    let mut records = 0;
+    for partition in topic.partition_ids() {
+        let Some(end) = proposed.start(log, partition).await else { continue };
+        let start =
+            current.start(log, partition).await.unwrap_or_else(|| log.start_offset(partition));
+        records += end.0.saturating_sub(start.0);
+    }
+    records
+}
+
 impl Limited {
+    fn new(topic: &TopicRecord, policy: &TopicPolicy, now: Timestamp) -> Self {
+        Self {
+            topic: topic.id,
+            partitions: 0..topic.partitions,
+            cutoff: policy.retention_time_ms.map(|ms| now.minus_ms(ms)),
+            bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
+            of: None,
+            before: None,
+        }
+    }
+
     fn first(&self) -> PartitionId {
         PartitionId::new(self.topic, self.partitions.start)
     }

@@ -192,10 +192,14 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
         R::TopicCreate { topic, partitions, policy, shard } => {
             A::Topic(engine.create_topic_in(shard, &topic, partitions, policy).await?)
         }
-        R::TopicAlter { topic, change, partitions, accepts_moved_keys } => {
+        R::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed } => {
+            // First, because partitions cannot be removed.
+            engine.check_policy_change(&topic, &change, confirmed).await?;
             alter(engine, &topic, &change, partitions, accepts_moved_keys).await?
         }
-        R::TopicWebhook { topic, webhook } => A::Topic(engine.set_webhook(&topic, webhook).await?),
+        R::TopicWebhook { topic, webhook, confirmed } => {
+            A::Topic(engine.set_webhook(&topic, webhook, confirmed).await?)
+        }
         R::TopicMove { topic, shard, step } => step_of(engine, &topic, shard, step).await?,
         R::TopicLs => lists::topics(session).await?,
         R::TopicDescribe { topic } => A::Topic(engine.topic(&topic)?),
@@ -282,8 +286,6 @@ async fn alter(
     accepts_moved_keys: bool,
 ) -> Result<Response, Error> {
     if let Some(partitions) = partitions {
-        // First, because partitions cannot be removed.
-        engine.topic(topic)?.policy.changed(change)?;
         engine.add_partitions(topic, partitions, accepts_moved_keys).await?;
     }
     Ok(Response::Topic(engine.alter_topic(topic, change).await?))

@@ -50,7 +50,13 @@ fn create(name: &str, partitions: u32) -> Request {
 }
 
 fn altered(name: &str, change: PolicyChange) -> Request {
-    Request::TopicAlter { topic: topic(name), change, partitions: None, accepts_moved_keys: false }
+    Request::TopicAlter {
+        topic: topic(name),
+        change,
+        partitions: None,
+        accepts_moved_keys: false,
+        confirmed: true,
+    }
 }
 
 #[tokio::test]

@@ -18,7 +18,13 @@ fn topic() -> TopicName {
 }
 
 fn altered(change: PolicyChange) -> Request {
-    Request::TopicAlter { topic: topic(), change, partitions: None, accepts_moved_keys: false }
+    Request::TopicAlter {
+        topic: topic(),
+        change,
+        partitions: None,
+        accepts_moved_keys: false,
+        confirmed: true,
+    }
 }
 
 fn bytes(limit: u64, on_full: OnFull) -> PolicyChange {

@@ -141,7 +141,13 @@ fn state_place() -> StatePlace {
 
 fn alter(change: PolicyChange) -> Request {
     let (partitions, accepts_moved_keys) = (None, false);
-    Request::TopicAlter { topic: name("t"), change, partitions, accepts_moved_keys }
+    Request::TopicAlter {
+        topic: name("t"),
+        change,
+        partitions,
+        accepts_moved_keys,
+        confirmed: true,
+    }
 }
 
 #[test]
@@ -149,10 +155,11 @@ fn every_request_decodes_to_the_same() {
     let deployment = || name("triage");
     for request in [
         Request::TopicWebhook {
+            confirmed: true,
             topic: name("t"),
             webhook: Some((WebhookScheme::GitHub, Secret::new("s"))),
         },
-        Request::TopicWebhook { topic: name("t"), webhook: None },
+        Request::TopicWebhook { topic: name("t"), webhook: None, confirmed: false },
         Request::TopicCreate { topic: name("t"), partitions: 4096, policy: policy(), shard: None },
         Request::TopicCreate {
             topic: name("t"),

@@ -56,7 +56,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
 
     let change =
         PolicyChange { retention_bytes: Some(RetentionLimit::Unlimited), ..Default::default() };
-    let altered = admin.alter_topic(name(), change);
+    let altered =
+        admin.alter_topic(name(), crate::TopicChange { policy: change, ..Default::default() });
     let answered = answer(&peer, Ok(Response::Topic(topic())));
     let (altered, request) = soon(async { tokio::join!(altered, answered) }).await;
     assert_eq!(
@@ -67,7 +68,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 topic: name(),
                 change,
                 partitions: None,
-                accepts_moved_keys: false
+                accepts_moved_keys: false,
+                confirmed: false
             }
         )
     );

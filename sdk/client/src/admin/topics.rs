@@ -7,6 +7,20 @@ use logmill_wire::{Request, Response};
 
 use crate::{Admin, Error};
 
+/// A change of a topic. The default changes nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TopicChange {
+    /// The settings to change; the others are kept.
+    pub policy: PolicyChange,
+    /// The new partition count, which can only grow. Producers use new partitions once they are reopened.
+    pub partitions: Option<u32>,
+    /// Whether to add partitions although a deployment has state or per-key ordering: later records of a
+    /// key may go to another partition.
+    pub accepts_moved_keys: bool,
+    /// Whether the new policy may remove existing records.
+    pub confirmed: bool,
+}
+
 impl Admin {
     /// Creates a topic that keeps all its records.
     ///
@@ -50,47 +64,34 @@ impl Admin {
         ask!(self, request, Response::Topic(topic) => topic)
     }
 
-    /// Changes a topic's policy immediately; settings not in the change stay.
+    /// Changes a topic's policy, its partition count, or both.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, bad request.
+    /// [`Error::Refused`]: unknown topic, topic in use, confirmation required, bad request. Nothing has
+    /// changed then.
     pub async fn alter_topic(
         &self,
         topic: TopicName,
-        change: PolicyChange,
+        change: TopicChange,
     ) -> Result<TopicDescription, Error> {
-        let (partitions, accepts_moved_keys) = (None, false);
-        let request = Request::TopicAlter { topic, change, partitions, accepts_moved_keys };
-        ask!(self, request, Response::Topic(topic) => topic)
-    }
-
-    /// Adds partitions to a topic until it has this many. Later records of a key may then be in another partition than
-    /// earlier ones, so it is refused while a deployment keeps state or the order of keys, unless `accepts_moved_keys`.
-    /// Open producers use the new partitions once they are opened again.
-    ///
-    /// # Errors
-    /// [`Error::Refused`]: unknown topic, topic in use, bad request.
-    pub async fn add_partitions(
-        &self,
-        topic: TopicName,
-        partitions: u32,
-        accepts_moved_keys: bool,
-    ) -> Result<TopicDescription, Error> {
-        let (change, partitions) = (PolicyChange::default(), Some(partitions));
-        let request = Request::TopicAlter { topic, change, partitions, accepts_moved_keys };
+        let TopicChange { policy: change, partitions, accepts_moved_keys, confirmed } = change;
+        let request =
+            Request::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed };
         ask!(self, request, Response::Topic(topic) => topic)
     }
 
     /// Sets the secret with which a sender of webhooks signs what it sends to the topic over HTTP; None removes it.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, bad request.
+    /// [`Error::Refused`]: unknown topic, bad request; confirmation required if another secret is set
+    /// and the change is not `confirmed`.
     pub async fn set_webhook(
         &self,
         topic: TopicName,
         webhook: Option<(WebhookScheme, Secret)>,
+        confirmed: bool,
     ) -> Result<TopicDescription, Error> {
-        let request = Request::TopicWebhook { topic, webhook };
+        let request = Request::TopicWebhook { topic, webhook, confirmed };
         ask!(self, request, Response::Topic(topic) => topic)
     }
 

@@ -54,7 +54,9 @@ impl WebhookFlag {
         if text.is_empty() {
             bail!("the secret is empty; copy it from the sender's settings");
         }
-        Ok(Some((scheme, Secret::new(text.to_owned()))))
+        let secret = Secret::new(text.to_owned());
+        scheme.key(&secret)?;
+        Ok(Some((scheme, secret)))
     }
 }
 
