@@ -110,3 +110,19 @@ async fn a_read_only_console_changes_nothing_and_it_can_be_off() {
     let broker = start("off").await;
     http(&broker, "GET /", &[], b"").await.refused(404, "nothing is at this path");
 }
+
+#[tokio::test]
+async fn a_destructive_rollback_is_confirmed_on_a_second_page() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on old").await.ok();
+    broker.run("queue create q --on new").await.ok();
+    broker.produce("new", &["a"]).await;
+    let cookie = sign_in(&broker).await;
+    let headers =
+        [("cookie", cookie.as_str()), ("content-type", "application/x-www-form-urlencoded")];
+    let page = http(&broker, "POST /deployments/q/rollback", &headers, b"to=1").await;
+    assert!(page.body.contains("This will remove the source new"), "{page:?}");
+    assert_eq!(broker.describe("q").await.active_version, 2);
+    http(&broker, "POST /deployments/q/rollback", &headers, b"to=1&confirmed=true").await;
+    assert_eq!(broker.describe("q").await.active_version, 1);
+}

@@ -24,8 +24,7 @@ impl ConfirmFlag {
             Err(Error::Refused { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
             result => return Ok(result?),
         };
-        let consequence = text.rsplit_once("; ").map_or(&*text, |(consequence, _)| consequence);
-        let consequence = consequence.trim_start_matches("this would ");
+        let consequence = ErrorCode::consequence(&text);
         self.require(consequence)?;
         if self.yes {
             terminal::note(&format!("this will {consequence}"));

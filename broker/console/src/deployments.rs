@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::Path;
+use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
     BuiltIn, DeploymentDescription, DeploymentName, DeploymentStatus, LaneState, LogLevel,
     ModuleLogLine, VersionDescription, World,
 };
-use logmill_wire::Request;
+use logmill_wire::{ErrorCode, Request};
 use serde::Deserialize;
 
 use crate::broker::{Broker, Refusal, ask};
@@ -162,6 +163,8 @@ struct Change {
     to: String,
     #[serde(default)]
     skip_lost: bool,
+    #[serde(default)]
+    confirmed: bool,
     /// In MiB.
     #[serde(default)]
     memory: String,
@@ -184,8 +187,11 @@ async fn change(
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let request =
-                Request::ModuleRollback { name: name.clone(), to: Some(to), confirmed: false };
+            let request = Request::ModuleRollback {
+                name: name.clone(),
+                to: Some(to),
+                confirmed: change.confirmed,
+            };
             (request, format!("{name} runs version {to}."))
         }
         "limits" => {
@@ -202,8 +208,27 @@ async fn change(
         }
         _ => return Err(Refusal::bad(format!("{action:?} can't be done with a deployment"))),
     };
-    broker.ask(request).await?;
-    done(&format!("/deployments/{name}"), &text)
+    match broker.ask(request).await {
+        Err(Refusal { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
+            let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
+            render(&ConfirmRollback {
+                frame,
+                name,
+                to: change.to,
+                consequence: ErrorCode::consequence(&text),
+            })
+        }
+        result => result.and_then(|_| done(&format!("/deployments/{name}"), &text)),
+    }
+}
+
+#[derive(Template)]
+#[template(path = "confirm_rollback.html")]
+struct ConfirmRollback<'a> {
+    frame: Frame,
+    name: DeploymentName,
+    to: String,
+    consequence: &'a str,
 }
 
 /// The class of a log line's tag.

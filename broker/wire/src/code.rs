@@ -150,6 +150,14 @@ codes! {
     ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
 }
 
+impl ErrorCode {
+    /// The side effect in the text of a [`ConfirmationRequired`](Self::ConfirmationRequired), as a verb
+    /// phrase for a prompt.
+    pub fn consequence(text: &str) -> &str {
+        text.rsplit_once("; ").map_or(text, |(effect, _)| effect).trim_start_matches("this would ")
+    }
+}
+
 impl fmt::Display for ErrorCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

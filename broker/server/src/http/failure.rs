@@ -102,6 +102,7 @@ fn status_of(code: ErrorCode) -> StatusCode {
         E::TopicExists | E::TopicInUse | E::EndMoved | E::TopicReplaced | E::Duplicate => {
             StatusCode::CONFLICT
         }
+        E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         E::OffsetOutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
         E::RouterRefused | E::ModuleRefused | E::DeploymentRefused => {
