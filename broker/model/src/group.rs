@@ -73,6 +73,7 @@ pub struct GroupPartition {
 
 /// A member says what it reads, and asks what it may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GroupPoll {
     /// The group.
     pub group: GroupName,

@@ -7,6 +7,7 @@ use crate::{DeploymentName, TopicName, byte_string};
 
 /// Which of a deployment's state to read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct StateQuery {
     /// The deployment.
     pub name: DeploymentName,

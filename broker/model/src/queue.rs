@@ -17,6 +17,7 @@ use crate::{DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Ti
 
 /// Answers for records that a worker has, and a request for more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QueuePoll {
     /// The queue.
     pub queue: DeploymentName,

@@ -150,6 +150,7 @@ impl DeliverAt {
 
 /// A record to deliver later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ScheduleRequest {
     /// The topic that it will be produced to.
     pub topic: TopicName,
@@ -200,6 +201,7 @@ pub struct SchedulesPage {
 
 /// A record that the broker produces again and again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CronEntry {
     /// Its name.
     pub name: CronName,

@@ -37,6 +37,7 @@ pub struct TracedSource {
 
 /// Which decisions of a deployment to list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DecisionQuery {
     /// The deployment.
     pub name: DeploymentName,

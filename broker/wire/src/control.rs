@@ -13,7 +13,7 @@ use crate::Response;
 
 /// A control request: `{"op": …}` and the fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op")]
+#[serde(tag = "op", deny_unknown_fields)]
 pub enum Request {
     /// Creates a topic. Answered by [`Response::Topic`].
     #[serde(rename = "topic.create")]

@@ -588,3 +588,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn unknown_request_parameters_are_rejected() {
+    #[derive(Serialize)]
+    struct Misspelled<'a> {
+        #[serde(flatten)]
+        request: &'a Request,
+        dryrun: bool,
+    }
+    for request in
+        &[alter(PolicyChange::default()), Request::ModuleState(StateQuery::all(name("m")))]
+    {
+        assert!(
+            Request::from_bytes(&cbor(&Misspelled { request, dryrun: true })).is_err(),
+            "{request:?}"
+        );
+    }
+}
