@@ -87,6 +87,11 @@ impl Header {
         self.role == HeaderRole::Native && self.name == name
     }
 
+    /// Whether it is the `ttl` control with a value that is not a duration. Older brokers stored those.
+    pub fn is_invalid_ttl(&self) -> bool {
+        self.is_control(TTL_HEADER) && expiry::parse(&self.value).is_none()
+    }
+
     /// Whether only the broker may set it.
     pub fn is_reserved(&self) -> bool {
         self.role == HeaderRole::Native && is_reserved(&self.name)

@@ -73,9 +73,14 @@ pub(crate) fn outputs(list: Vec<types::Output>, bytes_max: u64) -> Result<Vec<Ou
 
 /// Gives copied headers the role that they have in the input, since a guest sees only names and values.
 pub(crate) fn restore_roles(outputs: &mut [Output], input: &Record) {
-    let data = input.headers.iter().filter(|header| header.role != HeaderRole::Native);
-    let roles: HashMap<_, _> =
-        data.map(|header| ((header.name.as_str(), &header.value), header.role)).collect();
+    let mut roles = HashMap::new();
+    for header in &input.headers {
+        // It had no effect in the input, so copying it is not the module's mistake.
+        let role = if header.is_invalid_ttl() { HeaderRole::Data } else { header.role };
+        if role != HeaderRole::Native {
+            roles.insert((header.name.as_str(), &header.value), role);
+        }
+    }
     if roles.is_empty() {
         return;
     }

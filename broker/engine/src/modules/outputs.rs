@@ -102,6 +102,10 @@ impl Grants {
                 let deliver_at = take_delay(index, &mut headers, now)?;
                 let record = Record { key, value, headers, create_ts: now };
                 check(index, &record)?;
+                if record.headers.iter().any(Header::is_invalid_ttl) {
+                    let what = "has a bad ttl header; use milliseconds or a duration such as 30s";
+                    return Err(invalid(index, what.to_owned()));
+                }
                 Ok(RecordWrite { topic, record, hops, deliver_at })
             })
             .collect()
@@ -388,6 +392,8 @@ mod tests {
         assert_eq!(reason(&grants, reserved), Some(FailureReason::InvalidOutput));
         let large = Output { value: Some(vec![0; 2 << 20].into()), ..Output::default() };
         assert_eq!(reason(&grants, large), Some(FailureReason::InvalidOutput));
+        let ttl = Output { headers: vec![Header::new("ttl", "soon")], ..Output::default() };
+        assert_eq!(reason(&grants, ttl), Some(FailureReason::InvalidOutput));
         let many = Output { headers: vec![Header::new("h", ""); 1025], ..Output::default() };
         assert_eq!(reason(&grants, many), Some(FailureReason::InvalidOutput));
     }
