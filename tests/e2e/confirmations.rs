@@ -1,8 +1,9 @@
 //! Destructive side effects are stated, and the broker requires their confirmation.
 
 use logmill_client::{ErrorCode, StartPosition, World};
-use logmill_model::{DeployRequest, DeploymentStatus, ResetRequest};
-use logmill_tests::{Broker, Receiver, Reply, guest};
+use logmill_model::{DeployRequest, DeploymentStatus, LaneState, ResetRequest};
+use logmill_tests::{Broker, Receiver, Reply, guest, sqs};
+use serde_json::json;
 
 use crate::PROGRAM;
 
@@ -119,4 +120,18 @@ async fn replacing_a_webhook_secret_needs_confirmation() {
     set("b", "").await.refused(2, "discard the webhook secret");
     broker.run("topic alter t --webhook-secret off").await.refused(2, "discard the webhook secret");
     set("b", "--yes").await.ok();
+}
+
+#[tokio::test]
+async fn receiving_through_sqs_skips_lost_records_only_on_topics_that_sqs_created() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create native --on native").await.ok();
+    sqs(&broker, "CreateQueue", &json!({"QueueName": "own"})).await;
+    for (queue, stays_halted) in [("native", true), ("own", false)] {
+        broker.produce(queue, &["a"]).await;
+        broker.run(&format!("topic alter {queue} --retention-time 1ms --yes")).await.ok();
+        broker.described(queue, |queue| queue.lanes[0].state == LaneState::Lost).await;
+        sqs(&broker, "ReceiveMessage", &json!({"QueueUrl": queue})).await;
+        assert_eq!(broker.describe(queue).await.lanes[0].state == LaneState::Lost, stays_halted);
+    }
 }

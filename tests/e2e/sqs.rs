@@ -61,7 +61,12 @@ async fn a_queue_that_was_refused_or_deleted_leaves_nothing_to_the_next_of_its_n
 async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_more() {
     let config = Some("retention_interval_ms = 20".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
-    broker.run("queue create mails --on mails").await.ok();
+    assert_eq!(
+        logmill_tests::sqs(&broker, "CreateQueue", &serde_json::json!({"QueueName": "mails"}))
+            .await
+            .status,
+        200
+    );
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
     broker.run("topic alter mails --retention-time 1ms --yes").await.ok();

@@ -45,8 +45,8 @@ pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Message
         let described = engine.describe_deployment(&queue.name);
         described.is_ok_and(|it| it.state == DeploymentStatus::Paused)
     };
-    if engine.has_lost_lanes(&queue.name) && !is_paused() {
-        // Messages that were never received are older than the queue keeps them.
+    // SQS drops messages after MessageRetentionPeriod. On other topics, an operator must accept the loss.
+    if queue.attributes.has_own_topic() && engine.has_lost_lanes(&queue.name) && !is_paused() {
         engine.resume_skipping_lost(&queue.name).await?;
     }
     let poll = QueuePoll {
