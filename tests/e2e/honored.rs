@@ -126,3 +126,20 @@ async fn a_fifo_queue_removes_exactly_the_duplicates() {
     assert_eq!(broker.values("q.fifo").await, ["c", "b/c"]);
     assert_eq!(ids[0], ids[2]);
 }
+
+#[tokio::test]
+async fn a_retried_receive_returns_the_same_messages_until_they_are_deleted() {
+    let broker = Broker::start(PROGRAM).await;
+    let call =
+        async |operation, body| sqs(&broker, operation, &body).await.json::<Value>(200).remove(0);
+    call("CreateQueue", json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}})).await;
+    broker.run("produce q.fifo v --key group").await.ok();
+    let receive =
+        |id| call("ReceiveMessage", json!({"QueueUrl": "q.fifo", "ReceiveRequestAttemptId": id}));
+    let first = receive("a").await;
+    assert_eq!(receive("a").await, first);
+    assert_eq!(receive("b").await, json!({}));
+    let handle = &first["Messages"][0]["ReceiptHandle"];
+    call("DeleteMessage", json!({"QueueUrl": "q.fifo", "ReceiptHandle": handle})).await;
+    assert_eq!(receive("a").await, json!({}));
+}

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
+use crate::attempts::Attempts;
 use crate::requests::moves::Moves;
 use crate::requests::{moves, queues, receive, send, settle, tags};
 use crate::settings::{ACCOUNT, Queue, name_of};
@@ -33,10 +34,11 @@ pub struct Caller {
     pub region: String,
 }
 
-/// Answers requests. It has the message move tasks; everything else is in the engine.
+/// Answers requests. It has the move tasks and recent receive attempts; everything else is in the engine.
 #[derive(Default)]
 pub struct Api {
     moves: Arc<Moves>,
+    attempts: parking_lot::Mutex<Attempts>,
     /// Locked while a queue is changed, since that replaces all its attributes.
     changes: Mutex<()>,
 }
@@ -61,7 +63,7 @@ impl Api {
         match operation {
             "SendMessage" => json(&send::one(caller, parse(body)?).await?),
             "SendMessageBatch" => json(&send::batch(caller, parse(body)?).await?),
-            "ReceiveMessage" => json(&receive::receive(caller, parse(body)?).await?),
+            "ReceiveMessage" => receive::receive(&self.attempts, caller, parse(body)?).await,
             "DeleteMessage" => done(settle::delete(caller, parse(body)?).await),
             "DeleteMessageBatch" => json(&settle::delete_batch(caller, parse(body)?).await?),
             "ChangeMessageVisibility" => done(settle::change(caller, parse(body)?).await),
@@ -119,7 +121,7 @@ fn separators(json: &[u8]) -> usize {
     count
 }
 
-fn json(answer: &impl Serialize) -> Result<Vec<u8>, Error> {
+pub(crate) fn json(answer: &impl Serialize) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(answer).map_err(|error| Error::new(Kind::Internal, error.to_string()))
 }
 

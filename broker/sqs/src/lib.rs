@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 mod api;
+mod attempts;
 mod attributes;
 mod checksum;
 mod error;

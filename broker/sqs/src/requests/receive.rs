@@ -1,11 +1,13 @@
 //! `ReceiveMessage`.
 
-use logmill_model::{Answer, DeploymentStatus, QueuePoll, Right};
+use logmill_model::{Answer, AnswerOutcome, DeploymentStatus, QueuePoll, Right};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::send::identity;
 use crate::Error;
-use crate::api::Caller;
+use crate::api::{Caller, json};
+use crate::attempts::{Attempt, Attempts};
 use crate::messages::{Message, MessageIds, Received, Wanted};
 
 #[derive(Debug, Default, Deserialize)]
@@ -15,23 +17,30 @@ pub(crate) struct Receive {
     max_number_of_messages: Option<i64>,
     visibility_timeout: Option<i64>,
     wait_time_seconds: Option<i64>,
+    receive_request_attempt_id: Option<String>,
     #[serde(flatten)]
     wanted: Wanted,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Messages {
+struct Messages {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     messages: Vec<Message>,
 }
 
-pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Messages, Error> {
+/// Returns the encoded response.
+pub(crate) async fn receive(
+    attempts: &Mutex<Attempts>,
+    caller: &Caller,
+    request: Receive,
+) -> Result<Vec<u8>, Error> {
     let Receive {
         queue_url,
         max_number_of_messages,
         visibility_timeout,
         wait_time_seconds,
+        receive_request_attempt_id,
         wanted,
     } = request;
     let (engine, queue) = caller.queue(&queue_url, Right::Consume)?;
@@ -41,6 +50,26 @@ pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Message
     let wait = number("WaitTimeSeconds", wait, 0, 20)?;
     let visibility = visibility_timeout.unwrap_or_else(|| default("VisibilityTimeout"));
     let visibility = number("VisibilityTimeout", visibility, 0, 43_200)?;
+    // SQS applies it to FIFO queues only.
+    let attempt_id = receive_request_attempt_id.filter(|_| queue.is_fifo());
+    if let Some(id) = attempt_id.as_ref().filter(|id| !(1..=128).contains(&id.len())) {
+        return Err(Error::parameter("ReceiveRequestAttemptId", id, "use 1 to 128 characters"));
+    }
+    let key = attempt_id.filter(|_| visibility > 0).map(|id| (queue.name.clone(), id));
+    if let Some(earlier) = key.as_ref().and_then(|key| attempts.lock().get(key, engine.now())) {
+        let extend = |lease| (lease, Answer::Extend { lease_ms: visibility * 1000 });
+        let answers = earlier.leases.into_iter().map(extend).collect();
+        let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue.name.clone()) };
+        if engine
+            .poll_queue(poll)
+            .await?
+            .outcomes
+            .iter()
+            .all(|outcome| *outcome == AnswerOutcome::Done)
+        {
+            return Ok(earlier.response);
+        }
+    }
     let is_paused = || {
         let described = engine.describe_deployment(&queue.name);
         described.is_ok_and(|it| it.state == DeploymentStatus::Paused)
@@ -67,7 +96,13 @@ pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Message
         received
             .message(&polled.topic, (lease.to_string(), record), &wanted, |it| identity(engine, it))
     });
-    let messages = Messages { messages: messages.collect() };
+    let response = json(&Messages { messages: messages.collect() })?;
+    if let Some(key) = key.filter(|_| !polled.records.is_empty()) {
+        let leases = polled.records.iter().map(|(lease, _)| *lease).collect();
+        attempts
+            .lock()
+            .insert(key, Attempt { received_ts: engine.now(), leases, response: response.clone() });
+    }
     if visibility == 0 && !polled.records.is_empty() {
         // Others may have them at once.
         let retry =
@@ -75,7 +110,7 @@ pub(crate) async fn receive(caller: &Caller, request: Receive) -> Result<Message
         let answers = polled.records.iter().map(|(lease, _)| (*lease, retry.clone())).collect();
         engine.poll_queue(QueuePoll { max: 0, answers, ..QueuePoll::new(queue.name) }).await?;
     }
-    Ok(messages)
+    Ok(response)
 }
 
 /// A number in its range.
