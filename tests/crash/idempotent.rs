@@ -10,7 +10,7 @@ use logmill_tests::ledger::{self, Fate, Ledger, Sent};
 use logmill_tests::{Broker, DataDir, RawConnection, RawStream, Rng, encoded, rounds};
 use logmill_wire::{
     Accepts, Ack, Append, AppendBatch, ErrorCode, Frame, Message as _, ProduceOpen, Request,
-    Response, StreamKind,
+    Response, StreamKind, ops,
 };
 
 use crate::PROGRAM;
@@ -54,7 +54,8 @@ async fn connect(broker: &Broker) -> RawConnection {
 }
 
 async fn register(broker: &Broker, name: &str) -> ProducerIdentity {
-    let request = Request::ProducerRegister { name: Some(name.parse().unwrap()) };
+    let request =
+        Request::ProducerRegister(ops::ProducerRegister { name: Some(name.parse().unwrap()) });
     let frame = Frame::Open(StreamKind::Control, request.to_bytes().unwrap());
     let connection = connect(broker).await;
     let Some(Frame::Reply(bytes)) = connection.open(&frame).await.next(Accepts::REPLY).await else {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use logmill_client::{Offset, StartPosition, SubscribeOptions, World};
 use logmill_model::RecordBatch;
 use logmill_wire::{
-    Accepts, Frame, Message, Produce, ProduceOpen, Request, StreamKind, SubscribeOpen, Upload,
+    Accepts, Frame, Message, Produce, ProduceOpen, Request, StreamKind, SubscribeOpen, Upload, ops,
 };
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -293,7 +293,8 @@ async fn unfinished(raw: Arc<RawConnection>, bytes: usize) -> JoinSet<()> {
 }
 
 async fn unread_answers(raw: Arc<RawConnection>) -> Vec<RawStream> {
-    let frame = Frame::Open(StreamKind::Control, Request::TopicLs.to_bytes().unwrap());
+    let frame =
+        Frame::Open(StreamKind::Control, Request::TopicLs(ops::TopicLs).to_bytes().unwrap());
     let mut streams = Vec::new();
     for _ in 0..250 {
         streams.push(raw.open(&frame).await);

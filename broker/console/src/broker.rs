@@ -8,15 +8,18 @@ use bytes::Bytes;
 use logmill_model::{
     DeadLetterEdit, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::{Control, Request, Response, Sharded};
 
 use crate::{Event, History};
 
 /// A broker, with the rights of who is signed in.
 #[async_trait]
 pub trait Broker: Send + Sync {
-    /// Answers a request as it answers clients.
-    async fn ask(&self, request: Request) -> Result<Response, Refusal>;
+    /// Runs a request on the shard that owns its resource.
+    async fn dispatch(&self, request: Request) -> Result<Response, Refusal>;
+
+    /// Runs a request on each local shard, of which there is at least one.
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal>;
 
     /// Reads records of a partition from a position on. Doesn't wait for new ones.
     async fn read(
@@ -109,13 +112,29 @@ pub struct ReadRecord {
     pub record: Record,
 }
 
-/// Asks a broker, and returns the value of the expected answer.
-macro_rules! ask {
-    ($broker:expr, $request:expr, $answer:ident) => {
-        match $broker.ask($request).await? {
-            logmill_wire::Response::$answer(answer) => answer,
-            _ => unreachable!("each request has one kind of answer"),
+impl dyn Broker + '_ {
+    /// Runs an operation on the shard that owns its resource.
+    pub(crate) async fn call<O: Control>(&self, operation: O) -> Result<O::Response, Refusal> {
+        typed(self.dispatch(operation.into()).await?)
+    }
+
+    /// Runs an operation on all local shards, and merges the responses.
+    pub(crate) async fn call_all<O: Control + Sharded>(
+        &self,
+        operation: O,
+    ) -> Result<O::Response, Refusal> {
+        let mut responses = self.broadcast(operation.clone().into()).await?.into_iter();
+        let mut all = typed(responses.next().unwrap_or(Response::Done))?;
+        for response in responses {
+            operation.merge(&mut all, typed(response)?);
         }
-    };
+        Ok(all)
+    }
 }
-pub(crate) use ask;
+
+fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, Refusal> {
+    response.try_into().map_err(|_| Refusal {
+        status: StatusCode::INTERNAL_SERVER_ERROR,
+        text: "the response does not match the request".to_owned(),
+    })
+}

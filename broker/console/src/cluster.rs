@@ -6,9 +6,9 @@ use askama::Template;
 use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_model::{BrokerStatus, ClusterDescription};
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
-use crate::broker::{Broker, ask};
+use crate::broker::Broker;
 use crate::frame::{Frame, Page, render};
 
 pub(crate) fn routes() -> Router {
@@ -25,10 +25,7 @@ struct Show {
 }
 
 async fn show(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let status = *ask!(broker, Request::Status, Status);
-    let cluster = match broker.ask(Request::ClusterStatus).await {
-        Ok(Response::Cluster(cluster)) => Some(cluster),
-        _ => None,
-    };
+    let status = broker.call_all(ops::Status).await?;
+    let cluster = broker.call(ops::ClusterStatus).await.ok();
     render(&Show { frame: Frame::new(&*broker, "/cluster", "Cluster"), status, cluster })
 }

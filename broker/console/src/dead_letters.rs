@@ -14,10 +14,10 @@ use logmill_model::{
     DeploymentDescription, DeploymentName, DeploymentStatus, ReplayDescription, ReplayId,
     ReplayRequest, ReplayState, StartPosition, Timestamp, World,
 };
-use logmill_wire::Request;
+use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal, ask};
+use crate::broker::{Broker, Refusal};
 use crate::frame::{Frame, Page, done, render};
 use crate::{History, deployments, form, text};
 use found::{DeadLetters, Entry, Group, mark};
@@ -42,7 +42,7 @@ struct List {
 }
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let mut all = ask!(broker, Request::ModuleLs, Deployments);
+    let mut all = broker.call_all(ops::ModuleLs).await?;
     all.retain(|it| it.open_dead_letters > 0);
     let deployments = all.iter().map(|it| deployments::Row::of(it, &History::default())).collect();
     render(&List { frame: Frame::new(&*broker, "/dead-letters", "Dead letters"), deployments })
@@ -96,7 +96,7 @@ struct Show {
 
 async fn deployment(broker: &dyn Broker, name: &str) -> Result<DeploymentDescription, Refusal> {
     let name: DeploymentName = name.parse()?;
-    Ok(*ask!(broker, Request::ModuleDescribe { name }, Deployment))
+    broker.call(ops::ModuleDescribe { name }).await
 }
 
 async fn show(
@@ -116,9 +116,7 @@ async fn show(
     let keys = entries.iter().map(|it| &it.key).collect::<HashSet<_>>().len() as u64;
     entries.truncate(ENTRIES_SHOWN);
     let replay = match form::parse::<ReplayId>("replay", &selected.replay)? {
-        Some(replay) => {
-            Some(*ask!(broker, Request::ReplayShow { replay, examples: false }, Replay))
-        }
+        Some(replay) => Some(broker.call(ops::ReplayShow { replay, examples: false }).await?),
         None => None,
     };
     let frame = Frame::new(&*broker, "/dead-letters", format!("Dead letters of {name}"));
@@ -148,7 +146,7 @@ async fn dry_run(
     let oldest = found.entries.iter().map(|it| it.cause.source_append_ts).min().flatten();
     let from = oldest.map_or(StartPosition::Earliest, StartPosition::Time);
     let request = ReplayRequest { failed: true, ..ReplayRequest::new(it.name, from) };
-    let replay = ask!(broker, Request::ReplayStart(request), Replay).replay;
+    let replay = broker.call(ops::ReplayStart(request)).await?.replay;
     let (reason, detail) = (text::encoded(reason), text::encoded(detail));
     let to = format!("/dead-letters/{name}?replay={replay}&reason={reason}&detail={detail}");
     done(&to, "Nothing is changed by this.")

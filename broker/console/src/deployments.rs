@@ -12,10 +12,10 @@ use logmill_model::{
     BuiltIn, DeploymentDescription, DeploymentName, DeploymentStatus, LaneState, LogLevel,
     ModuleLogLine, VersionDescription, World,
 };
-use logmill_wire::{ErrorCode, Request};
+use logmill_wire::{ErrorCode, ops};
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal, ask};
+use crate::broker::{Broker, Refusal};
 use crate::frame::{Frame, Page, done, render};
 use crate::{History, chart, form, text};
 
@@ -75,7 +75,7 @@ struct List {
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     let history = broker.history();
-    let deployments = ask!(broker, Request::ModuleLs, Deployments);
+    let deployments = broker.call_all(ops::ModuleLs).await?;
     let deployments = deployments.iter().map(|it| Row::of(it, &history)).collect();
     render(&List { frame: Frame::new(&*broker, "/deployments", "Deployments"), deployments })
 }
@@ -99,15 +99,14 @@ struct Show {
 
 async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
     let name: DeploymentName = name.parse()?;
-    let mut it = *ask!(broker, Request::ModuleDescribe { name: name.clone() }, Deployment);
-    let versions = ask!(broker, Request::ModuleVersions { name: name.clone() }, Versions);
+    let mut it = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
+    let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let (after, max, wait_ms) = (None, LOG_LINES, 0);
-    let log =
-        match broker.ask(Request::ModuleLogs { name: name.clone(), after, max, wait_ms }).await {
-            Ok(logmill_wire::Response::Log(lines)) => lines,
-            // One that never ran has none.
-            _ => Vec::new(),
-        };
+    // One that never ran has none.
+    let log = broker
+        .call(ops::ModuleLogs { name: name.clone(), after, max, wait_ms })
+        .await
+        .unwrap_or_default();
     let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
     let history = broker.history();
     let row = Row::of(&it, &history);
@@ -180,35 +179,40 @@ async fn change(
 ) -> Page {
     let name: DeploymentName = name.parse()?;
     let (request, text) = match action.as_str() {
-        "pause" => (Request::ModulePause { name: name.clone() }, format!("{name} is paused.")),
+        "pause" => (ops::ModulePause { name: name.clone() }.into(), format!("{name} is paused.")),
         "resume" => {
             let skip_lost = change.skip_lost;
-            (Request::ModuleResume { name: name.clone(), skip_lost }, format!("{name} continues."))
+            (
+                ops::ModuleResume { name: name.clone(), skip_lost }.into(),
+                format!("{name} continues."),
+            )
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let request = Request::ModuleRollback {
+            let request = ops::ModuleRollback {
                 name: name.clone(),
                 to: Some(to),
                 confirmed: change.confirmed,
-            };
+            }
+            .into();
             (request, format!("{name} runs version {to}."))
         }
         "limits" => {
             let memory = form::parse::<u64>("memory", &change.memory)?;
             let memory_bytes = memory.map(|mib| mib.saturating_mul(1 << 20));
             let deadline_ms = form::parse("time limit", &change.deadline)?;
-            let request = Request::ModuleLimits {
+            let request = ops::ModuleLimits {
                 name: name.clone(),
                 memory_bytes,
                 deadline_ms,
                 max_state_bytes: None,
-            };
+            }
+            .into();
             (request, format!("The limits of {name} are changed."))
         }
         _ => return Err(Refusal::bad(format!("{action:?} can't be done with a deployment"))),
     };
-    match broker.ask(request).await {
+    match broker.dispatch(request).await {
         Err(Refusal { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
             let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
             render(&ConfirmRollback {

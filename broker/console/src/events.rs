@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use logmill_model::{Offset, ReplayMode, ReplayState, Timestamp};
-use logmill_wire::Request;
+use logmill_wire::{Request, ops};
 
 use crate::text::counted;
 
@@ -53,40 +53,58 @@ impl Events {
 pub fn describe(request: &Request) -> Option<String> {
     use Request as R;
     Some(match request {
-        R::TopicCreate { topic, .. } => format!("topic {topic} created"),
-        R::TopicAlter { topic, .. } => format!("topic {topic} altered"),
-        R::TopicWebhook { topic, .. } => format!("webhook secret of topic {topic} set"),
-        R::TopicDelete { topic } => format!("topic {topic} deleted"),
-        R::TopicMove { topic, shard, .. } => format!("topic {topic} is moved to shard {shard}"),
-        R::ClockAccept => "system clock accepted".to_owned(),
-        R::Backup { to } => format!("backup written to {to}"),
-        R::ModuleDeploy(it) => format!("{} deployed", it.name),
-        R::ModulePause { name } => format!("{name} paused"),
-        R::ModuleResume { name, skip_lost: false } => format!("{name} resumed"),
-        R::ModuleResume { name, .. } => format!("{name} resumed, without the records it had lost"),
-        R::ModuleRollback { name, to: Some(to), .. } => format!("{name} switched to version {to}"),
-        R::ModuleRollback { name, to: None, .. } => format!("{name} rolled back"),
-        R::ModuleLimits { name, .. } => format!("limits of {name} changed"),
-        R::ModuleReset(reset) => format!("{} reset to {}", reset.name, reset.to),
-        R::ModuleDelete { name } => format!("{name} deleted"),
-        R::ReplayStart(it) if it.mode != ReplayMode::DryRun => {
+        R::TopicCreate(ops::TopicCreate { topic, .. }) => format!("topic {topic} created"),
+        R::TopicAlter(ops::TopicAlter { topic, .. }) => format!("topic {topic} altered"),
+        R::TopicWebhook(ops::TopicWebhook { topic, .. }) => {
+            format!("webhook secret of topic {topic} set")
+        }
+        R::TopicDelete(ops::TopicDelete { topic }) => format!("topic {topic} deleted"),
+        R::TopicMove(ops::TopicMove { topic, shard, .. }) => {
+            format!("topic {topic} is moved to shard {shard}")
+        }
+        R::ClockAccept(ops::ClockAccept) => "system clock accepted".to_owned(),
+        R::Backup(ops::Backup { to }) => format!("backup written to {to}"),
+        R::ModuleDeploy(ops::ModuleDeploy(it)) => format!("{} deployed", it.name),
+        R::ModulePause(ops::ModulePause { name }) => format!("{name} paused"),
+        R::ModuleResume(ops::ModuleResume { name, skip_lost: false }) => format!("{name} resumed"),
+        R::ModuleResume(ops::ModuleResume { name, .. }) => {
+            format!("{name} resumed, without the records it had lost")
+        }
+        R::ModuleRollback(ops::ModuleRollback { name, to: Some(to), .. }) => {
+            format!("{name} switched to version {to}")
+        }
+        R::ModuleRollback(ops::ModuleRollback { name, to: None, .. }) => {
+            format!("{name} rolled back")
+        }
+        R::ModuleLimits(ops::ModuleLimits { name, .. }) => format!("limits of {name} changed"),
+        R::ModuleReset(ops::ModuleReset(reset)) => format!("{} reset to {}", reset.name, reset.to),
+        R::ModuleDelete(ops::ModuleDelete { name }) => format!("{name} deleted"),
+        R::ReplayStart(ops::ReplayStart(it)) if it.mode != ReplayMode::DryRun => {
             format!("{} replay of {} started", it.mode, it.name)
         }
-        R::ReplaySet { replay, state: ReplayState::Running } => format!("replay {replay} resumed"),
-        R::ReplaySet { replay, state } => format!("replay {replay} {state}"),
-        R::GroupReset(it) if !it.dry_run => format!("group {} reset to {}", it.group, it.to),
-        R::GroupDelete { group } => format!("group {group} deleted"),
-        R::TokenCreate { name, .. } => format!("token {name} created"),
-        R::TokenRevoke { name } => format!("token {name} revoked"),
-        R::ScheduleCancel { id } => format!("delayed record {id} canceled"),
-        R::CronCreate(it) => format!("cron entry {} created", it.name),
-        R::CronDelete { name } => format!("cron entry {name} deleted"),
-        R::WebhookCreate(it) => format!("webhook {} created", it.name),
-        R::WebhookRotate { name } => format!("secret of webhook {name} replaced"),
-        R::DlqRedrive { name, offsets, dry_run: false, .. } => {
+        R::ReplaySet(ops::ReplaySet { replay, state: ReplayState::Running }) => {
+            format!("replay {replay} resumed")
+        }
+        R::ReplaySet(ops::ReplaySet { replay, state }) => format!("replay {replay} {state}"),
+        R::GroupReset(ops::GroupReset(it)) if !it.dry_run => {
+            format!("group {} reset to {}", it.group, it.to)
+        }
+        R::GroupDelete(ops::GroupDelete { group }) => format!("group {group} deleted"),
+        R::TokenCreate(ops::TokenCreate { name, .. }) => format!("token {name} created"),
+        R::TokenRevoke(ops::TokenRevoke { name }) => format!("token {name} revoked"),
+        R::ScheduleCancel(ops::ScheduleCancel { id }) => format!("delayed record {id} canceled"),
+        R::CronCreate(ops::CronCreate(it)) => format!("cron entry {} created", it.name),
+        R::CronDelete(ops::CronDelete { name }) => format!("cron entry {name} deleted"),
+        R::WebhookCreate(ops::WebhookCreate(it)) => format!("webhook {} created", it.name),
+        R::WebhookRotate(ops::WebhookRotate { name }) => {
+            format!("secret of webhook {name} replaced")
+        }
+        R::DlqRedrive(ops::DlqRedrive { name, offsets, dry_run: false, .. }) => {
             format!("{} of {name} redriven", dead_letters(offsets))
         }
-        R::DlqPurge { name, offsets, .. } => format!("{} of {name} purged", dead_letters(offsets)),
+        R::DlqPurge(ops::DlqPurge { name, offsets, .. }) => {
+            format!("{} of {name} purged", dead_letters(offsets))
+        }
         _ => return None,
     })
 }
@@ -117,16 +135,21 @@ mod tests {
 
     #[test]
     fn questions_are_no_events() {
-        assert_eq!(describe(&Request::Status), None);
+        assert_eq!(describe(&Request::Status(ops::Status)), None);
         let name = "t".parse().unwrap();
-        let redrive = |dry_run| Request::DlqRedrive {
-            name: "t".parse().unwrap(),
-            partition: 0,
-            offsets: vec![],
-            dry_run,
+        let redrive = |dry_run| {
+            Request::DlqRedrive(ops::DlqRedrive {
+                name: "t".parse().unwrap(),
+                partition: 0,
+                offsets: vec![],
+                dry_run,
+            })
         };
         assert_eq!(describe(&redrive(true)), None);
         assert!(describe(&redrive(false)).is_some());
-        assert_eq!(describe(&Request::TopicDelete { topic: name }).unwrap(), "topic t deleted");
+        assert_eq!(
+            describe(&Request::TopicDelete(ops::TopicDelete { topic: name })).unwrap(),
+            "topic t deleted"
+        );
     }
 }

@@ -7,10 +7,10 @@ use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
 use logmill_model::{GroupDescription, GroupName, GroupReset, StartPosition, World};
-use logmill_wire::Request;
+use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, ask};
+use crate::broker::Broker;
 use crate::frame::{Frame, Page, done, render};
 use crate::{deployments, form, text};
 
@@ -30,8 +30,8 @@ struct List {
 }
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let groups = ask!(broker, Request::GroupLs, Groups);
-    let mut queues = ask!(broker, Request::ModuleLs, Deployments);
+    let groups = broker.call(ops::GroupLs).await?;
+    let mut queues = broker.call_all(ops::ModuleLs).await?;
     queues.retain(|it| it.world == World::Queue);
     let history = broker.history();
     let deployments = queues.iter().map(|it| deployments::Row::of(it, &history)).collect();
@@ -55,7 +55,7 @@ struct Show {
 
 async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
     let group: GroupName = name.parse()?;
-    let mut it = ask!(broker, Request::GroupDescribe { group }, Group);
+    let mut it = broker.call(ops::GroupDescribe { group }).await?;
     let all = it.partitions.len();
     it.partitions.sort_by_key(|partition| std::cmp::Reverse(partition.lag));
     it.partitions.truncate(PARTITIONS_SHOWN);
@@ -77,7 +77,7 @@ async fn reset(
         (name.parse()?, form::required::<StartPosition>("position", &reset.to)?);
     let reset =
         GroupReset { group, topic: reset.topic.parse()?, partition: None, to, dry_run: false };
-    let moved = ask!(broker, Request::GroupReset(reset), MovedOffsets);
+    let moved = broker.call(ops::GroupReset(reset)).await?;
     let moved = text::counted(&(moved.len() as u64), "partition");
     done(
         &format!("/groups/{}", text::encoded(&name)),

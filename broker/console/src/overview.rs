@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_model::{BrokerStatus, Problem, ProblemKind, Timestamp};
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::broker::Broker;
 use crate::frame::{Frame, Page, render};
@@ -88,14 +88,13 @@ impl Disk {
 }
 
 async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let status = match broker.ask(Request::Status).await {
-        Ok(Response::Status(status)) => status,
+    let status = match broker.call_all(ops::Status).await {
+        Ok(status) => status,
         // A token for some topics alone.
         Err(refusal) if refusal.status == StatusCode::FORBIDDEN => {
             return Ok(Redirect::to("/topics").into_response());
         }
         Err(refusal) => return Err(refusal),
-        Ok(_) => unreachable!("this request has one kind of answer"),
     };
     let (now, history) = (broker.now(), broker.history());
     let mut problems = one_of_each(status.problems());

@@ -8,9 +8,9 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_model::{Offset, StartPosition, TopicName, Trace, TracedAttempt, TracedVerdict};
-use logmill_wire::Request;
+use logmill_wire::ops;
 
-use crate::broker::{Broker, ReadRecord, Refusal, ask};
+use crate::broker::{Broker, ReadRecord, Refusal};
 use crate::frame::{Frame, Page, render};
 use crate::value;
 
@@ -60,7 +60,7 @@ async fn show(
 ) -> Page {
     let (topic, offset): (TopicName, _) = (topic.parse()?, Offset(offset));
     let it = read_one(&*broker, &topic, partition, offset).await?;
-    let trace = ask!(broker, Request::Trace { topic: topic.clone(), partition, offset }, Trace);
+    let trace = broker.call(ops::Trace { topic: topic.clone(), partition, offset }).await?;
     let mut consumers: Vec<Consumer> = Vec::new();
     for attempt in &trace.attempts {
         let name = attempt.deployment.as_str();

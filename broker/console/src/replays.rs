@@ -11,10 +11,10 @@ use logmill_model::{
     ReplayMode, ReplayOutcome, ReplayRequest, ReplayState, StartPosition, TopicName,
     VersionDescription, World,
 };
-use logmill_wire::Request;
+use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal, ask};
+use crate::broker::{Broker, Refusal};
 use crate::frame::{Frame, Page, done, render};
 use crate::{form, value};
 
@@ -65,9 +65,9 @@ impl List {
 }
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>, Query(new): Query<New>) -> Page {
-    let mut replays = ask!(broker, Request::ReplayLs, Replays);
+    let mut replays = broker.call_all(ops::ReplayLs).await?;
     replays.reverse();
-    let mut deployments = ask!(broker, Request::ModuleLs, Deployments);
+    let mut deployments = broker.call_all(ops::ModuleLs).await?;
     deployments.retain(|it| it.world == World::Consumer);
     let consumers: Vec<_> = deployments.into_iter().map(|it| it.name).collect();
     let name = match (form::parse::<DeploymentName>("deployment", &new.name)?, &consumers[..]) {
@@ -76,7 +76,7 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>, Query(new): Query<N
     };
     let chosen = match name {
         Some(name) => {
-            let versions = ask!(broker, Request::ModuleVersions { name: name.clone() }, Versions);
+            let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
             Some((name, versions))
         }
         None => None,
@@ -113,7 +113,7 @@ async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<Ne
         mode,
         ..ReplayRequest::new(form::required("deployment", &new.name)?, from)
     };
-    let replay = ask!(broker, Request::ReplayStart(request), Replay).replay;
+    let replay = broker.call(ops::ReplayStart(request)).await?.replay;
     done(&format!("/replays/{replay}"), &format!("Replay {replay} has started."))
 }
 
@@ -152,7 +152,7 @@ async fn show(
     Query(wanted): Query<Wanted>,
 ) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
-    let it = *ask!(broker, Request::ReplayShow { replay, examples: true }, Replay);
+    let it = broker.call(ops::ReplayShow { replay, examples: true }).await?;
     let change = wanted.change.and_then(|number| it.counts.changes.get(number));
     let is_wanted = |difference: &&ReplayDifference| {
         change.is_none_or(|change| {
@@ -162,8 +162,8 @@ async fn show(
     let mut left = it.examples.iter().filter(is_wanted).skip(wanted.skip);
     let differences = left.by_ref().take(DIFFERENCES_SHOWN).map(Difference::from).collect();
     let more = left.count();
-    let active = match broker.ask(Request::ModuleDescribe { name: it.name.clone() }).await {
-        Ok(logmill_wire::Response::Deployment(it)) => Some(it.active_version),
+    let active = match broker.call(ops::ModuleDescribe { name: it.name.clone() }).await {
+        Ok(it) => Some(it.active_version),
         _ => None,
     };
     let frame = Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", it.name));
@@ -181,7 +181,7 @@ async fn change(
         "cancel" => ReplayState::Canceled,
         _ => return Err(Refusal::bad(format!("{state:?} can't be done with a replay"))),
     };
-    broker.ask(Request::ReplaySet { replay, state }).await?;
+    broker.call(ops::ReplaySet { replay, state }).await?;
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
 }
 

@@ -12,7 +12,7 @@ use logmill_model::{
     DeadLetter, DeadLetterEdit, FailureReason, ModuleDigest, Offset, Record, RecordSource,
     StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::{Request, Response, ops};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -66,7 +66,7 @@ fn replay() -> Value {
 fn answer(request: &Request) -> Value {
     use Request as R;
     let (result, value) = match request {
-        R::Status => (
+        R::Status(ops::Status) => (
             "status",
             json!({
                 "version": "1", "cluster": "c", "epoch": 1, "uptime_ms": 5000, "journal_bytes": 7, "disk_free_bytes": 100,
@@ -74,11 +74,11 @@ fn answer(request: &Request) -> Value {
                 "topics": [topic("in")], "deployments": [deployment()],
             }),
         ),
-        R::TopicLs => ("topics", json!([topic("in")])),
-        R::TopicDescribe { topic: name } => ("topic", topic(name.as_str())),
-        R::ModuleLs => ("deployments", json!([deployment()])),
-        R::ModuleDescribe { .. } => ("deployment", deployment()),
-        R::ModuleVersions { .. } => (
+        R::TopicLs(ops::TopicLs) => ("topics", json!([topic("in")])),
+        R::TopicDescribe(ops::TopicDescribe { topic: name }) => ("topic", topic(name.as_str())),
+        R::ModuleLs(ops::ModuleLs) => ("deployments", json!([deployment()])),
+        R::ModuleDescribe(_) => ("deployment", deployment()),
+        R::ModuleVersions(_) => (
             "versions",
             json!([
                 {"version": 2, "digest": "0".repeat(64), "active": true, "created_ts": 5, "note": HOSTILE, "records": 1,
@@ -87,30 +87,28 @@ fn answer(request: &Request) -> Value {
                     "changed": []},
             ]),
         ),
-        R::ModuleLogs { .. } => (
+        R::ModuleLogs(_) => (
             "log",
             json!([{"sequence": 0, "ts": 1, "level": "warn", "topic": "in", "partition": 0, "offset": 1,
                 "attempt": 1, "text": HOSTILE}]),
         ),
-        R::DlqLs { .. } => (
+        R::DlqLs(_) => (
             "letters",
             json!({"letters": [{"offset": 0, "status": "open", "reason": "rejected",
                 "source": {"topic": "in", "partition": 0, "offset": 2}}]}),
         ),
-        R::DlqRedrive { .. } | R::DlqPurge { .. } => {
-            ("marked", json!({"marked": 1, "not_open": 0}))
-        }
-        R::Trace { .. } => (
+        R::DlqRedrive(_) | R::DlqPurge(_) => ("marked", json!({"marked": 1, "not_open": 0})),
+        R::Trace(_) => (
             "trace",
             json!({"sources": [], "waiting": [], "is_whole": true, "attempts": [
                 {"deployment": "triage", "version": 1, "attempt": 1, "verdict": "done", "ts": 1,
                     "outputs": [{"topic": "out", "partition": 0, "offset": 4}]}]}),
         ),
-        R::ReplayLs => ("replays", json!([replay()])),
-        R::ReplayStart(_) | R::ReplayShow { .. } => ("replay", replay()),
-        R::GroupLs => ("groups", json!([group()])),
-        R::GroupDescribe { .. } => ("group", group()),
-        R::ClusterStatus => (
+        R::ReplayLs(ops::ReplayLs) => ("replays", json!([replay()])),
+        R::ReplayStart(_) | R::ReplayShow(_) => ("replay", replay()),
+        R::GroupLs(ops::GroupLs) => ("groups", json!([group()])),
+        R::GroupDescribe(_) => ("group", group()),
+        R::ClusterStatus(ops::ClusterStatus) => (
             "cluster",
             json!({"cluster": "c", "brokers": [{"id": 1, "address": "a:1", "http": "a:2", "shards": [0]}]}),
         ),
@@ -130,7 +128,11 @@ fn group() -> Value {
 
 #[async_trait]
 impl Broker for FakeBroker {
-    async fn ask(&self, request: Request) -> Result<Response, Refusal> {
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal> {
+        Ok(vec![self.dispatch(request).await?])
+    }
+
+    async fn dispatch(&self, request: Request) -> Result<Response, Refusal> {
         let answer = answer(&request);
         self.asked.lock().unwrap().push(request);
         Ok(serde_json::from_value(answer).unwrap())

@@ -9,10 +9,10 @@ use axum::extract::{Path, Query};
 use axum::routing::get;
 use axum::{Extension, Form, Router};
 use logmill_model::{DeploymentDescription, Record, RecordSource, TopicDescription, TopicName};
-use logmill_wire::Request;
+use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, ask};
+use crate::broker::Broker;
 use crate::frame::{Frame, Page, done, render};
 pub(crate) use list::earlier_of_key;
 use list::{RecordList, Wanted};
@@ -29,7 +29,7 @@ struct List {
 }
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let topics = ask!(broker, Request::TopicLs, Topics);
+    let topics = broker.call_all(ops::TopicLs).await?;
     render(&List { frame: Frame::new(&*broker, "/topics", "Topics"), topics })
 }
 
@@ -56,13 +56,10 @@ async fn show(
     Query(wanted): Query<Wanted>,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
-    let topic = ask!(broker, Request::TopicDescribe { topic }, Topic);
+    let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
     // Without the right to see them, the page only lacks them.
-    let mut readers = match broker.ask(Request::ModuleLs).await {
-        Ok(logmill_wire::Response::Deployments(all)) => all,
-        _ => Vec::new(),
-    };
+    let mut readers = broker.call_all(ops::ModuleLs).await.unwrap_or_default();
     readers.retain(|it| it.sources.contains(&topic.name));
     let frame = Frame::new(&*broker, "/topics", topic.name.as_str());
     let size = size(&topic);

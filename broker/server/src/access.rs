@@ -4,7 +4,7 @@ use logmill_engine::{Engine, Grant, Principal};
 use logmill_model::{
     DeploymentName, GroupName, HttpOutput, ReplayDescription, Right, ScheduleId, TopicName, Trace,
 };
-use logmill_wire::{Fault, Request, Request as R};
+use logmill_wire::{Fault, Request, Request as R, ops};
 use tokio::time::{Instant, sleep};
 
 use crate::broker::Broker;
@@ -189,71 +189,104 @@ impl Access {
             return Ok(());
         }
         match request {
-            R::TopicCreate { topic, .. }
-            | R::TopicAlter { topic, .. }
-            | R::TopicWebhook { topic, .. }
-            | R::TopicMove { topic, .. }
-            | R::TopicDelete { topic } => self.require(Right::Admin, topic),
-            R::TopicDescribe { topic } if self.sees(topic) => Ok(()),
-            R::TopicDescribe { topic } | R::Trace { topic, .. } => {
+            R::TopicCreate(ops::TopicCreate { topic, .. })
+            | R::TopicAlter(ops::TopicAlter { topic, .. })
+            | R::TopicWebhook(ops::TopicWebhook { topic, .. })
+            | R::TopicMove(ops::TopicMove { topic, .. })
+            | R::TopicDelete(ops::TopicDelete { topic }) => self.require(Right::Admin, topic),
+            R::TopicDescribe(ops::TopicDescribe { topic }) if self.sees(topic) => Ok(()),
+            R::TopicDescribe(ops::TopicDescribe { topic }) | R::Trace(ops::Trace { topic, .. }) => {
                 self.require(Right::Consume, topic)
             }
             // Only what the client may know of is listed.
-            R::TopicLs | R::ModuleLs | R::ReplayLs | R::GroupLs => Ok(()),
-            R::ProducerRegister { name } => {
+            R::TopicLs(ops::TopicLs)
+            | R::ModuleLs(ops::ModuleLs)
+            | R::ReplayLs(ops::ReplayLs)
+            | R::GroupLs(ops::GroupLs) => Ok(()),
+            R::ProducerRegister(ops::ProducerRegister { name }) => {
                 self.require_some(Right::Produce)?;
                 // Registering a name fences its current holder.
                 let topics = name.as_ref().map(|name| engine.topics_of_producer(name)).transpose();
                 let topics = topics.map_err(|error| fault::of_engine(&error))?;
                 topics.iter().flatten().try_for_each(|topic| self.require(Right::Produce, topic))
             }
-            R::Status | R::ClusterStatus => self.require_everywhere(Right::Consume),
-            R::Backup { .. }
-            | R::ClockAccept
-            | R::TokenCreate { .. }
-            | R::TokenLs
-            | R::TokenRevoke { .. } => self.require_everywhere(Right::Admin),
+            R::Status(ops::Status) | R::ClusterStatus(ops::ClusterStatus) => {
+                self.require_everywhere(Right::Consume)
+            }
+            R::Backup(_)
+            | R::ClockAccept(ops::ClockAccept)
+            | R::TokenCreate(_)
+            | R::TokenLs(ops::TokenLs)
+            | R::TokenRevoke(_) => self.require_everywhere(Right::Admin),
             // For these, and for rollbacks and new replays, the engine also authorizes the resolved settings.
-            R::WebhookCreate(webhook) => self.require_deploy(&webhook.on),
-            R::ModuleDeploy(deploy) => self.require_deploy(&engine.topics_of(&deploy.name)),
-            R::ReplayShow { replay, .. } | R::ReplaySet { replay, .. } => engine
+            R::WebhookCreate(ops::WebhookCreate(webhook)) => self.require_deploy(&webhook.on),
+            R::ModuleDeploy(ops::ModuleDeploy(deploy)) => {
+                self.require_deploy(&engine.topics_of(&deploy.name))
+            }
+            R::ReplayShow(ops::ReplayShow { replay, .. })
+            | R::ReplaySet(ops::ReplaySet { replay, .. }) => engine
                 .authorize_replay(&self.principal(), *replay)
                 .map_err(|error| fault::of_engine(&error)),
-            R::GroupPoll(poll) => self.check_group(engine, &poll.group, &poll.topics),
-            R::GroupCommit { group, offsets, .. } => self.check_group(
+            R::GroupPoll(ops::GroupPoll(poll)) => {
+                self.check_group(engine, &poll.group, &poll.topics)
+            }
+            R::GroupCommit(ops::GroupCommit { group, offsets, .. }) => self.check_group(
                 engine,
                 group,
                 offsets.iter().map(|(partition, _)| &partition.topic),
             ),
-            R::GroupReset(reset) => self.check_group(engine, &reset.group, [&reset.topic]),
-            R::GroupLeave { group, .. } => self.check_group(engine, group, []),
-            R::GroupDescribe { group } | R::GroupDelete { group } => {
+            R::GroupReset(ops::GroupReset(reset)) => {
+                self.check_group(engine, &reset.group, [&reset.topic])
+            }
+            R::GroupLeave(ops::GroupLeave { group, .. }) => self.check_group(engine, group, []),
+            R::GroupDescribe(ops::GroupDescribe { group })
+            | R::GroupDelete(ops::GroupDelete { group }) => {
                 self.check_group(engine, group, &engine.topics_of_group(group))
             }
-            R::QueuePoll(poll) => self.require_consume(&engine.topics_of(&poll.queue)),
-            R::ScheduleLs { .. } | R::CronLs => Ok(()),
-            R::ScheduleCreate(it) => self.require(Right::Produce, &it.topic),
-            R::ScheduleDescribe { id } => self.check_schedule(engine, *id, Right::Consume),
-            R::ScheduleCancel { id } => self.check_schedule(engine, *id, Right::Produce),
-            R::CronCreate(entry) => self.require_deploy([&entry.topic]),
-            R::CronDelete { name } => self.require_deploy(&engine.topic_of_cron(name)),
-            R::ReplayStart(replay) => self.require_deploy(&engine.topics_of(&replay.name)),
-            R::ModuleReset(reset) => self.require_deploy(&engine.topics_with_dlq(&reset.name)),
-            R::TraceOf(query) => self.require_deploy(&engine.topics_of_all_versions(&query.name)),
-            R::ModuleVersions { name }
-            | R::ModuleDiff { name, .. }
-            | R::ModuleLogs { name, .. } => {
+            R::QueuePoll(ops::QueuePoll(poll)) => {
+                self.require_consume(&engine.topics_of(&poll.queue))
+            }
+            R::ScheduleLs(_) | R::CronLs(ops::CronLs) => Ok(()),
+            R::ScheduleCreate(ops::ScheduleCreate(it)) => self.require(Right::Produce, &it.topic),
+            R::ScheduleDescribe(ops::ScheduleDescribe { id }) => {
+                self.check_schedule(engine, *id, Right::Consume)
+            }
+            R::ScheduleCancel(ops::ScheduleCancel { id }) => {
+                self.check_schedule(engine, *id, Right::Produce)
+            }
+            R::CronCreate(ops::CronCreate(entry)) => self.require_deploy([&entry.topic]),
+            R::CronDelete(ops::CronDelete { name }) => {
+                self.require_deploy(&engine.topic_of_cron(name))
+            }
+            R::ReplayStart(ops::ReplayStart(replay)) => {
+                self.require_deploy(&engine.topics_of(&replay.name))
+            }
+            R::ModuleReset(ops::ModuleReset(reset)) => {
+                self.require_deploy(&engine.topics_with_dlq(&reset.name))
+            }
+            R::TraceOf(ops::TraceOf(query)) => {
+                self.require_deploy(&engine.topics_of_all_versions(&query.name))
+            }
+            R::ModuleVersions(ops::ModuleVersions { name })
+            | R::ModuleDiff(ops::ModuleDiff { name, .. })
+            | R::ModuleLogs(ops::ModuleLogs { name, .. }) => {
                 self.require_deploy(&engine.topics_of_all_versions(name))
             }
-            R::ModuleState(query) => self.require_deploy(&engine.topics_of(&query.name)),
-            R::ModuleDescribe { name }
-            | R::ModulePause { name }
-            | R::ModuleResume { name, .. }
-            | R::ModuleRollback { name, .. }
-            | R::ModuleLimits { name, .. }
-            | R::ModuleDelete { name }
-            | R::WebhookRotate { name } => self.require_deploy(&engine.topics_of(name)),
-            R::DlqLs { name, .. } | R::DlqRedrive { name, .. } | R::DlqPurge { name, .. } => {
+            R::ModuleState(ops::ModuleState(query)) => {
+                self.require_deploy(&engine.topics_of(&query.name))
+            }
+            R::ModuleDescribe(ops::ModuleDescribe { name })
+            | R::ModulePause(ops::ModulePause { name })
+            | R::ModuleResume(ops::ModuleResume { name, .. })
+            | R::ModuleRollback(ops::ModuleRollback { name, .. })
+            | R::ModuleLimits(ops::ModuleLimits { name, .. })
+            | R::ModuleDelete(ops::ModuleDelete { name })
+            | R::WebhookRotate(ops::WebhookRotate { name }) => {
+                self.require_deploy(&engine.topics_of(name))
+            }
+            R::DlqLs(ops::DlqLs { name, .. })
+            | R::DlqRedrive(ops::DlqRedrive { name, .. })
+            | R::DlqPurge(ops::DlqPurge { name, .. }) => {
                 self.require_deploy(&engine.topics_with_dlq(name))
             }
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::{
     Accepts, Ack, Append, AppendBatch, Data, Decoded, Decoder, ErrorCode, Fault, Frame, FrameType,
     Hello, Limits, Message, Produce, ProduceOpen, ProduceOpened, Progress, Request, Response,
-    StreamKind, SubscribeOpen, SubscribeOpened, Upload, Welcome, limits,
+    StreamKind, SubscribeOpen, SubscribeOpened, Upload, Welcome, limits, ops,
 };
 use bytes::Bytes;
 use logmill_model::{
@@ -113,11 +113,17 @@ fn openings() -> Vec<(&'static str, Frame)> {
     let topic = || "t".parse().unwrap();
     let hello = Hello { version: 1, client: "c".into(), token: "abc".into(), shard: ShardId(0) };
     let policy = TopicPolicy::default();
-    let create = Request::TopicCreate { topic: topic(), partitions: 3, policy, shard: None };
+    let create = Request::TopicCreate(ops::TopicCreate {
+        topic: topic(),
+        partitions: 3,
+        policy,
+        shard: None,
+    });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };
     let identity = ProducerIdentity { id: 7, epoch: 1 };
     let sequenced = ProduceOpen { producer: Some(identity), ..produce.clone() };
-    let register = Request::ProducerRegister { name: Some("p".parse().unwrap()) };
+    let register =
+        Request::ProducerRegister(ops::ProducerRegister { name: Some("p".parse().unwrap()) });
     let from = StartPosition::Offset(Offset(42));
     let (partition, credit) = (2, 65536);
     let subscribe =

@@ -13,7 +13,6 @@
 
 mod cbor;
 mod code;
-mod control;
 mod credit;
 mod decoder;
 #[cfg(test)]
@@ -25,11 +24,11 @@ mod frame_type;
 mod hello;
 pub mod limits;
 mod open;
-mod response;
+mod operation;
+pub mod ops;
 
 pub use cbor::Message;
 pub use code::ErrorCode;
-pub use control::Request;
 pub use credit::Credit;
 pub use decoder::{Accepts, Decoded, Decoder};
 pub use error::Error;
@@ -38,7 +37,8 @@ pub use frame_buffer::FrameBuffer;
 pub use frame_type::{FrameType, StreamKind};
 pub use hello::{BrokerName, Hello, Limits, Welcome};
 pub use open::{ProduceOpen, ProduceOpened, SubscribeOpen, SubscribeOpened, Upload};
-pub use response::Response;
+pub use operation::{Control, Effect, Operation, Sharded};
+pub use ops::{Request, Response};
 
 /// The application protocol that both ends name in the TLS handshake.
 pub const ALPN: &[u8] = b"logmill/1";

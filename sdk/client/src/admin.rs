@@ -1,27 +1,5 @@
 //! Administration of topics, deployments and the broker.
 
-/// Sends a request and unwraps the expected kind of response.
-macro_rules! ask {
-    ($self:ident, $request:expr, $response:pat => $value:expr) => {
-        match $self.ask($request).await? {
-            $response => Ok($value),
-            _ => Err($crate::admin::wrong_answer()),
-        }
-    };
-}
-
-/// Sends a request to each shard, and joins the answers.
-macro_rules! ask_all {
-    ($self:ident, $request:expr, $response:pat => $value:expr) => {{
-        let mut all = Vec::new();
-        for client in $self.client.all_shards().await? {
-            let admin = client.admin();
-            all.extend(ask!(admin, $request, $response => $value)?);
-        }
-        all
-    }};
-}
-
 mod dead_letters;
 mod groups;
 mod moves;
@@ -38,11 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_model::{
     BackupReport, BrokerStatus, DeadLetterEdit, DeployRequest, Deployed, DeploymentDescription,
-    DeploymentName, Idempotency, ModuleDescription, ModuleLogLine, MovedLane, ProducerIdentity,
-    ProducerName, ResetRequest, SkippedLane, StateEntry, StateQuery, limits::MODULE_BYTES_MAX,
+    DeploymentName, ModuleDescription, ModuleLogLine, MovedLane, ProducerIdentity, ProducerName,
+    ResetRequest, SkippedLane, StateEntry, StateQuery, limits::MODULE_BYTES_MAX,
     limits::RECORD_BYTES_MAX,
 };
-use logmill_wire::{Accepts, ErrorCode, Fault, Request, Response, StreamKind, Upload};
+use logmill_wire::{
+    Accepts, Control, Effect, ErrorCode, Fault, Request, Response, Sharded, StreamKind, Upload, ops,
+};
 use quinn::Connection;
 
 use crate::{Client, Error, stream};
@@ -82,19 +62,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
-        let mut shards = ask_all!(self, Request::Status, Response::Status(it) => [*it]).into_iter();
-        let Some(mut status) = shards.next() else { return Err(wrong_answer()) };
-        for other in shards {
-            status.journal_bytes += other.journal_bytes;
-            status.durable_csn += other.durable_csn;
-            status.open_dead_letters += other.open_dead_letters;
-            status.corrupt.extend(other.corrupt);
-            status.topics.extend(other.topics);
-            status.deployments.extend(other.deployments);
-        }
-        status.topics.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        status.deployments.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(status)
+        self.call_all(ops::Status).await
     }
 
     /// Accepts the system clock of the broker's machine after a jump.
@@ -102,7 +70,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn accept_clock(&self) -> Result<(), Error> {
-        ask!(self, Request::ClockAccept, Response::Done => ())
+        self.call(ops::ClockAccept).await
     }
 
     /// Copies all durable data to a directory on the broker's machine, given by its absolute path;
@@ -112,7 +80,7 @@ impl Admin {
     /// [`Error::Refused`]: bad request if the directory is neither empty nor a backup of this
     /// broker; internal if it can't be written, or a file of the log is damaged.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
-        ask!(self, Request::Backup { to }, Response::Backup(report) => report)
+        self.call(ops::Backup { to }).await
     }
 
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.
@@ -145,7 +113,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown module, deployment refused.
     pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
-        ask!(self, Request::ModuleDeploy(Box::new(request)), Response::Deployed(deployed) => deployed)
+        self.call(ops::ModuleDeploy(Box::new(request))).await
     }
 
     /// Lists all deployments, by name.
@@ -153,9 +121,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn deployments(&self) -> Result<Vec<DeploymentDescription>, Error> {
-        let mut all = ask_all!(self, Request::ModuleLs, Response::Deployments(all) => all);
-        all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(all)
+        self.call_all(ops::ModuleLs).await
     }
 
     /// Describes a deployment.
@@ -163,7 +129,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn deployment(&self, name: DeploymentName) -> Result<DeploymentDescription, Error> {
-        ask!(self, Request::ModuleDescribe { name }, Response::Deployment(found) => *found)
+        self.call(ops::ModuleDescribe { name }).await
     }
 
     /// Pauses a deployment until it is resumed.
@@ -171,7 +137,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn pause(&self, name: DeploymentName) -> Result<(), Error> {
-        ask!(self, Request::ModulePause { name }, Response::Done => ())
+        self.call(ops::ModulePause { name }).await
     }
 
     /// Resumes a deployment. A lane stays lost if retention removed its next record.
@@ -179,7 +145,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
-        ask!(self, Request::ModuleResume { name, skip_lost: false }, Response::Done => ())
+        self.call(ops::ModuleResume { name, skip_lost: false }).await.map(drop)
     }
 
     /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
@@ -190,8 +156,7 @@ impl Admin {
         &self,
         name: DeploymentName,
     ) -> Result<Vec<SkippedLane>, Error> {
-        let request = Request::ModuleResume { name, skip_lost: true };
-        ask!(self, request, Response::Skipped(skipped) => skipped)
+        self.call(ops::ModuleResume { name, skip_lost: true }).await.map(Option::unwrap_or_default)
     }
 
     /// Resets cursors of a deployment. Parked records are cleared.
@@ -200,7 +165,7 @@ impl Admin {
     /// [`Error::Refused`]: unknown deployment, a position that does not exist, an offset for more
     /// than one lane.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
-        ask!(self, Request::ModuleReset(request), Response::Moved(moved) => moved)
+        self.call(ops::ModuleReset(request)).await
     }
 
     /// Deletes a deployment with its cursors. Its topics stay.
@@ -208,7 +173,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
-        ask!(self, Request::ModuleDelete { name }, Response::Done => ())
+        self.call(ops::ModuleDelete { name }).await
     }
 
     /// A page of module state, by lane and key; an empty one is the end. The next page starts
@@ -217,7 +182,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment, unknown topic; corrupt if some state may be lost.
     pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
-        ask!(self, Request::ModuleState(query), Response::State(entries) => entries)
+        self.call(ops::ModuleState(query)).await
     }
 
     /// Reads a deployment's log.
@@ -231,18 +196,48 @@ impl Admin {
     ) -> Result<Vec<ModuleLogLine>, Error> {
         let LogQuery { after, max, wait } = query;
         let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        let request = Request::ModuleLogs { name, after, max, wait_ms };
-        ask!(self, request, Response::Log(lines) => lines)
+        self.call(ops::ModuleLogs { name, after, max, wait_ms }).await
     }
 
-    async fn ask(&self, request: Request) -> Result<Response, Error> {
-        self.client.run(|connection| ask(connection, request.clone())).await
+    /// Runs any operation of [`ops`] on the shard that owns its resource.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the broker's reason; see [`Error`] for the others.
+    pub async fn call<O: Control>(&self, operation: O) -> Result<O::Response, Error> {
+        let effect = operation.effect();
+        self.exchange(operation.into(), effect).await?.try_into().map_err(|_| wrong_answer())
+    }
+
+    /// Runs an operation on every shard, and merges the responses.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn call_all<O: Control + Sharded>(&self, operation: O) -> Result<O::Response, Error> {
+        let mut all = self.call(operation.clone()).await?;
+        for client in &self.client.all_shards().await?[1..] {
+            operation.merge(&mut all, client.admin().call(operation.clone()).await?);
+        }
+        Ok(all)
+    }
+
+    /// Not generic, so that the retry loop is compiled once.
+    async fn exchange(&self, request: Request, effect: Effect) -> Result<Response, Error> {
+        self.client.run(|connection| exchange(connection, request.clone(), effect)).await
     }
 }
 
-/// Sends a request once.
-async fn ask(connection: Connection, request: Request) -> Result<Response, Error> {
-    let changes = changes(&request);
+/// Runs an operation without retries.
+async fn call_once<O: Control>(connection: Connection, operation: O) -> Result<O::Response, Error> {
+    let effect = operation.effect();
+    exchange(connection, operation.into(), effect).await?.try_into().map_err(|_| wrong_answer())
+}
+
+async fn exchange(
+    connection: Connection,
+    request: Request,
+    effect: Effect,
+) -> Result<Response, Error> {
+    let changes = matches!(effect, Effect::Write | Effect::Admin);
     let (mut writer, mut reader) = stream::open(&connection, StreamKind::Control, &request).await?;
     writer.finish();
     reader.reply(Accepts::of(&[])).await.map_err(|error| lost(error, changes))
@@ -270,10 +265,7 @@ pub(crate) async fn register_producer(
     connection: Connection,
     name: Option<ProducerName>,
 ) -> Result<ProducerIdentity, Error> {
-    match ask(connection, Request::ProducerRegister { name }).await? {
-        Response::Producer(identity) => Ok(identity),
-        _ => Err(wrong_answer()),
-    }
+    call_once(connection, ops::ProducerRegister { name }).await
 }
 
 /// Which lines of a module's log to read.
@@ -292,43 +284,6 @@ impl Default for LogQuery {
     fn default() -> Self {
         Self { after: None, max: logmill_wire::limits::LOG_LINES_MAX, wait: Duration::ZERO }
     }
-}
-
-/// Whether a request may change anything: then the outcome is unknown without an answer.
-fn changes(request: &Request) -> bool {
-    if let Request::ScheduleCreate(it) = request {
-        // With a key, it is delayed once.
-        return it.record.control(Idempotency::HEADER).is_none();
-    }
-    !matches!(
-        request,
-        Request::TopicLs
-            | Request::TopicDescribe { .. }
-            | Request::Status
-            | Request::ModuleLs
-            | Request::ModuleDescribe { .. }
-            | Request::ModuleVersions { .. }
-            | Request::ModuleDiff { .. }
-            | Request::ModuleState(_)
-            | Request::Trace { .. }
-            | Request::TraceOf(_)
-            | Request::ReplayLs
-            | Request::ReplayShow { .. }
-            | Request::ModuleLogs { .. }
-            | Request::DlqLs { .. }
-            // Repeating a poll or a commit changes nothing.
-            | Request::GroupPoll(_)
-            | Request::GroupCommit { .. }
-            // An answer counts once, since it ends the lease.
-            | Request::QueuePoll(_)
-            | Request::GroupLs
-            | Request::GroupDescribe { .. }
-            | Request::TokenLs
-            | Request::ScheduleLs { .. }
-            | Request::ScheduleDescribe { .. }
-            | Request::CronLs
-            | Request::ClusterStatus
-    )
 }
 
 fn lost(error: Error, changes: bool) -> Error {

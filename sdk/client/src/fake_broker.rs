@@ -257,7 +257,7 @@ impl Served {
 
     /// Replies to a producer's registration.
     pub(crate) async fn register(&mut self, identity: ProducerIdentity) {
-        assert!(matches!(self.message(), Request::ProducerRegister { .. }));
+        assert!(matches!(self.message(), Request::ProducerRegister(_)));
         self.reply(&Response::Producer(identity)).await;
         self.writer.finish();
     }

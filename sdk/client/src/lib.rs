@@ -85,4 +85,4 @@ pub use logmill_model::{
     TopicPattern, TopicPolicy, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
     TracedVerdict, Unrouted, VersionDescription, Waiting, WebhookScheme, World,
 };
-pub use logmill_wire::{ErrorCode, Limits, Welcome};
+pub use logmill_wire::{Control, Effect, ErrorCode, Limits, Operation, Sharded, Welcome, ops};

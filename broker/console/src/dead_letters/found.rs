@@ -8,9 +8,9 @@ use logmill_model::{
     DeadLetter, DeadLetterStatus, DeadLettersMarked, DeploymentDescription, DeploymentName, Offset,
     PartitionDescription, Record, StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::Request;
+use logmill_wire::ops;
 
-use crate::broker::{Broker, Refusal, ask};
+use crate::broker::{Broker, Refusal};
 use crate::{text, value};
 
 /// How many open dead letters are found, in the newest of each partition.
@@ -53,7 +53,7 @@ impl DeadLetters {
             return Ok(found);
         }
         let topic = deployment.settings.dlq.clone();
-        let topic = ask!(broker, Request::TopicDescribe { topic }, Topic);
+        let topic = broker.call(ops::TopicDescribe { topic }).await?;
         for PartitionDescription { partition, start, end, .. } in topic.partitions {
             let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
             let (before, mut end) = (found.entries.len(), end);
@@ -79,14 +79,9 @@ impl DeadLetters {
         (partition, mut from, end): (u32, Offset, Offset),
     ) -> Result<(), Refusal> {
         while from < end {
-            let request = Request::DlqLs {
-                name: name.clone(),
-                partition,
-                from,
-                to: Some(end),
-                max: PAGE_MAX,
-            };
-            let page = ask!(broker, request, DeadLetters);
+            let request =
+                ops::DlqLs { name: name.clone(), partition, from, to: Some(end), max: PAGE_MAX };
+            let page = broker.call(request).await?;
             let open = page.dead_letters.iter().filter(|it| it.status == DeadLetterStatus::Open);
             let open: HashSet<Offset> = open.map(|it| it.offset).collect();
             let to = page.next.unwrap_or(end);
@@ -159,15 +154,18 @@ pub(super) async fn mark(
         entries.sort_by_key(|it| (it.cause.source.offset, it.offset));
         for entries in entries.chunks(DEAD_LETTERS_MAX) {
             let (name, offsets) = (name.clone(), entries.iter().map(|it| it.offset).collect());
-            let request = match action {
-                "redrive" => Request::DlqRedrive { name, partition, offsets, dry_run: false },
-                "purge" => Request::DlqPurge { name, partition, offsets },
+            let marked = match action {
+                "redrive" => {
+                    broker
+                        .call(ops::DlqRedrive { name, partition, offsets, dry_run: false })
+                        .await?
+                }
+                "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await?,
                 _ => {
                     let text = format!("{action:?} can't be done with dead letters");
                     return Err(Refusal::bad(text));
                 }
             };
-            let marked = ask!(broker, request, Marked);
             all.marked += marked.marked;
             all.skipped.extend(marked.skipped);
             all.no_room.extend(marked.no_room);

@@ -11,12 +11,12 @@ use logmill_model::{
     LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName, TracedAttempt,
     TracedVerdict,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 use serde::Deserialize;
 
 use super::deployment;
 use super::found::{Entry, mark};
-use crate::broker::{Broker, ReadRecord, Refusal, ask};
+use crate::broker::{Broker, ReadRecord, Refusal};
 use crate::frame::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
@@ -76,14 +76,14 @@ async fn show(
     });
     let (key, editable) =
         (value::start(record.key.as_deref()), value::editable(record.value.as_deref()));
-    let request = Request::DlqLs {
+    let request = ops::DlqLs {
         name: it.name.clone(),
         partition,
         from: offset,
         to: Some(offset.next()),
         max: 1,
     };
-    let page = ask!(broker, request, DeadLetters);
+    let page = broker.call(request).await?;
     let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |it| it.status);
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
     let earlier = earlier_failures(&cause);
@@ -134,8 +134,8 @@ async fn outcome(
     after: Timestamp,
 ) -> Option<TracedAttempt> {
     let (topic, partition, offset) = (source.topic.parse().ok()?, source.partition, source.offset);
-    let trace = broker.ask(Request::Trace { topic, partition, offset }).await;
-    let Ok(Response::Trace(trace)) = trace else { return None };
+    let trace = broker.call(ops::Trace { topic, partition, offset }).await;
+    let Ok(trace) = trace else { return None };
     let attempts = trace.attempts.into_iter();
     attempts.filter(|at| at.deployment == it.name && at.ts > after).last()
 }
@@ -175,8 +175,8 @@ async fn last_good(
 ) -> Result<Option<(Offset, Record)>, Refusal> {
     // The topic may be deleted, or nobody may read it: then there is nothing to compare with.
     let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
-    let described = broker.ask(Request::TopicDescribe { topic }).await;
-    let Ok(Response::Topic(topic)) = described else { return Ok(None) };
+    let described = broker.call(ops::TopicDescribe { topic }).await;
+    let Ok(topic) = described else { return Ok(None) };
     let Some(place) = topic.partitions.iter().find(|it| it.partition == source.partition) else {
         return Ok(None);
     };
@@ -185,8 +185,8 @@ async fn last_good(
     let Ok(offsets) = found else { return Ok(None) };
     let (topic, partition) = (topic.name, source.partition);
     for offset in offsets.into_iter().take(TRACED_MAX) {
-        let request = Request::Trace { topic: topic.clone(), partition, offset };
-        let mut attempts = ask!(broker, request, Trace).attempts.into_iter();
+        let request = ops::Trace { topic: topic.clone(), partition, offset };
+        let mut attempts = broker.call(request).await?.attempts.into_iter();
         if attempts.any(|at| at.deployment == it.name && at.verdict == TracedVerdict::Done) {
             let good = read_one(broker, &topic, partition, offset).await?;
             return Ok(Some((offset, good.record)));

@@ -10,7 +10,7 @@ use logmill_model::{
     DeploymentName, GroupName, LimitsChange, MoveStep, Offset, PolicyChange, ReplayDescription,
     ShardId, TopicName, TopicPartition,
 };
-use logmill_wire::{ErrorCode, Fault, Message, Request, Response, limits};
+use logmill_wire::{ErrorCode, Fault, Message, Request, Response, limits, ops};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -35,7 +35,9 @@ pub(crate) async fn control(client: &Arc<Client>, bytes: &[u8], writer: FrameWri
         return writer.refuse(fault).await;
     }
     let request = match request {
-        Request::QueuePoll(poll) => return queue::poll(client, *poll, writer).await,
+        Request::QueuePoll(ops::QueuePoll(poll)) => {
+            return queue::poll(client, *poll, writer).await;
+        }
         request => request,
     };
     let is_slow = is_slow(&request);
@@ -78,7 +80,7 @@ async fn answer_checked(session: &Arc<Session>, request: Request) -> Result<Resp
     let event = describe(&request);
     let is_deploy = matches!(request, Request::ModuleDeploy(_));
     // What it says comes from this broker, not from the log.
-    let is_of_log = !matches!(request, Request::ClusterStatus);
+    let is_of_log = !matches!(request, Request::ClusterStatus(ops::ClusterStatus));
     let answer = match is_slow(&request) {
         true => handle_apart(session, request).await,
         false => handle(session, request).await,
@@ -109,7 +111,7 @@ fn check(session: &Session, request: &Request) -> Result<(), Fault> {
 /// Whether a request reads much from the disk.
 fn is_slow(request: &Request) -> bool {
     use Request as R;
-    matches!(request, R::Trace { .. } | R::TraceOf(_) | R::DlqLs { .. } | R::ModuleState(_))
+    matches!(request, R::Trace(_) | R::TraceOf(_) | R::DlqLs(_) | R::ModuleState(_))
 }
 
 /// Whether a request is about groups or tokens, which one shard of a cluster keeps for all.
@@ -118,15 +120,15 @@ fn is_of_first_shard(request: &Request) -> bool {
     matches!(
         request,
         R::GroupPoll(_)
-            | R::GroupCommit { .. }
-            | R::GroupLeave { .. }
-            | R::GroupLs
-            | R::GroupDescribe { .. }
+            | R::GroupCommit(_)
+            | R::GroupLeave(_)
+            | R::GroupLs(ops::GroupLs)
+            | R::GroupDescribe(_)
             | R::GroupReset(_)
-            | R::GroupDelete { .. }
-            | R::TokenCreate { .. }
-            | R::TokenLs
-            | R::TokenRevoke { .. }
+            | R::GroupDelete(_)
+            | R::TokenCreate(_)
+            | R::TokenLs(ops::TokenLs)
+            | R::TokenRevoke(_)
     )
 }
 
@@ -135,7 +137,12 @@ fn is_large(request: &Request) -> bool {
     use Request as R;
     matches!(
         request,
-        R::TopicLs | R::TopicDescribe { .. } | R::ModuleLs | R::Status | R::ReplayLs | R::GroupLs
+        R::TopicLs(ops::TopicLs)
+            | R::TopicDescribe(_)
+            | R::ModuleLs(ops::ModuleLs)
+            | R::Status(ops::Status)
+            | R::ReplayLs(ops::ReplayLs)
+            | R::GroupLs(ops::GroupLs)
     )
 }
 
@@ -189,77 +196,111 @@ async fn handle(session: &Session, request: Request) -> Result<Response, Error> 
     let engine = session.engine();
     let principal = &session.access.principal();
     Ok(match request {
-        R::TopicCreate { topic, partitions, policy, shard } => {
+        R::TopicCreate(ops::TopicCreate { topic, partitions, policy, shard }) => {
             A::Topic(engine.create_topic_in(shard, &topic, partitions, policy).await?)
         }
-        R::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed } => {
+        R::TopicAlter(ops::TopicAlter {
+            topic,
+            change,
+            partitions,
+            accepts_moved_keys,
+            confirmed,
+        }) => {
             // First, because partitions cannot be removed.
             engine.check_policy_change(&topic, &change, confirmed).await?;
             alter(engine, &topic, &change, partitions, accepts_moved_keys).await?
         }
-        R::TopicWebhook { topic, webhook, confirmed } => {
+        R::TopicWebhook(ops::TopicWebhook { topic, webhook, confirmed }) => {
             A::Topic(engine.set_webhook(&topic, webhook, confirmed).await?)
         }
-        R::TopicMove { topic, shard, step } => step_of(engine, &topic, shard, step).await?,
-        R::TopicLs => lists::topics(session).await?,
-        R::TopicDescribe { topic } => A::Topic(engine.topic(&topic)?),
-        R::TopicDelete { topic } => done(engine.delete_topic(&topic).await?),
-        R::ProducerRegister { name } => A::Producer(engine.register_producer(name).await?),
-        R::Status => lists::status(session).await?,
-        R::Backup { to } => A::Backup(engine.backup(to.into()).await?),
-        R::ClockAccept => done(engine.accept_clock().await?),
-        R::ModuleDeploy(deploy) => A::Deployed(engine.deploy(principal, *deploy).await?),
-        R::ModuleLs => lists::deployments(session).await?,
-        R::ModuleDescribe { name } => A::Deployment(Box::new(engine.describe_deployment(&name)?)),
-        R::ModulePause { name } => done(engine.pause(&name).await?),
-        R::ModuleResume { name, skip_lost } => resume(engine, &name, skip_lost).await?,
-        R::ModuleVersions { name } => A::Versions(engine.versions(&name)?),
-        R::ModuleDiff { name, from, to } => A::Changes(engine.compare_versions(&name, from, to)?),
-        R::ModuleRollback { name, to, confirmed } => {
+        R::TopicMove(ops::TopicMove { topic, shard, step }) => {
+            step_of(engine, &topic, shard, step).await?
+        }
+        R::TopicLs(ops::TopicLs) => lists::topics(session).await?,
+        R::TopicDescribe(ops::TopicDescribe { topic }) => A::Topic(engine.topic(&topic)?),
+        R::TopicDelete(ops::TopicDelete { topic }) => done(engine.delete_topic(&topic).await?),
+        R::ProducerRegister(ops::ProducerRegister { name }) => {
+            A::Producer(engine.register_producer(name).await?)
+        }
+        R::Status(ops::Status) => lists::status(session).await?,
+        R::Backup(ops::Backup { to }) => A::Backup(engine.backup(to.into()).await?),
+        R::ClockAccept(ops::ClockAccept) => done(engine.accept_clock().await?),
+        R::ModuleDeploy(ops::ModuleDeploy(deploy)) => {
+            A::Deployed(engine.deploy(principal, *deploy).await?)
+        }
+        R::ModuleLs(ops::ModuleLs) => lists::deployments(session).await?,
+        R::ModuleDescribe(ops::ModuleDescribe { name }) => {
+            A::Deployment(Box::new(engine.describe_deployment(&name)?))
+        }
+        R::ModulePause(ops::ModulePause { name }) => done(engine.pause(&name).await?),
+        R::ModuleResume(ops::ModuleResume { name, skip_lost }) => {
+            resume(engine, &name, skip_lost).await?
+        }
+        R::ModuleVersions(ops::ModuleVersions { name }) => A::Versions(engine.versions(&name)?),
+        R::ModuleDiff(ops::ModuleDiff { name, from, to }) => {
+            A::Changes(engine.compare_versions(&name, from, to)?)
+        }
+        R::ModuleRollback(ops::ModuleRollback { name, to, confirmed }) => {
             A::Deployed(engine.rollback(principal, &name, to, confirmed).await?)
         }
-        R::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes } => {
+        R::ModuleLimits(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes }) => {
             let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
             A::Limits(engine.set_limits(&name, change).await?)
         }
-        R::ModuleReset(reset) => A::Moved(engine.reset(reset).await?),
-        R::Trace { topic, partition, offset } => A::Trace(
+        R::ModuleReset(ops::ModuleReset(reset)) => A::Moved(engine.reset(reset).await?),
+        R::Trace(ops::Trace { topic, partition, offset }) => A::Trace(
             session.access.redact_trace(engine, engine.trace(&topic, partition, offset).await?),
         ),
-        R::TraceOf(query) => A::Decisions(engine.decisions(&query).await?),
-        R::ReplayStart(request) => replay(engine.replay(principal, request).await?),
-        R::ReplayLs => lists::replays(session),
-        R::ReplayShow { replay: id, examples } => {
+        R::TraceOf(ops::TraceOf(query)) => A::Decisions(engine.decisions(&query).await?),
+        R::ReplayStart(ops::ReplayStart(request)) => {
+            replay(engine.replay(principal, request).await?)
+        }
+        R::ReplayLs(ops::ReplayLs) => lists::replays(session),
+        R::ReplayShow(ops::ReplayShow { replay: id, examples }) => {
             replay(session.access.redact_replay(engine.describe_replay(id, examples)?))
         }
-        R::ReplaySet { replay: id, state } => replay(engine.change_replay(id, state).await?),
-        R::ModuleDelete { name } => done(engine.delete_deployment(&name).await?),
-        R::ModuleState(query) => A::State(engine.module_state(&query).await?),
-        R::ModuleLogs { name, after, max, wait_ms } => {
+        R::ReplaySet(ops::ReplaySet { replay: id, state }) => {
+            replay(engine.change_replay(id, state).await?)
+        }
+        R::ModuleDelete(ops::ModuleDelete { name }) => done(engine.delete_deployment(&name).await?),
+        R::ModuleState(ops::ModuleState(query)) => A::State(engine.module_state(&query).await?),
+        R::ModuleLogs(ops::ModuleLogs { name, after, max, wait_ms }) => {
             module_logs(session, &name, after, max, wait_ms).await?
         }
-        R::GroupPoll(poll) => A::Assignment(engine.poll_group(&poll).await?),
-        R::GroupCommit { group, member, offsets } => commit(engine, group, member, offsets).await?,
-        R::GroupLeave { group, member } => done(engine.leave_group(&group, &member)?),
-        R::GroupLs => lists::groups(session).await?,
-        R::GroupDescribe { group } => A::Group(engine.group(&group).await?),
-        R::GroupReset(reset) => A::MovedOffsets(engine.reset_group(&reset).await?),
-        R::GroupDelete { group } => done(engine.delete_group(&group, None).await?),
-        R::TokenCreate { name, rights, lasts_ms, aws, replace } => {
+        R::GroupPoll(ops::GroupPoll(poll)) => A::Assignment(engine.poll_group(&poll).await?),
+        R::GroupCommit(ops::GroupCommit { group, member, offsets }) => {
+            commit(engine, group, member, offsets).await?
+        }
+        R::GroupLeave(ops::GroupLeave { group, member }) => {
+            done(engine.leave_group(&group, &member)?)
+        }
+        R::GroupLs(ops::GroupLs) => lists::groups(session).await?,
+        R::GroupDescribe(ops::GroupDescribe { group }) => A::Group(engine.group(&group).await?),
+        R::GroupReset(ops::GroupReset(reset)) => A::MovedOffsets(engine.reset_group(&reset).await?),
+        R::GroupDelete(ops::GroupDelete { group }) => {
+            done(engine.delete_group(&group, None).await?)
+        }
+        R::TokenCreate(ops::TokenCreate { name, rights, lasts_ms, aws, replace }) => {
             tokens::create(engine, name, rights, lasts_ms, aws, replace).await?
         }
-        R::TokenLs => A::Tokens(engine.tokens()),
-        R::ClusterStatus => A::Cluster(session.broker.describe_cluster()?),
-        R::TokenRevoke { name } => done(engine.revoke_token(&name).await?),
-        R::WebhookCreate(webhook) => A::Webhook(engine.create_webhook(principal, *webhook).await?),
-        R::WebhookRotate { name } => A::Webhook(engine.rotate_webhook(principal, name).await?),
-        R::DlqLs { name, partition, from, to, max } => {
+        R::TokenLs(ops::TokenLs) => A::Tokens(engine.tokens()),
+        R::ClusterStatus(ops::ClusterStatus) => A::Cluster(session.broker.describe_cluster()?),
+        R::TokenRevoke(ops::TokenRevoke { name }) => done(engine.revoke_token(&name).await?),
+        R::WebhookCreate(ops::WebhookCreate(webhook)) => {
+            A::Webhook(engine.create_webhook(principal, *webhook).await?)
+        }
+        R::WebhookRotate(ops::WebhookRotate { name }) => {
+            A::Webhook(engine.rotate_webhook(principal, name).await?)
+        }
+        R::DlqLs(ops::DlqLs { name, partition, from, to, max }) => {
             A::DeadLetters(engine.dead_letters(&name, partition, from..end(to), max).await?)
         }
-        R::DlqRedrive { name, partition, offsets, dry_run } => {
+        R::DlqRedrive(ops::DlqRedrive { name, partition, offsets, dry_run }) => {
             A::Marked(engine.redrive(&name, partition, &offsets, dry_run).await?)
         }
-        R::DlqPurge { name, partition, offsets } => purge(engine, name, partition, offsets).await?,
+        R::DlqPurge(ops::DlqPurge { name, partition, offsets }) => {
+            purge(engine, name, partition, offsets).await?
+        }
         of_time => schedules(session, of_time).await?,
     })
 }

@@ -2,7 +2,7 @@
 
 use logmill_engine::{AccessKey, Engine, Error, NewToken};
 use logmill_model::{Rights, Secret, TokenName};
-use logmill_wire::Response;
+use logmill_wire::{Response, ops};
 
 use crate::token;
 
@@ -37,5 +37,5 @@ pub(super) async fn create(
         .create_token(NewToken { name: name.clone(), hash, rights, lasts_ms, access_key, replace })
         .await?;
     let (access_key, secret_key) = key.unzip();
-    Ok(Response::Token { name, token, access_key, secret_key })
+    Ok(Response::Token(ops::CreatedToken { name, token, access_key, secret_key }))
 }

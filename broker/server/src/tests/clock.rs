@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use logmill_engine::Options;
 use logmill_engine::clock::{Clock, TimeSource};
 use logmill_model::Timestamp;
-use logmill_wire::{Ack, Frame, ProduceOpen, ProduceOpened, Request, Response, StreamKind};
+use logmill_wire::{Ack, Frame, ProduceOpen, ProduceOpened, Request, Response, StreamKind, ops};
 
 use super::support::{Client, Site, batch};
 use crate::{Settings, serve};
@@ -53,13 +53,17 @@ async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
     time.wrong_by_ms.store(CENTURY_MS, Relaxed);
     time.passed_ms.store(5, Relaxed);
     assert_eq!(appended_at(&client).await, START.plus_ms(5));
-    let Ok(Response::Status(status)) = client.ask(Request::Status).await else { panic!() };
+    let Ok(Response::Status(status)) = client.ask(Request::Status(ops::Status)).await else {
+        panic!()
+    };
     let jump = status.clock_jump.unwrap();
     assert_eq!(jump.believed, START.plus_ms(5));
     assert_eq!(jump.wall, START.plus_ms(5 + CENTURY_MS));
 
-    assert_eq!(client.ask(Request::ClockAccept).await, Ok(Response::Done));
+    assert_eq!(client.ask(Request::ClockAccept(ops::ClockAccept)).await, Ok(Response::Done));
     assert_eq!(appended_at(&client).await, START.plus_ms(5 + CENTURY_MS));
-    let Ok(Response::Status(status)) = client.ask(Request::Status).await else { panic!() };
+    let Ok(Response::Status(status)) = client.ask(Request::Status(ops::Status)).await else {
+        panic!()
+    };
     assert_eq!(status.clock_jump, None);
 }

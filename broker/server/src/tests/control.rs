@@ -4,7 +4,7 @@ use bytes::Bytes;
 use logmill_model::{
     PolicyChange, ResetRequest, RetentionLimit, StartPosition, TopicName, TopicPolicy,
 };
-use logmill_wire::{Frame, Request, Response, StreamKind};
+use logmill_wire::{Frame, Request, Response, StreamKind, ops};
 
 use super::support::{Client, Site};
 
@@ -20,18 +20,19 @@ async fn topics_are_created_listed_described_and_deleted() {
     let created = client.create("a", 3).await;
     assert_eq!((created.name.as_str(), created.partitions.len()), ("a", 3));
     client.create("b", 1).await;
-    match client.ask(Request::TopicLs).await {
+    match client.ask(Request::TopicLs(ops::TopicLs)).await {
         Ok(Response::Topics(topics)) => {
             let names: Vec<_> = topics.iter().map(|topic| topic.name.as_str()).collect();
             assert_eq!(names, ["a", "b"]);
         }
         other => panic!("{other:?}"),
     }
-    let described = client.ask(Request::TopicDescribe { topic: topic("a") }).await;
+    let described =
+        client.ask(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
     assert_eq!(described, Ok(Response::Topic(created)));
-    let deleted = client.ask(Request::TopicDelete { topic: topic("a") }).await;
+    let deleted = client.ask(Request::TopicDelete(ops::TopicDelete { topic: topic("a") })).await;
     assert_eq!(deleted, Ok(Response::Done));
-    match client.ask(Request::Status).await {
+    match client.ask(Request::Status(ops::Status)).await {
         Ok(Response::Status(status)) => {
             assert_eq!(status.topics.len(), 1);
             assert_eq!(status.epoch, server.engine().epoch().0);
@@ -41,22 +42,22 @@ async fn topics_are_created_listed_described_and_deleted() {
 }
 
 fn create(name: &str, partitions: u32) -> Request {
-    Request::TopicCreate {
+    Request::TopicCreate(ops::TopicCreate {
         topic: topic(name),
         partitions,
         policy: TopicPolicy::default(),
         shard: None,
-    }
+    })
 }
 
 fn altered(name: &str, change: PolicyChange) -> Request {
-    Request::TopicAlter {
+    Request::TopicAlter(ops::TopicAlter {
         topic: topic(name),
         change,
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
-    }
+    })
 }
 
 #[tokio::test]
@@ -89,21 +90,32 @@ async fn a_bad_request_is_refused_with_its_code_and_changes_nothing() {
         (create("b", 4097), 2),
         (altered("b", unlimited), 11),
         (altered("a", zero), 2),
-        (Request::TopicDescribe { topic: topic("b") }, 11),
-        (Request::TopicDelete { topic: topic("b") }, 11),
-        (Request::ModuleDescribe { name: name() }, 30),
-        (Request::ModulePause { name: name() }, 30),
-        (Request::ModuleResume { name: name(), skip_lost: false }, 30),
-        (Request::ModuleResume { name: name(), skip_lost: true }, 30),
-        (Request::ModuleReset(reset), 30),
-        (Request::ModuleDelete { name: name() }, 30),
-        (Request::ModuleLogs { name: name(), after: None, max: 1, wait_ms: 30_000 }, 30),
+        (Request::TopicDescribe(ops::TopicDescribe { topic: topic("b") }), 11),
+        (Request::TopicDelete(ops::TopicDelete { topic: topic("b") }), 11),
+        (Request::ModuleDescribe(ops::ModuleDescribe { name: name() }), 30),
+        (Request::ModulePause(ops::ModulePause { name: name() }), 30),
+        (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: false }), 30),
+        (Request::ModuleResume(ops::ModuleResume { name: name(), skip_lost: true }), 30),
+        (Request::ModuleReset(ops::ModuleReset(reset)), 30),
+        (Request::ModuleDelete(ops::ModuleDelete { name: name() }), 30),
+        (
+            Request::ModuleLogs(ops::ModuleLogs {
+                name: name(),
+                after: None,
+                max: 1,
+                wait_ms: 30_000,
+            }),
+            30,
+        ),
     ] {
         let fault = client.ask(request.clone()).await.unwrap_err();
         assert_eq!(fault.code.number(), code, "{request:?}: {}", fault.text);
         assert!(fault.no_side_effects && fault.request == 0, "{request:?}");
     }
-    assert_eq!(client.ask(Request::ModuleLs).await, Ok(Response::Deployments(Vec::new())));
+    assert_eq!(
+        client.ask(Request::ModuleLs(ops::ModuleLs)).await,
+        Ok(Response::Deployments(Vec::new()))
+    );
     assert_eq!(server.engine().durable_csn(), before);
 }
 
@@ -149,7 +161,7 @@ async fn requests_do_not_wait_for_one_another() {
     site.storage.hold_syncs();
     let request = create("slow", 1);
     let mut slow = client.open_with(StreamKind::Control, &request).await;
-    assert!(matches!(client.ask(Request::TopicLs).await, Ok(Response::Topics(_))));
+    assert!(matches!(client.ask(Request::TopicLs(ops::TopicLs)).await, Ok(Response::Topics(_))));
     site.storage.release_syncs();
     assert!(matches!(slow.reply().await, Ok(Response::Topic(_))));
 }

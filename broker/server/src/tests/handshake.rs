@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_wire::{Frame, Hello, Request, StreamKind, VERSION};
+use logmill_wire::{Frame, Hello, Request, StreamKind, VERSION, ops};
 use quinn::ConnectionError;
 use tokio::time::Instant;
 
@@ -75,7 +75,7 @@ async fn a_bad_hello_closes_the_connection_with_its_code_and_reason() {
 async fn anything_but_a_hello_is_a_bad_request() {
     let site = Site::new();
     let server = site.start().await;
-    let request = Request::Status;
+    let request = Request::Status(ops::Status);
     for (bytes, says) in [
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "malformed frame"),
         (vec![0; 64], "malformed frame"),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use logmill_model::{Header, Offset, Record, RecordBatch};
-use logmill_wire::{Ack, Fault, Frame, Produce, ProduceOpen, ProduceOpened, StreamKind};
+use logmill_wire::{Ack, Fault, Frame, Produce, ProduceOpen, ProduceOpened, StreamKind, ops};
 
 use super::support::{Client, Site, Stream, batch, http, large_batch, record, soon};
 
@@ -222,7 +222,7 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     };
     assert!(sent > 5, "{sent}");
     // Other streams of the client, and other clients, are served.
-    client.ask(logmill_wire::Request::TopicLs).await.unwrap();
+    client.ask(logmill_wire::Request::TopicLs(ops::TopicLs)).await.unwrap();
     site.storage.release_syncs();
     let rest = pending.split_off(stalled);
     let (mut send, mut recv) = (stream.send, stream.recv);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use logmill_model::{Offset, ProducerIdentity};
 use logmill_wire::{
     Ack, Append, AppendBatch, ErrorCode, Frame, ProduceOpen, ProduceOpened, Request, Response,
-    StreamKind,
+    StreamKind, ops,
 };
 
 use super::produce::ack;
@@ -13,7 +13,7 @@ use super::support::{Client, Site, Stream, batch, soon};
 
 async fn register(client: &Client, name: Option<&str>) -> ProducerIdentity {
     let name = name.map(|name| name.parse().unwrap());
-    match client.ask(Request::ProducerRegister { name }).await {
+    match client.ask(Request::ProducerRegister(ops::ProducerRegister { name })).await {
         Ok(Response::Producer(identity)) => identity,
         other => panic!("{other:?}"),
     }

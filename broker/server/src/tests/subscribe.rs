@@ -5,7 +5,7 @@ use std::time::Duration;
 use logmill_model::{Offset, RecordBatch, RecordFilter, StartPosition};
 use logmill_wire::{
     Data, ErrorCode, Frame, Produce, ProduceOpen, ProduceOpened, Progress, Request, StreamKind,
-    SubscribeOpen, SubscribeOpened,
+    SubscribeOpen, SubscribeOpened, ops,
 };
 
 use super::support::{Client, Site, Stream, batch, large_batch, soon};
@@ -187,7 +187,10 @@ async fn a_subscription_can_not_resume_on_a_replaced_topic() {
     let next = from(StartPosition::Offset(Offset(1)), PLENTY);
     let resumed = SubscribeOpen { topic_id: opened.topic_id, ..next };
     assert_eq!(subscribe(&client, resumed.clone()).await.1.start, Offset(1));
-    client.ask(Request::TopicDelete { topic: "t".parse().unwrap() }).await.unwrap();
+    client
+        .ask(Request::TopicDelete(ops::TopicDelete { topic: "t".parse().unwrap() }))
+        .await
+        .unwrap();
     client.create("t", 1).await;
     produce(&client, &[batch(&["b"])]).await;
     let mut stream = client.open_with(StreamKind::Subscribe, &resumed).await;

@@ -15,7 +15,7 @@ use logmill_log::faulty::FaultyStorage;
 use logmill_model::{Record, RecordBatch, TopicDescription, TopicPolicy};
 use logmill_wire::{
     Accepts, Decoded, Decoder, Fault, Frame, FrameType, Hello, Message, Produce, Request, Response,
-    StreamKind, VERSION, Welcome,
+    StreamKind, VERSION, Welcome, ops,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
@@ -180,7 +180,8 @@ impl Client {
 
     pub(crate) async fn create(&self, topic: &str, partitions: u32) -> TopicDescription {
         let (topic, policy) = (topic.parse().unwrap(), TopicPolicy::default());
-        let request = Request::TopicCreate { topic, partitions, policy, shard: None };
+        let request =
+            Request::TopicCreate(ops::TopicCreate { topic, partitions, policy, shard: None });
         match self.ask(request).await {
             Ok(Response::Topic(topic)) => topic,
             other => panic!("{other:?}"),

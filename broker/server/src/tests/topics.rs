@@ -6,7 +6,7 @@ use logmill_model::{
 };
 use logmill_wire::{
     Data, Frame, Produce, ProduceOpen, ProduceOpened, Request, Response, StreamKind, SubscribeOpen,
-    SubscribeOpened,
+    SubscribeOpened, ops,
 };
 
 use super::support::{Client, Site, Stream, large_batch, soon};
@@ -18,13 +18,13 @@ fn topic() -> TopicName {
 }
 
 fn altered(change: PolicyChange) -> Request {
-    Request::TopicAlter {
+    Request::TopicAlter(ops::TopicAlter {
         topic: topic(),
         change,
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
-    }
+    })
 }
 
 fn bytes(limit: u64, on_full: OnFull) -> PolicyChange {
@@ -72,7 +72,8 @@ async fn data(stream: &mut Stream) -> Data {
 async fn trimmed(client: &Client) -> u64 {
     let moved = async {
         loop {
-            let described = ask(client, Request::TopicDescribe { topic: topic() }).await;
+            let described =
+                ask(client, Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await;
             if described.partitions[0].start > Offset(0) {
                 return described.partitions[0].start.0;
             }
@@ -114,7 +115,7 @@ async fn a_policy_change_keeps_other_settings() {
     server.shutdown().await.unwrap();
     let server = site.start().await;
     let client = site.client(&server).await;
-    match client.ask(Request::TopicDescribe { topic: topic() }).await {
+    match client.ask(Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await {
         Ok(Response::Topic(topic)) => assert_eq!(topic.policy, expected),
         other => panic!("{other:?}"),
     }

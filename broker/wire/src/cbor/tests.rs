@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     Hello, Limits, ProduceOpen, ProduceOpened, Request, Response, SubscribeOpen, SubscribeOpened,
-    Upload, Welcome,
+    Upload, Welcome, ops,
 };
 
 fn there_and_back<M: Message + PartialEq + std::fmt::Debug>(message: M) {
@@ -141,32 +141,41 @@ fn state_place() -> StatePlace {
 
 fn alter(change: PolicyChange) -> Request {
     let (partitions, accepts_moved_keys) = (None, false);
-    Request::TopicAlter {
+    Request::TopicAlter(ops::TopicAlter {
         topic: name("t"),
         change,
         partitions,
         accepts_moved_keys,
         confirmed: true,
-    }
+    })
 }
 
 #[test]
 fn every_request_decodes_to_the_same() {
     let deployment = || name("triage");
     for request in [
-        Request::TopicWebhook {
+        Request::TopicWebhook(ops::TopicWebhook {
             confirmed: true,
             topic: name("t"),
             webhook: Some((WebhookScheme::GitHub, Secret::new("s"))),
-        },
-        Request::TopicWebhook { topic: name("t"), webhook: None, confirmed: false },
-        Request::TopicCreate { topic: name("t"), partitions: 4096, policy: policy(), shard: None },
-        Request::TopicCreate {
+        }),
+        Request::TopicWebhook(ops::TopicWebhook {
+            topic: name("t"),
+            webhook: None,
+            confirmed: false,
+        }),
+        Request::TopicCreate(ops::TopicCreate {
+            topic: name("t"),
+            partitions: 4096,
+            policy: policy(),
+            shard: None,
+        }),
+        Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
             partitions: 1,
             policy: TopicPolicy::default(),
             shard: Some(ShardId(2)),
-        },
+        }),
         alter(PolicyChange::default()),
         alter(PolicyChange {
             kafka_cleanup: None,
@@ -178,21 +187,21 @@ fn every_request_decodes_to_the_same() {
             ttl_ms: Some(RetentionLimit::Unlimited),
             on_expired: Some(OnExpired::Drop),
         }),
-        Request::ProducerRegister { name: None },
-        Request::ProducerRegister { name: Some("billing".parse().unwrap()) },
-        Request::TopicLs,
-        Request::TopicDescribe { topic: name("t") },
-        Request::TopicDelete { topic: name("t") },
-        Request::Status,
-        Request::ClockAccept,
-        Request::Backup { to: "/var/backups/logmill".into() },
-        Request::ModuleDeploy(deploy_request().into()),
-        Request::ModuleLs,
-        Request::ModuleDescribe { name: deployment() },
-        Request::ModulePause { name: deployment() },
-        Request::ModuleResume { name: deployment(), skip_lost: false },
-        Request::ModuleResume { name: deployment(), skip_lost: true },
-        Request::ModuleReset(ResetRequest {
+        Request::ProducerRegister(ops::ProducerRegister { name: None }),
+        Request::ProducerRegister(ops::ProducerRegister { name: Some("billing".parse().unwrap()) }),
+        Request::TopicLs(ops::TopicLs),
+        Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
+        Request::TopicDelete(ops::TopicDelete { topic: name("t") }),
+        Request::Status(ops::Status),
+        Request::ClockAccept(ops::ClockAccept),
+        Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
+        Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
+        Request::ModuleLs(ops::ModuleLs),
+        Request::ModuleDescribe(ops::ModuleDescribe { name: deployment() }),
+        Request::ModulePause(ops::ModulePause { name: deployment() }),
+        Request::ModuleResume(ops::ModuleResume { name: deployment(), skip_lost: false }),
+        Request::ModuleResume(ops::ModuleResume { name: deployment(), skip_lost: true }),
+        Request::ModuleReset(ops::ModuleReset(ResetRequest {
             confirmed: true,
             name: deployment(),
             to: StartPosition::Ago(60_000),
@@ -200,19 +209,29 @@ fn every_request_decodes_to_the_same() {
             partition: Some(1),
             forget_claims: false,
             forget_state: true,
-        }),
-        Request::Trace { topic: name("t"), partition: 1, offset: Offset(2) },
-        Request::ModuleDelete { name: deployment() },
-        Request::ModuleState(StateQuery::all(deployment())),
-        Request::ModuleState(StateQuery {
+        })),
+        Request::Trace(ops::Trace { topic: name("t"), partition: 1, offset: Offset(2) }),
+        Request::ModuleDelete(ops::ModuleDelete { name: deployment() }),
+        Request::ModuleState(ops::ModuleState(StateQuery::all(deployment()))),
+        Request::ModuleState(ops::ModuleState(StateQuery {
             topic: Some(name("t")),
             partition: Some(1),
             key: Some("k".into()),
             after: Some(state_place()),
             ..StateQuery::all(deployment())
+        })),
+        Request::ModuleLogs(ops::ModuleLogs {
+            name: deployment(),
+            after: None,
+            max: 10,
+            wait_ms: 0,
         }),
-        Request::ModuleLogs { name: deployment(), after: None, max: 10, wait_ms: 0 },
-        Request::ModuleLogs { name: deployment(), after: Some(0), max: 10, wait_ms: 500 },
+        Request::ModuleLogs(ops::ModuleLogs {
+            name: deployment(),
+            after: Some(0),
+            max: 10,
+            wait_ms: 500,
+        }),
     ] {
         there_and_back(request);
     }
@@ -222,8 +241,8 @@ fn every_request_decodes_to_the_same() {
 fn a_request_for_a_webhook_decodes_to_the_same() {
     let deployment = || name("triage");
     for request in [
-        Request::WebhookRotate { name: deployment() },
-        Request::WebhookCreate(Box::new(logmill_model::CreateWebhook {
+        Request::WebhookRotate(ops::WebhookRotate { name: deployment() }),
+        Request::WebhookCreate(ops::WebhookCreate(Box::new(logmill_model::CreateWebhook {
             name: deployment(),
             on: vec![name("t")],
             url: "https://example.com".into(),
@@ -234,7 +253,7 @@ fn a_request_for_a_webhook_decodes_to_the_same() {
             max_attempts: Some(3),
             backoff: Some(logmill_model::Backoff::Fixed(1)),
             order: None,
-        })),
+        }))),
     ] {
         there_and_back(request);
     }
@@ -337,27 +356,37 @@ fn every_response_decodes_to_the_same() {
 fn dead_letter_messages_decode_to_the_same() {
     let deployment = || name("triage");
     for request in [
-        Request::DlqLs { name: deployment(), partition: 3, from: Offset(4), to: None, max: 5 },
-        Request::DlqLs {
+        Request::DlqLs(ops::DlqLs {
+            name: deployment(),
+            partition: 3,
+            from: Offset(4),
+            to: None,
+            max: 5,
+        }),
+        Request::DlqLs(ops::DlqLs {
             name: deployment(),
             partition: 0,
             from: Offset(0),
             to: Some(Offset(9)),
             max: 1,
-        },
-        Request::DlqRedrive {
+        }),
+        Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
             partition: 3,
             offsets: vec![Offset(4), Offset(7)],
             dry_run: false,
-        },
-        Request::DlqRedrive {
+        }),
+        Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
             partition: 3,
             offsets: Vec::new(),
             dry_run: true,
-        },
-        Request::DlqPurge { name: deployment(), partition: 3, offsets: vec![Offset(4)] },
+        }),
+        Request::DlqPurge(ops::DlqPurge {
+            name: deployment(),
+            partition: 3,
+            offsets: vec![Offset(4)],
+        }),
     ] {
         there_and_back(request);
     }
@@ -393,9 +422,9 @@ fn messages_about_time_decode_to_the_same() {
     let id = ScheduleId::new(ShardId(0), Epoch(7), 65);
     let create = |deliver, partition| {
         let record = record.clone();
-        Request::ScheduleCreate(
+        Request::ScheduleCreate(ops::ScheduleCreate(
             ScheduleRequest { topic: name("t"), partition, record, deliver }.into(),
-        )
+        ))
     };
     let cron = CronEntry {
         name: name("c"),
@@ -407,12 +436,12 @@ fn messages_about_time_decode_to_the_same() {
     for request in [
         create(DeliverAt::Time(Timestamp(u64::MAX)), None),
         create(DeliverAt::Delay(5), Some(2)),
-        Request::ScheduleLs { topic: Some(name("t")), max: 5 },
-        Request::ScheduleDescribe { id },
-        Request::ScheduleCancel { id },
-        Request::CronCreate(cron.clone().into()),
-        Request::CronLs,
-        Request::CronDelete { name: name("c") },
+        Request::ScheduleLs(ops::ScheduleLs { topic: Some(name("t")), max: 5 }),
+        Request::ScheduleDescribe(ops::ScheduleDescribe { id }),
+        Request::ScheduleCancel(ops::ScheduleCancel { id }),
+        Request::CronCreate(ops::CronCreate(cron.clone().into())),
+        Request::CronLs(ops::CronLs),
+        Request::CronDelete(ops::CronDelete { name: name("c") }),
     ] {
         there_and_back(request);
     }
@@ -570,7 +599,7 @@ proptest! {
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in any::<prop::sample::Index>(),
     ) {
-        let mut bytes = Request::ModuleDeploy(deploy_request().into()).to_bytes().unwrap().to_vec();
+        let mut bytes = Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())).to_bytes().unwrap().to_vec();
         for (at, byte) in damage {
             let at = at.index(bytes.len());
             bytes[at] = byte;
@@ -597,9 +626,10 @@ fn unknown_request_parameters_are_rejected() {
         request: &'a Request,
         dryrun: bool,
     }
-    for request in
-        &[alter(PolicyChange::default()), Request::ModuleState(StateQuery::all(name("m")))]
-    {
+    for request in &[
+        alter(PolicyChange::default()),
+        Request::ModuleState(ops::ModuleState(StateQuery::all(name("m")))),
+    ] {
         assert!(
             Request::from_bytes(&cbor(&Misspelled { request, dryrun: true })).is_err(),
             "{request:?}"

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use logmill_model::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, DeploymentName, Offset};
-use logmill_wire::{Request, Response};
+use logmill_wire::{Response, ops};
 
 use super::{Admin, wrong_answer};
 use crate::Error;
@@ -25,8 +25,7 @@ impl Admin {
         max: u32,
     ) -> Result<DeadLettersPage, Error> {
         let (from, to) = (range.start, Some(range.end));
-        let request = Request::DlqLs { name, partition, from, to, max };
-        ask!(self, request, Response::DeadLetters(page) => page)
+        self.call(ops::DlqLs { name, partition, from, to, max }).await
     }
 
     /// Sends open dead letters back to their deployment, as far as its lanes have room; at most 256
@@ -42,8 +41,7 @@ impl Admin {
         offsets: Vec<Offset>,
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
-        let request = Request::DlqRedrive { name, partition, offsets, dry_run };
-        ask!(self, request, Response::Marked(marked) => marked)
+        self.call(ops::DlqRedrive { name, partition, offsets, dry_run }).await
     }
 
     /// Purges open dead letters, at most 256 per call. The records stay in their topic.
@@ -56,8 +54,7 @@ impl Admin {
         partition: u32,
         offsets: Vec<Offset>,
     ) -> Result<DeadLettersMarked, Error> {
-        let request = Request::DlqPurge { name, partition, offsets };
-        ask!(self, request, Response::Marked(marked) => marked)
+        self.call(ops::DlqPurge { name, partition, offsets }).await
     }
 
     /// Replaces an open dead letter with a copy that has another value. Returns the offset of the

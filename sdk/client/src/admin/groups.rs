@@ -6,9 +6,9 @@ use logmill_model::{
     GroupAssignment, GroupDescription, GroupName, GroupPoll, GroupReset, MovedOffset, Offset,
     StartPosition, TopicPartition,
 };
-use logmill_wire::{ErrorCode, Request, Response};
+use logmill_wire::{ErrorCode, ops};
 
-use super::{ask, wrong_answer};
+use super::call_once;
 use crate::subscriber::position;
 use crate::{Admin, Error, SubscribeOptions};
 
@@ -18,7 +18,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn groups(&self) -> Result<Vec<GroupDescription>, Error> {
-        let mut groups = ask!(self, Request::GroupLs, Response::Groups(groups) => groups)?;
+        let mut groups = self.call(ops::GroupLs).await?;
         for group in &mut groups {
             self.add_ends(group).await?;
         }
@@ -30,8 +30,8 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown group.
     pub async fn group(&self, group: GroupName) -> Result<GroupDescription, Error> {
-        let request = Request::GroupDescribe { group };
-        let mut group = ask!(self, request, Response::Group(group) => group)?;
+        let request = ops::GroupDescribe { group };
+        let mut group = self.call(request).await?;
         self.add_ends(&mut group).await?;
         Ok(group)
     }
@@ -64,12 +64,11 @@ impl Admin {
     pub async fn reset_group(&self, reset: GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let mut locate = self.client.retry();
         let describe =
-            |connection| ask(connection, Request::TopicDescribe { topic: reset.topic.clone() });
-        let found = locate.run(Error::is_of_connection, describe).await?;
-        let Response::Topic(topic) = found else { return Err(wrong_answer()) };
+            |connection| call_once(connection, ops::TopicDescribe { topic: reset.topic.clone() });
+        let topic = locate.run(Error::is_of_connection, describe).await?;
         let (owner, to) = (locate.client(), reset.to);
         if owner.is_same(&self.client) || matches!(to, StartPosition::Offset(_)) {
-            return ask!(self, Request::GroupReset(reset), Response::MovedOffsets(moved) => moved);
+            return self.call(ops::GroupReset(reset)).await;
         }
         // The shard of the groups can't see into the topic.
         let mut moved = Vec::new();
@@ -80,8 +79,7 @@ impl Admin {
             let options = SubscribeOptions::new(reset.topic.clone()).from(to);
             let to = StartPosition::Offset(position(owner, &options, partition).await?);
             let reset = GroupReset { partition: Some(partition), to, ..reset.clone() };
-            let done =
-                ask!(self, Request::GroupReset(reset), Response::MovedOffsets(moved) => moved);
+            let done = self.call(ops::GroupReset(reset)).await;
             moved.extend(done?);
         }
         Ok(moved)
@@ -92,12 +90,12 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown group, bad request if the group has members.
     pub async fn delete_group(&self, group: GroupName) -> Result<(), Error> {
-        ask!(self, Request::GroupDelete { group }, Response::Done => ())
+        self.call(ops::GroupDelete { group }).await
     }
 
     /// Says what a member reads, and returns what it may read.
     pub(crate) async fn poll_group(&self, poll: GroupPoll) -> Result<GroupAssignment, Error> {
-        ask!(self, Request::GroupPoll(poll), Response::Assignment(assignment) => assignment)
+        self.call(ops::GroupPoll(poll)).await
     }
 
     /// Commits the offsets of the next records to process.
@@ -107,10 +105,10 @@ impl Admin {
         member: Option<String>,
         offsets: Vec<(TopicPartition, Offset)>,
     ) -> Result<(), Error> {
-        ask!(self, Request::GroupCommit { group, member, offsets }, Response::Done => ())
+        self.call(ops::GroupCommit { group, member, offsets }).await
     }
 
     pub(crate) async fn leave_group(&self, group: GroupName, member: String) -> Result<(), Error> {
-        ask!(self, Request::GroupLeave { group, member }, Response::Done => ())
+        self.call(ops::GroupLeave { group, member }).await
     }
 }

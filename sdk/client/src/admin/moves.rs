@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 use logmill_model::{
     MoveStep, Offset, ShardId, StartPosition, TopicDescription, TopicName, TopicPartition,
 };
-use logmill_wire::{Data, Frame, Request, Response, Upload, limits::COPY_BYTES_MAX};
+use logmill_wire::{Data, Frame, Response, Upload, limits::COPY_BYTES_MAX, ops};
 use tokio::task::JoinSet;
 
-use super::{ask, send, wrong_answer};
+use super::{call_once, send, wrong_answer};
 use crate::{Admin, Client, Error, SubscribeOptions};
 
 /// Copies are this large, unless a single batch is larger.
@@ -33,14 +33,13 @@ impl Admin {
         topic: TopicName,
         to: ShardId,
     ) -> Result<TopicDescription, Error> {
-        let step = |step| Request::TopicMove { topic: topic.clone(), shard: to, step };
+        let step = |step| ops::TopicMove { topic: topic.clone(), shard: to, step };
         let mut locate = self.client.retry();
-        let begin = |connection| ask(connection, step(MoveStep::Begin));
-        let begun = locate.run(Error::is_of_connection, begin).await?;
-        let Response::Topic(_) = begun else { return Err(wrong_answer()) };
+        let begin = |connection| call_once(connection, step(MoveStep::Begin));
+        locate.run(Error::is_of_connection, begin).await?;
         let (source, target) = (locate.client().admin(), self.client.shard(to).await?.admin());
         let receive = MoveStep::Receive { from: source.client.shard_id() };
-        let mut copied: Vec<Offset> = ends(&target.step(step(receive)).await?);
+        let mut copied: Vec<Offset> = ends(&target.call(step(receive)).await?);
         for _ in 0..ROUNDS_MAX {
             let now = source.topic(topic.clone()).await?;
             let left = copied.iter().zip(&now.partitions);
@@ -50,16 +49,12 @@ impl Admin {
             }
             copied = copy(&source.client, &target.client, &now, copied).await?;
         }
-        let sealed = source.step(step(MoveStep::Seal)).await?;
+        let sealed = source.call(step(MoveStep::Seal)).await?;
         copy(&source.client, &target.client, &sealed, copied).await?;
         let starts = sealed.partitions.iter().map(|it| it.start).collect();
-        let moved = target.step(step(MoveStep::Finish { starts })).await?;
-        source.step(step(MoveStep::End)).await?;
+        let moved = target.call(step(MoveStep::Finish { starts })).await?;
+        source.call(step(MoveStep::End)).await?;
         Ok(moved)
-    }
-
-    async fn step(&self, step: Request) -> Result<TopicDescription, Error> {
-        ask!(self, step.clone(), Response::Topic(topic) => topic)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Requests of workers.
 
 use logmill_model::{QueuePoll, QueueReply};
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -12,7 +12,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment, or bad request if it is not a queue.
     pub async fn poll_queue(&self, poll: QueuePoll) -> Result<QueueReply, Error> {
-        let request = Request::QueuePoll(Box::new(poll));
-        ask!(self, request, Response::Queue(reply) => *reply)
+        self.call(ops::QueuePoll(Box::new(poll))).await
     }
 }

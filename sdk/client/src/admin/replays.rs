@@ -4,7 +4,7 @@ use logmill_model::{
     DecisionQuery, DecisionsPage, Offset, ReplayDescription, ReplayId, ReplayRequest, ReplayState,
     TopicName, Trace,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -19,8 +19,7 @@ impl Admin {
         partition: u32,
         offset: Offset,
     ) -> Result<Trace, Error> {
-        let request = Request::Trace { topic, partition, offset };
-        ask!(self, request, Response::Trace(trace) => trace)
+        self.call(ops::Trace { topic, partition, offset }).await
     }
 
     /// Lists decisions of a deployment, a page at a time.
@@ -28,7 +27,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn decisions(&self, query: DecisionQuery) -> Result<DecisionsPage, Error> {
-        ask!(self, Request::TraceOf(query), Response::Decisions(page) => page)
+        self.call(ops::TraceOf(query)).await
     }
 
     /// Starts a replay, and returns at once.
@@ -36,7 +35,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment; bad request, with the reason.
     pub async fn replay(&self, request: ReplayRequest) -> Result<ReplayDescription, Error> {
-        ask!(self, Request::ReplayStart(request), Response::Replay(replay) => *replay)
+        self.call(ops::ReplayStart(request)).await
     }
 
     /// Lists the replays that are kept, oldest first.
@@ -44,7 +43,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn replays(&self) -> Result<Vec<ReplayDescription>, Error> {
-        Ok(ask_all!(self, Request::ReplayLs, Response::Replays(replays) => replays))
+        self.call_all(ops::ReplayLs).await
     }
 
     /// Describes a replay; with `examples`, also with the differences that were kept.
@@ -56,7 +55,7 @@ impl Admin {
         replay: ReplayId,
         examples: bool,
     ) -> Result<ReplayDescription, Error> {
-        ask!(self, Request::ReplayShow { replay, examples }, Response::Replay(replay) => *replay)
+        self.call(ops::ReplayShow { replay, examples }).await
     }
 
     /// Pauses, resumes or cancels a replay.
@@ -68,6 +67,6 @@ impl Admin {
         replay: ReplayId,
         state: ReplayState,
     ) -> Result<ReplayDescription, Error> {
-        ask!(self, Request::ReplaySet { replay, state }, Response::Replay(replay) => *replay)
+        self.call(ops::ReplaySet { replay, state }).await
     }
 }

@@ -4,7 +4,7 @@ use logmill_model::{
     CronDescription, CronEntry, CronName, DelayedRecord, ScheduleDescription, ScheduleId,
     ScheduleRequest, SchedulesPage, TopicName,
 };
-use logmill_wire::{ErrorCode, Request, Response};
+use logmill_wire::{ErrorCode, ops};
 
 use crate::{Admin, Error};
 
@@ -31,8 +31,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown topic; bad request for more than 365 days, or for a record of more than 250 KiB.
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
-        let request = Request::ScheduleCreate(Box::new(request));
-        ask!(self, request, Response::Schedule(schedule) => schedule)
+        self.call(ops::ScheduleCreate(Box::new(request))).await
     }
 
     /// Lists the next delayed records, at most `max` and 1000, and how many there are.
@@ -44,13 +43,7 @@ impl Admin {
         topic: Option<TopicName>,
         max: u32,
     ) -> Result<SchedulesPage, Error> {
-        let request = || Request::ScheduleLs { topic: topic.clone(), max };
-        let pages = ask_all!(self, request(), Response::Schedules(page) => [page]);
-        let total = pages.iter().map(|it| it.total).sum();
-        let mut schedules: Vec<_> = pages.into_iter().flat_map(|it| it.schedules).collect();
-        schedules.sort_unstable_by_key(|it| (it.deliver_ts, it.id));
-        schedules.truncate(usize::try_from(max).unwrap_or(usize::MAX));
-        Ok(SchedulesPage { schedules, total })
+        self.call_all(ops::ScheduleLs { topic, max }).await
     }
 
     /// Shows a delayed record.
@@ -58,7 +51,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: bad request if it doesn't wait any more.
     pub async fn delayed_record(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
-        ask!(self, Request::ScheduleDescribe { id }, Response::Delayed(record) => *record)
+        self.call(ops::ScheduleDescribe { id }).await
     }
 
     /// Cancels a delayed record. Returns whether that was in time.
@@ -66,7 +59,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn cancel_schedule(&self, id: ScheduleId) -> Result<bool, Error> {
-        ask!(self, Request::ScheduleCancel { id }, Response::Canceled(in_time) => in_time)
+        self.call(ops::ScheduleCancel { id }).await
     }
 
     /// Creates a cron entry: the broker produces its record at each of its times.
@@ -74,7 +67,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown topic; bad request if the name is in use, or the expression has no next time.
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
-        ask!(self, Request::CronCreate(Box::new(entry)), Response::Cron(cron) => *cron)
+        self.call(ops::CronCreate(Box::new(entry))).await
     }
 
     /// Lists the cron entries, by name.
@@ -82,9 +75,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn crons(&self) -> Result<Vec<CronDescription>, Error> {
-        let mut all = ask_all!(self, Request::CronLs, Response::Crons(crons) => crons);
-        all.sort_unstable_by(|a, b| a.entry.name.cmp(&b.entry.name));
-        Ok(all)
+        self.call_all(ops::CronLs).await
     }
 
     /// Deletes a cron entry.
@@ -96,8 +87,8 @@ impl Admin {
         // The shard of its topic has it.
         for client in self.client.all_shards().await? {
             let admin = client.admin();
-            let request = Request::CronDelete { name: name.clone() };
-            match admin.ask(request).await {
+            let request = ops::CronDelete { name: name.clone() };
+            match admin.call(request).await {
                 Ok(_) => return Ok(()),
                 Err(error @ Error::Refused { code: ErrorCode::BadRequest, .. }) => {
                     refused = Some(error);

@@ -4,7 +4,7 @@ use logmill_model::{
     DiskLevel, LogLevel, ModuleDigest, Offset, PartitionDescription, PolicyChange, RetentionLimit,
     ShardId, Timestamp, TopicDescription, TopicPolicy,
 };
-use logmill_wire::{Fault, Frame, Hello, Message, Welcome};
+use logmill_wire::{Fault, Frame, Hello, Message, Welcome, ops};
 
 use super::*;
 use crate::fake_broker::{FakeBroker, Peer, soon, welcome};
@@ -52,7 +52,15 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     let (created, request) = soon(async { tokio::join!(created, answered) }).await;
     assert_eq!(created, Ok(topic()));
     let policy = TopicPolicy::default();
-    assert_eq!(request, Request::TopicCreate { topic: name(), partitions: 3, policy, shard: None });
+    assert_eq!(
+        request,
+        Request::TopicCreate(ops::TopicCreate {
+            topic: name(),
+            partitions: 3,
+            policy,
+            shard: None
+        })
+    );
 
     let change =
         PolicyChange { retention_bytes: Some(RetentionLimit::Unlimited), ..Default::default() };
@@ -64,20 +72,20 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
         (altered, request),
         (
             Ok(topic()),
-            Request::TopicAlter {
+            Request::TopicAlter(ops::TopicAlter {
                 topic: name(),
                 change,
                 partitions: None,
                 accepts_moved_keys: false,
                 confirmed: false
-            }
+            })
         )
     );
 
     let listed = admin.topics();
     let answered = answer(&peer, Ok(Response::Topics(vec![topic()])));
     let (listed, request) = soon(async { tokio::join!(listed, answered) }).await;
-    assert_eq!((listed, request), (Ok(vec![topic()]), Request::TopicLs));
+    assert_eq!((listed, request), (Ok(vec![topic()]), Request::TopicLs(ops::TopicLs)));
 
     let deleted = admin.delete_topic(name());
     let answered = answer(&peer, Ok(Response::Status(status().into())));
@@ -87,7 +95,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     let asked = admin.status();
     let answered = answer(&peer, Ok(Response::Status(status().into())));
     let (asked, request) = soon(async { tokio::join!(asked, answered) }).await;
-    assert_eq!((asked, request), (Ok(status()), Request::Status));
+    assert_eq!((asked, request), (Ok(status()), Request::Status(ops::Status)));
 }
 
 fn status() -> BrokerStatus {
@@ -132,7 +140,12 @@ async fn a_log_query_has_a_sequence_and_a_wait() {
     let answered = answer(&peer, Ok(Response::Log(vec![line.clone()])));
     let (lines, request) = soon(async { tokio::join!(asked, answered) }).await;
     assert_eq!(lines, Ok(vec![line]));
-    let expected = Request::ModuleLogs { name: name(), after: Some(7), max: 10, wait_ms: 1500 };
+    let expected = Request::ModuleLogs(ops::ModuleLogs {
+        name: name(),
+        after: Some(7),
+        max: 10,
+        wait_ms: 1500,
+    });
     assert_eq!(request, expected);
 }
 
@@ -192,7 +205,10 @@ async fn an_unanswered_query_is_repeated_on_a_new_connection() {
     };
     let (asked, (request, _peer)) =
         soon(async { tokio::join!(admin.topic("t".parse().unwrap()), serve) }).await;
-    assert_eq!((asked, request), (Ok(topic()), Request::TopicDescribe { topic: topic().name }));
+    assert_eq!(
+        (asked, request),
+        (Ok(topic()), Request::TopicDescribe(ops::TopicDescribe { topic: topic().name }))
+    );
 }
 
 #[tokio::test]
@@ -208,7 +224,10 @@ async fn a_change_is_sent_on_a_new_connection_if_the_old_one_was_lost_before() {
     };
     let (deleted, (request, _peer)) =
         soon(async { tokio::join!(admin.delete_topic("t".parse().unwrap()), serve) }).await;
-    assert_eq!((deleted, request), (Ok(()), Request::TopicDelete { topic: topic().name }));
+    assert_eq!(
+        (deleted, request),
+        (Ok(()), Request::TopicDelete(ops::TopicDelete { topic: topic().name }))
+    );
 }
 
 #[tokio::test]

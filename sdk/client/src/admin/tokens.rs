@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use logmill_model::{ClusterDescription, Rights, TokenDescription, TokenName};
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -44,8 +44,9 @@ impl Admin {
         replace: bool,
     ) -> Result<String, Error> {
         let lasts_ms = lasts.map(as_ms);
-        let request = Request::TokenCreate { name, rights, lasts_ms, aws: false, replace };
-        ask!(self, request, Response::Token { token, .. } => token)
+        self.call(ops::TokenCreate { name, rights, lasts_ms, aws: false, replace })
+            .await
+            .map(|created| created.token)
     }
 
     /// Creates a token that also has an access key, for clients of the broker's SQS API.
@@ -60,13 +61,12 @@ impl Admin {
         replace: bool,
     ) -> Result<AwsToken, Error> {
         let lasts_ms = lasts.map(as_ms);
-        let request = Request::TokenCreate { name, rights, lasts_ms, aws: true, replace };
-        ask!(self, request, Response::Token { token, access_key, secret_key, .. } => {
-            AwsToken {
-                token,
-                access_key: access_key.unwrap_or_default(),
-                secret_key: secret_key.unwrap_or_default(),
-            }
+        let request = ops::TokenCreate { name, rights, lasts_ms, aws: true, replace };
+        let ops::CreatedToken { token, access_key, secret_key, .. } = self.call(request).await?;
+        Ok(AwsToken {
+            token,
+            access_key: access_key.unwrap_or_default(),
+            secret_key: secret_key.unwrap_or_default(),
         })
     }
 
@@ -75,7 +75,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn tokens(&self) -> Result<Vec<TokenDescription>, Error> {
-        ask!(self, Request::TokenLs, Response::Tokens(tokens) => tokens)
+        self.call(ops::TokenLs).await
     }
 
     /// Shows the brokers that share a log.
@@ -83,7 +83,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: bad request if the broker is on its own.
     pub async fn cluster(&self) -> Result<ClusterDescription, Error> {
-        ask!(self, Request::ClusterStatus, Response::Cluster(cluster) => cluster)
+        self.call(ops::ClusterStatus).await
     }
 
     /// Revokes a token at once.
@@ -91,6 +91,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: bad request if there is none of this name.
     pub async fn revoke_token(&self, name: TokenName) -> Result<(), Error> {
-        ask!(self, Request::TokenRevoke { name }, Response::Done => ())
+        self.call(ops::TokenRevoke { name }).await
     }
 }

@@ -3,7 +3,7 @@
 use logmill_model::{
     PolicyChange, Secret, ShardId, TopicDescription, TopicName, TopicPolicy, WebhookScheme,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -44,8 +44,7 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        let request = Request::TopicCreate { topic, partitions, policy, shard: None };
-        ask!(self, request, Response::Topic(topic) => topic)
+        self.call(ops::TopicCreate { topic, partitions, policy, shard: None }).await
     }
 
     /// Creates a topic in one shard of a cluster. A module reads and writes topics of one shard. If there is no such shard, it
@@ -60,8 +59,7 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        let request = Request::TopicCreate { topic, partitions, policy, shard: Some(shard) };
-        ask!(self, request, Response::Topic(topic) => topic)
+        self.call(ops::TopicCreate { topic, partitions, policy, shard: Some(shard) }).await
     }
 
     /// Changes a topic's policy, its partition count, or both.
@@ -75,9 +73,8 @@ impl Admin {
         change: TopicChange,
     ) -> Result<TopicDescription, Error> {
         let TopicChange { policy: change, partitions, accepts_moved_keys, confirmed } = change;
-        let request =
-            Request::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed };
-        ask!(self, request, Response::Topic(topic) => topic)
+        let request = ops::TopicAlter { topic, change, partitions, accepts_moved_keys, confirmed };
+        self.call(request).await
     }
 
     /// Sets the secret with which a sender of webhooks signs what it sends to the topic over HTTP; None removes it.
@@ -91,8 +88,7 @@ impl Admin {
         webhook: Option<(WebhookScheme, Secret)>,
         confirmed: bool,
     ) -> Result<TopicDescription, Error> {
-        let request = Request::TopicWebhook { topic, webhook, confirmed };
-        ask!(self, request, Response::Topic(topic) => topic)
+        self.call(ops::TopicWebhook { topic, webhook, confirmed }).await
     }
 
     /// Lists all topics, by name.
@@ -100,9 +96,7 @@ impl Admin {
     /// # Errors
     /// See [`Error`].
     pub async fn topics(&self) -> Result<Vec<TopicDescription>, Error> {
-        let mut all = ask_all!(self, Request::TopicLs, Response::Topics(topics) => topics);
-        all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(all)
+        self.call_all(ops::TopicLs).await
     }
 
     /// Describes a topic.
@@ -110,7 +104,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown topic.
     pub async fn topic(&self, topic: TopicName) -> Result<TopicDescription, Error> {
-        ask!(self, Request::TopicDescribe { topic }, Response::Topic(topic) => topic)
+        self.call(ops::TopicDescribe { topic }).await
     }
 
     /// Deletes a topic with its records.
@@ -118,6 +112,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown topic, topic in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
-        ask!(self, Request::TopicDelete { topic }, Response::Done => ())
+        self.call(ops::TopicDelete { topic }).await
     }
 }

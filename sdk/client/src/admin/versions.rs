@@ -3,7 +3,7 @@
 use logmill_model::{
     Deployed, DeploymentName, LimitsChange, ModuleLimits, SettingChange, VersionDescription,
 };
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -13,7 +13,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
     pub async fn versions(&self, name: DeploymentName) -> Result<Vec<VersionDescription>, Error> {
-        ask!(self, Request::ModuleVersions { name }, Response::Versions(versions) => versions)
+        self.call(ops::ModuleVersions { name }).await
     }
 
     /// Returns the settings that differ between two versions.
@@ -26,7 +26,7 @@ impl Admin {
         from: u32,
         to: u32,
     ) -> Result<Vec<SettingChange>, Error> {
-        ask!(self, Request::ModuleDiff { name, from, to }, Response::Changes(changes) => changes)
+        self.call(ops::ModuleDiff { name, from, to }).await
     }
 
     /// Activates an earlier version; None is the one before the active one.
@@ -40,7 +40,7 @@ impl Admin {
         to: Option<u32>,
         confirmed: bool,
     ) -> Result<Deployed, Error> {
-        ask!(self, Request::ModuleRollback { name, to, confirmed }, Response::Deployed(deployed) => deployed)
+        self.call(ops::ModuleRollback { name, to, confirmed }).await
     }
 
     /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;
@@ -54,7 +54,6 @@ impl Admin {
         change: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
         let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
-        let request = Request::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes };
-        ask!(self, request, Response::Limits(limits) => limits)
+        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes }).await
     }
 }

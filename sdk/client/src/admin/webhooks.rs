@@ -1,7 +1,7 @@
 //! Webhooks.
 
 use logmill_model::{CreateWebhook, DeploymentName, WebhookSecret};
-use logmill_wire::{Request, Response};
+use logmill_wire::ops;
 
 use crate::{Admin, Error};
 
@@ -11,7 +11,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: deployment refused, with the reason.
     pub async fn create_webhook(&self, webhook: CreateWebhook) -> Result<WebhookSecret, Error> {
-        ask!(self, Request::WebhookCreate(Box::new(webhook)), Response::Webhook(it) => it)
+        self.call(ops::WebhookCreate(Box::new(webhook))).await
     }
 
     /// Replaces the secret of a webhook. Requests are signed with both for a day.
@@ -19,6 +19,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Refused`]: unknown deployment, or deployment refused if it is no webhook.
     pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
-        ask!(self, Request::WebhookRotate { name }, Response::Webhook(it) => it)
+        self.call(ops::WebhookRotate { name }).await
     }
 }

@@ -260,7 +260,7 @@ async fn an_unknown_filter_is_reported_at_once() {
 /// Describes a topic with this many partitions.
 async fn describe(peer: &Peer, partitions: u32) {
     let mut stream = peer.stream().await;
-    assert!(matches!(stream.message(), Request::TopicDescribe { .. }));
+    assert!(matches!(stream.message(), Request::TopicDescribe(_)));
     let (start, end, bytes) = (Offset(0), Offset(3), 300);
     let describe = |partition| PartitionDescription { partition, start, end, bytes, lost: 0 };
     let topic = TopicDescription {

@@ -14,7 +14,7 @@ use logmill_model::{
     BatchBuilder, DeadLetterEdit, Offset, Record, RecordBatch, RecordSource, Right, StartPosition,
     Timestamp, TopicName, partition_of_key,
 };
-use logmill_wire::{ErrorCode, Fault, Request, Response};
+use logmill_wire::{ErrorCode, Fault, Request, Response, ops};
 
 use crate::broker::Session;
 use crate::handlers::control::answer;
@@ -93,7 +93,11 @@ impl ConsoleBroker {
 
 #[async_trait]
 impl Pages for ConsoleBroker {
-    async fn ask(&self, request: Request) -> Result<Response, Refusal> {
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal> {
+        Ok(vec![self.dispatch(request).await?])
+    }
+
+    async fn dispatch(&self, request: Request) -> Result<Response, Refusal> {
         if describe(&request).is_some() {
             self.check_change()?;
         }
@@ -180,7 +184,13 @@ fn refusal(fault: Fault) -> Refusal {
 
 /// Whether each shard has a part of the answer.
 fn is_list(request: &Request) -> bool {
-    matches!(request, Request::Status | Request::TopicLs | Request::ModuleLs | Request::ReplayLs)
+    matches!(
+        request,
+        Request::Status(ops::Status)
+            | Request::TopicLs(ops::TopicLs)
+            | Request::ModuleLs(ops::ModuleLs)
+            | Request::ReplayLs(ops::ReplayLs)
+    )
 }
 
 /// The answers of two shards to the same request.

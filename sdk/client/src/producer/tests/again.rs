@@ -1,6 +1,6 @@
 //! Tests of producers that lose their connection.
 
-use logmill_wire::{Ack, Append, ProduceOpen, Request};
+use logmill_wire::{Ack, Append, ProduceOpen, Request, ops};
 
 use super::*;
 
@@ -102,7 +102,10 @@ async fn a_producer_registers_its_name_and_fails_once_it_is_fenced() {
     let opened = client.producer_with("t".parse().unwrap(), options);
     let serve = async {
         let mut control = peer.stream().await;
-        assert_eq!(control.message::<Request>(), Request::ProducerRegister { name: Some(name) });
+        assert_eq!(
+            control.message::<Request>(),
+            Request::ProducerRegister(ops::ProducerRegister { name: Some(name) })
+        );
         control.register(IDENTITY).await;
         peer.producer(1).await
     };
@@ -131,7 +134,10 @@ async fn records_fail_if_registration_is_refused_and_later_ones_try_again() {
     let producer = producer.unwrap();
     let refused = soon(producer.send(record("x"))).await.unwrap();
     let mut control = peer.stream().await;
-    assert_eq!(control.message::<Request>(), Request::ProducerRegister { name: None });
+    assert_eq!(
+        control.message::<Request>(),
+        Request::ProducerRegister(ops::ProducerRegister { name: None })
+    );
     control.refuse(Fault::new(ErrorCode::DiskFull, "no room")).await;
     let error = soon(refused.wait()).await.unwrap_err();
     assert!(error.code() == Some(ErrorCode::DiskFull) && error.is_retryable(), "{error}");

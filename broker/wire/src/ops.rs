@@ -1,0 +1,492 @@
+//! The control operations. A row has the name on the wire, the parameters, the response type and the
+//! [`Effect`]. The broker does not compile until each row has a handler.
+
+use logmill_model::{
+    BackupReport, BrokerStatus, ClusterDescription, CreateWebhook, CronDescription, CronEntry,
+    CronName, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord,
+    DeployRequest, Deployed, DeploymentDescription, DeploymentName, GroupAssignment,
+    GroupDescription, GroupName, Idempotency, ModuleDescription, ModuleLogLine, MoveStep,
+    MovedLane, MovedOffset, Offset, PolicyChange, ProducerIdentity, ProducerName, QueueReply,
+    ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest, Rights,
+    ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, SettingChange,
+    ShardId, SkippedLane, StateEntry, StateQuery, TokenDescription, TokenName, TopicDescription,
+    TopicName, TopicPartition, TopicPolicy, VersionDescription, WebhookScheme, WebhookSecret,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::operation::{Effect, Operation, Sharded, operations, parameters, responses};
+
+operations! {
+    /// Creates a topic.
+    "topic.create" TopicCreate {
+        /// Its name.
+        pub topic: TopicName,
+        /// How many partitions it has.
+        pub partitions: u32,
+        /// How long records are kept; absent is the default.
+        #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
+        pub policy: TopicPolicy,
+        /// The shard of a cluster to create it in; absent is the one of the connection.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardId>,
+    } -> TopicDescription, Admin;
+    /// Changes a topic's policy.
+    "topic.alter" TopicAlter {
+        /// Its name.
+        pub topic: TopicName,
+        /// The changes; other settings stay.
+        #[serde(default)]
+        pub change: PolicyChange,
+        /// The new number of partitions; it can only grow.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub partitions: Option<u32>,
+        /// Whether later records of a key may be in another partition, though deployments need them together.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub accepts_moved_keys: bool,
+        /// Whether the change may remove existing records.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> TopicDescription, Admin;
+    /// Sets the secret with which a sender of webhooks signs what it sends to a topic over HTTP.
+    "topic.webhook" TopicWebhook {
+        /// Its name.
+        pub topic: TopicName,
+        /// The scheme and the secret; absent removes them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub webhook: Option<(WebhookScheme, Secret)>,
+        /// Whether it may replace or remove another secret.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> TopicDescription, Admin;
+    /// Lists the topics.
+    "topic.ls" TopicLs -> Vec<TopicDescription>, Read;
+    /// Describes a topic.
+    "topic.describe" TopicDescribe {
+        /// Its name.
+        pub topic: TopicName,
+    } -> TopicDescription, Read;
+    /// Deletes a topic with its records.
+    "topic.delete" TopicDelete {
+        /// Its name.
+        pub topic: TopicName,
+    } -> (), Admin;
+    /// Takes a step of moving a topic to another shard.
+    "topic.move" TopicMove {
+        /// Its name.
+        pub topic: TopicName,
+        /// The new shard.
+        pub shard: ShardId,
+        /// The step.
+        pub step: MoveStep,
+    } -> TopicDescription, Admin;
+    /// Registers a producer.
+    "producer.register" ProducerRegister {
+        /// The name for registering again, if any.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub name: Option<ProducerName>,
+    } -> ProducerIdentity, Write;
+    /// Returns the broker's status.
+    "status" Status -> BrokerStatus, Read;
+    /// Accepts the system clock after a jump.
+    "clock.accept" ClockAccept -> (), Admin;
+    /// Copies all durable data to a directory on the broker's machine.
+    "backup" Backup {
+        /// The absolute path of the directory.
+        pub to: String,
+    } -> BackupReport, Admin;
+    /// Deploys a module, or a new version.
+    "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
+    /// Lists the deployments.
+    "module.ls" ModuleLs -> Vec<DeploymentDescription>, Read;
+    /// Describes a deployment.
+    "module.describe" ModuleDescribe {
+        /// Its name.
+        pub name: DeploymentName,
+    } -> DeploymentDescription, Read;
+    /// Pauses a deployment.
+    "module.pause" ModulePause {
+        /// Its name.
+        pub name: DeploymentName,
+    } -> (), Admin;
+    /// Resumes a deployment. With `skip_lost`, returns the lanes that skipped records.
+    "module.resume" ModuleResume {
+        /// Its name.
+        pub name: DeploymentName,
+        /// Whether lost lanes skip the lost records.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub skip_lost: bool,
+    } -> Option<Vec<SkippedLane>>, Admin;
+    /// Lists the versions of a deployment, newest first.
+    "module.versions" ModuleVersions {
+        /// Its name.
+        pub name: DeploymentName,
+    } -> Vec<VersionDescription>, Read;
+    /// Compares two versions.
+    "module.diff" ModuleDiff {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The version before.
+        pub from: u32,
+        /// The version after.
+        pub to: u32,
+    } -> Vec<SettingChange>, Read;
+    /// Activates an earlier version.
+    "module.rollback" ModuleRollback {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The version; absent is the one before the active one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub to: Option<u32>,
+        /// As [`DeployRequest::confirmed`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> Deployed, Admin;
+    /// Changes the limits of a deployment's instances.
+    "module.limits" ModuleLimits {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// Memory limit per instance, in bytes; absent keeps it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub memory_bytes: Option<u64>,
+        /// Time limit per call, in milliseconds; absent keeps it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub deadline_ms: Option<u64>,
+        /// Limit on the module state of a lane, in bytes; absent keeps it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub max_state_bytes: Option<u64>,
+    } -> logmill_model::ModuleLimits, Admin;
+    /// Resets a deployment's cursors.
+    "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
+    /// Traces a record.
+    "trace" Trace {
+        /// Its topic.
+        pub topic: TopicName,
+        /// Its partition.
+        pub partition: u32,
+        /// Its offset.
+        pub offset: Offset,
+    } -> logmill_model::Trace, Read;
+    /// Lists decisions of a deployment, a page at a time.
+    "trace.of" TraceOf(pub DecisionQuery) -> DecisionsPage, Read;
+    /// Starts a replay.
+    "replay.start" ReplayStart(pub ReplayRequest) -> ReplayDescription, Admin,
+        unless |op| op.0.mode == ReplayMode::DryRun => Write;
+    /// Lists the replays.
+    "replay.ls" ReplayLs -> Vec<ReplayDescription>, Read;
+    /// Describes a replay.
+    "replay.show" ReplayShow {
+        /// Its id.
+        pub replay: ReplayId,
+        /// Whether to add the differences that were kept.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub examples: bool,
+    } -> ReplayDescription, Read;
+    /// Pauses, resumes or cancels a replay.
+    "replay.set" ReplaySet {
+        /// Its id.
+        pub replay: ReplayId,
+        /// Its new state: paused, running or canceled.
+        pub state: ReplayState,
+    } -> ReplayDescription, Admin;
+    /// Deletes a deployment with its cursors; its topics stay.
+    "module.delete" ModuleDelete {
+        /// Its name.
+        pub name: DeploymentName,
+    } -> (), Admin;
+    /// Reads a deployment's module state by lane and key, at most
+    /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX) keys.
+    "module.state" ModuleState(pub StateQuery) -> Vec<StateEntry>, Read;
+    /// Reads a deployment's log.
+    "module.logs" ModuleLogs {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// Only lines after this sequence; None from the oldest one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub after: Option<u64>,
+        /// Maximum number of lines, up to [`LOG_LINES_MAX`](crate::limits::LOG_LINES_MAX).
+        pub max: u32,
+        /// How long to wait for a line if there is none, in milliseconds, up to
+        /// [`LOG_WAIT_MS_MAX`](crate::limits::LOG_WAIT_MS_MAX).
+        #[serde(default)]
+        pub wait_ms: u64,
+    } -> Vec<ModuleLogLine>, Read;
+    /// A member's heartbeat. Returns its assignment when that changes, or after `wait_ms`.
+    "group.poll" GroupPoll(pub logmill_model::GroupPoll) -> GroupAssignment, Idempotent;
+    /// Commits offsets of a group.
+    "group.commit" GroupCommit {
+        /// The group.
+        pub group: GroupName,
+        /// The member; absent for a client that doesn't poll.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub member: Option<String>,
+        /// The offset of the next record to process in each partition.
+        pub offsets: Vec<(TopicPartition, Offset)>,
+    } -> (), Idempotent;
+    /// Leaves a group.
+    "group.leave" GroupLeave {
+        /// The group.
+        pub group: GroupName,
+        /// The member.
+        pub member: String,
+    } -> (), Write;
+    /// Lists the groups.
+    "group.ls" GroupLs -> Vec<GroupDescription>, Read;
+    /// Describes a group.
+    "group.describe" GroupDescribe {
+        /// Its name.
+        pub group: GroupName,
+    } -> GroupDescription, Read;
+    /// Moves the offsets of a group without members.
+    "group.reset" GroupReset(pub logmill_model::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.dry_run => Read;
+    /// Deletes a group without members.
+    "group.delete" GroupDelete {
+        /// Its name.
+        pub group: GroupName,
+    } -> (), Admin;
+    /// Settles a worker's leases, and leases new records to it.
+    "queue.poll" QueuePoll(pub Box<logmill_model::QueuePoll>) -> QueueReply, Idempotent;
+    /// Creates a token, or replaces that of the same name.
+    "token.create" TokenCreate {
+        /// Its name. `anonymous` stands for clients without a token.
+        pub name: TokenName,
+        /// What it allows.
+        #[serde(flatten)]
+        pub rights: Rights,
+        /// When it expires, in milliseconds from now; absent is never.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub lasts_ms: Option<u64>,
+        /// Whether it gets an access key as well, with which clients sign their requests as those of AWS do.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub aws: bool,
+        /// Whether it may replace a valid token of this name.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub replace: bool,
+    } -> CreatedToken, Admin;
+    /// Shows the brokers that share a log.
+    "cluster.status" ClusterStatus -> ClusterDescription, Read;
+    /// Lists the tokens.
+    "token.ls" TokenLs -> Vec<TokenDescription>, Read;
+    /// Revokes a token.
+    "token.revoke" TokenRevoke {
+        /// Its name.
+        pub name: TokenName,
+    } -> (), Admin;
+    /// Delays a record.
+    "schedule.create" ScheduleCreate(pub Box<ScheduleRequest>) -> ScheduleDescription, Write,
+        unless |op| op.0.record.control(Idempotency::HEADER).is_some() => Idempotent;
+    /// Lists the next delayed records.
+    "schedule.ls" ScheduleLs {
+        /// Only those for this topic.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub topic: Option<TopicName>,
+        /// Maximum number, up to 1000.
+        pub max: u32,
+    } -> SchedulesPage, Read;
+    /// Shows a delayed record.
+    "schedule.describe" ScheduleDescribe {
+        /// Its id.
+        pub id: ScheduleId,
+    } -> DelayedRecord, Read;
+    /// Cancels a delayed record.
+    "schedule.cancel" ScheduleCancel {
+        /// Its id.
+        pub id: ScheduleId,
+    } -> bool, Admin;
+    /// Creates a cron entry.
+    "cron.create" CronCreate(pub Box<CronEntry>) -> CronDescription, Admin;
+    /// Lists the cron entries.
+    "cron.ls" CronLs -> Vec<CronDescription>, Read;
+    /// Deletes a cron entry.
+    "cron.delete" CronDelete {
+        /// Its name.
+        pub name: CronName,
+    } -> (), Admin;
+    /// Creates a webhook.
+    "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
+    /// Replaces the secret of a webhook.
+    "webhook.rotate" WebhookRotate {
+        /// Its name.
+        pub name: DeploymentName,
+    } -> WebhookSecret, Admin;
+    /// Lists a deployment's dead letters in one partition.
+    "dlq.ls" DlqLs {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The partition of its dead-letter topic.
+        pub partition: u32,
+        /// The first offset.
+        pub from: Offset,
+        /// The offset after the last one; absent is the durable end.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub to: Option<Offset>,
+        /// Maximum number of dead letters, up to 1000.
+        pub max: u32,
+    } -> DeadLettersPage, Read;
+    /// Sends dead letters back to their deployment.
+    "dlq.redrive" DlqRedrive {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The partition of its dead-letter topic.
+        pub partition: u32,
+        /// Their offsets, at most 256.
+        pub offsets: Vec<Offset>,
+        /// Whether to only report what would change.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub dry_run: bool,
+    } -> DeadLettersMarked, Admin, unless |op| op.dry_run => Read;
+    /// Purges dead letters.
+    "dlq.purge" DlqPurge {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The partition of its dead-letter topic.
+        pub partition: u32,
+        /// Their offsets, at most 256.
+        pub offsets: Vec<Offset>,
+    } -> DeadLettersMarked, Admin;
+}
+
+responses! {
+    /// A topic.
+    Topic(TopicDescription),
+    /// All topics, by name.
+    Topics(Vec<TopicDescription>),
+    /// The producer's identity.
+    Producer(ProducerIdentity),
+    /// The broker's status.
+    Status(BrokerStatus) in Box,
+    /// The finished backup.
+    Backup(BackupReport),
+    /// The deployed version.
+    Deployed(Deployed),
+    /// A deployment.
+    Deployment(DeploymentDescription) in Box,
+    /// All deployments, by name.
+    Deployments(Vec<DeploymentDescription>),
+    /// The versions of a deployment, newest first.
+    Versions(Vec<VersionDescription>),
+    /// Settings that differ.
+    Changes(Vec<SettingChange>),
+    /// The limits of a deployment's instances.
+    Limits(logmill_model::ModuleLimits),
+    /// The trace of a record.
+    Trace(logmill_model::Trace),
+    /// The lanes whose cursors were reset.
+    Moved(Vec<MovedLane>),
+    /// Some decisions of a deployment.
+    Decisions(DecisionsPage),
+    /// A replay.
+    Replay(ReplayDescription) in Box,
+    /// All replays, oldest first.
+    Replays(Vec<ReplayDescription>),
+    /// A page of module state; an empty one is the end.
+    State(Vec<StateEntry>),
+    /// Lines of a deployment's log, oldest first.
+    Log(Vec<ModuleLogLine>),
+    /// What a member of a group may read.
+    Assignment(GroupAssignment),
+    /// All groups, by name.
+    Groups(Vec<GroupDescription>),
+    /// A group.
+    Group(GroupDescription),
+    /// The offsets that were moved.
+    #[serde(rename = "moved_offsets")]
+    MovedOffsets(Vec<MovedOffset>),
+    /// What a worker gets.
+    Queue(QueueReply) in Box,
+    /// A new token: its name and its secret, which is empty for `anonymous`.
+    Token(CreatedToken),
+    /// All tokens, by name.
+    Tokens(Vec<TokenDescription>),
+    /// The brokers that share a log.
+    Cluster(ClusterDescription),
+    /// A record was delayed.
+    Schedule(ScheduleDescription),
+    /// The next delayed records.
+    Schedules(SchedulesPage),
+    /// A delayed record.
+    Delayed(DelayedRecord) in Box,
+    /// Whether a delayed record was canceled in time.
+    Canceled(bool),
+    /// A cron entry.
+    Cron(CronDescription) in Box,
+    /// All cron entries, by name.
+    Crons(Vec<CronDescription>),
+    /// A webhook with its new secret.
+    Webhook(WebhookSecret),
+    /// Dead letters.
+    #[serde(rename = "letters")]
+    DeadLetters(DeadLettersPage),
+    /// The result of a redrive or purge.
+    Marked(DeadLettersMarked),
+    /// The uploaded module: the reply to an [`Upload`](crate::Upload).
+    Module(ModuleDescription),
+}
+
+/// The secrets of a new token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreatedToken {
+    /// Its name.
+    pub name: TokenName,
+    /// The bearer token; empty for `anonymous`.
+    pub token: String,
+    /// The AWS access key ID, if one was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<String>,
+    /// The AWS secret access key, if one was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_key: Option<String>,
+}
+
+impl std::fmt::Debug for CreatedToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CreatedToken({})", self.name)
+    }
+}
+
+impl Sharded for TopicLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+}
+
+impl Sharded for ModuleLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+}
+
+impl Sharded for ReplayLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
+        all.sort_by_key(|replay| replay.created_ts);
+    }
+}
+
+impl Sharded for CronLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
+        all.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+    }
+}
+
+impl Sharded for ScheduleLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.total += more.total;
+        all.schedules.extend(more.schedules);
+        all.schedules.sort_by_key(|schedule| (schedule.deliver_ts, schedule.id));
+        all.schedules.truncate(self.max as usize);
+    }
+}
+
+impl Sharded for Status {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.journal_bytes += more.journal_bytes;
+        all.durable_csn += more.durable_csn;
+        all.open_dead_letters += more.open_dead_letters;
+        all.corrupt.extend(more.corrupt);
+        TopicLs.merge(&mut all.topics, more.topics);
+        ModuleLs.merge(&mut all.deployments, more.deployments);
+    }
+}
