@@ -9,8 +9,9 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    backup, bench, binding, clock, cluster, console, consume, cron, demo, dev, dlq, group, inspect,
-    module, produce, queue, replay, schedule, serve, status, token, top, topic, trace, webhook,
+    audit, backup, bench, binding, clock, cluster, console, consume, cron, demo, dev, dlq, group,
+    inspect, module, produce, queue, replay, schedule, serve, status, token, top, topic, trace,
+    webhook,
 };
 use crate::output::OutputFormat;
 use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
@@ -77,6 +78,7 @@ enum Commands {
     #[command(after_help = "Example:\n  logmill console")]
     Console,
     Backup(backup::Args),
+    Audit(audit::Args),
     #[command(subcommand)]
     Clock(clock::Commands),
     #[command(subcommand)]
@@ -186,6 +188,7 @@ impl Commands {
             Self::Top => top::run(session).await,
             Self::Console => console::run(session),
             Self::Backup(args) => args.run(session).await,
+            Self::Audit(args) => args.run(session).await,
             Self::Clock(command) => command.run(session).await,
             Self::Cluster(command) => command.run(session).await,
             Self::Topic(command) => command.run(session).await,

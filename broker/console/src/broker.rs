@@ -41,8 +41,8 @@ pub trait Broker: Send + Sync {
     /// Replaces a dead letter by one with another value, and returns its offset.
     async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, Refusal>;
 
-    /// What happened, the newest first.
-    fn events(&self) -> Vec<Event>;
+    /// Recent warnings of the broker, newest first.
+    fn warnings(&self) -> Vec<Event>;
 
     /// The figures of the last hour.
     fn history(&self) -> Arc<History>;
@@ -63,6 +63,8 @@ pub struct Visitor {
     pub is_read_only: bool,
     /// Whether there is a session to end.
     pub has_session: bool,
+    /// Whether the token may read the audit log.
+    pub is_administrator: bool,
     /// The result of what was done before the page was loaded.
     pub notice: Option<String>,
 }

@@ -130,14 +130,19 @@ impl Reading {
             let Ok(value) = value.parse::<f64>() else { continue };
             let deployment = || label("deployment").unwrap_or_default().to_owned();
             match name {
-                RECEIVED => reading.received = value,
+                RECEIVED => reading.received += value,
                 JOURNAL => reading.journal = value,
                 HANDLED => *reading.handled.entry(deployment()).or_default() += value,
                 CALL_SUM => reading.calls.entry(deployment()).or_default().0 = value,
                 CALL_COUNT => reading.calls.entry(deployment()).or_default().1 = value,
                 ACK_BUCKETS => {
                     let limit = label("le").and_then(|le| le.parse().ok());
-                    reading.acks.push((limit.unwrap_or(f64::INFINITY), value));
+                    let limit = limit.unwrap_or(f64::INFINITY);
+                    // Each protocol has the same buckets.
+                    match reading.acks.iter_mut().find(|(known, _)| *known == limit) {
+                        Some((_, count)) => *count += value,
+                        None => reading.acks.push((limit, value)),
+                    }
                 }
                 _ => {}
             }

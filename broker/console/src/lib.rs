@@ -45,7 +45,7 @@ use axum::middleware::from_fn;
 
 pub use assets::assets;
 pub use broker::{Broker, ReadRecord, ReadRecords, Refusal, Visitor};
-pub use events::{Event, Events, describe};
+pub use events::{Event, Events};
 pub use frame::{Notice, cookie, sign_in_page};
 pub use history::{History, SAMPLE_INTERVAL};
 

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{BrokerStatus, Problem, ProblemKind, Timestamp};
+use logmill_model::{AuditQuery, BrokerStatus, Problem, ProblemKind, Timestamp};
 use logmill_wire::ops;
 
 use crate::broker::Broker;
@@ -126,7 +126,19 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     rows.truncate(DEPLOYMENTS_MAX);
     // So that they stay where they are.
     rows.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut events = broker.events();
+    let mut events = broker.warnings();
+    if broker.visitor().is_administrator {
+        let query = AuditQuery {
+            from: Some(now.minus_ms(HOUR_MS)),
+            max: EVENTS_MAX as u32,
+            ..AuditQuery::default()
+        };
+        match broker.call_all(ops::AuditLs(query)).await {
+            Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
+            Err(refusal) => events.push(Event { at: now, who: None, text: refusal.text, count: 1 }),
+        }
+    }
+    events.sort_by_key(|event| std::cmp::Reverse(event.at));
     events.retain(|it| it.at.ms_until(now) < HOUR_MS);
     events.truncate(EVENTS_MAX);
     let frame = Frame::new(&*broker, "/", title);

@@ -106,6 +106,11 @@ fn answer(request: &Request) -> Value {
         ),
         R::ReplayLs(ops::ReplayLs) => ("replays", json!([replay()])),
         R::ReplayStart(_) | R::ReplayShow(_) => ("replay", replay()),
+        R::AuditLs(_) => (
+            "audit",
+            json!([{"ts": 1, "principal": "ci", "protocol": "kafka", "address": "a:1",
+                "operation": "group.delete", "resource": HOSTILE, "result": "ok"}]),
+        ),
         R::GroupLs(ops::GroupLs) => ("groups", json!([group()])),
         R::GroupDescribe(_) => ("group", group()),
         R::ClusterStatus(ops::ClusterStatus) => (
@@ -179,7 +184,7 @@ impl Broker for FakeBroker {
         Ok(Offset(1))
     }
 
-    fn events(&self) -> Vec<Event> {
+    fn warnings(&self) -> Vec<Event> {
         let at = Timestamp(SAMPLE_INTERVAL.as_millis() as u64);
         vec![Event { at, who: Some(HOSTILE.into()), text: HOSTILE.into(), count: 2 }]
     }
@@ -204,7 +209,7 @@ impl Broker for FakeBroker {
 
 fn console(is_read_only: bool) -> (Router, Arc<FakeBroker>) {
     let (name, notice) = (HOSTILE.to_owned(), Some(HOSTILE.to_owned()));
-    let visitor = Visitor { name, is_read_only, has_session: true, notice };
+    let visitor = Visitor { name, is_read_only, has_session: true, is_administrator: true, notice };
     let broker = Arc::new(FakeBroker { visitor, asked: Mutex::default() });
     (pages().layer(Extension(Arc::clone(&broker) as Arc<dyn Broker>)), broker)
 }

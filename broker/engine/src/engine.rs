@@ -306,7 +306,9 @@ impl Engine {
         &self.0.backups
     }
 
-    pub(crate) fn options(&self) -> &Options {
+    /// The options that it was opened with.
+    #[must_use]
+    pub fn options(&self) -> &Options {
         &self.0.options
     }
 

@@ -7,7 +7,9 @@ use logmill_model::{
     DeploymentName, FailureReason, GroupName, Offset, PartitionId, Refusal, Right, ShardId,
     TopicName,
 };
+use logmill_wire::{ErrorCode, Fault};
 
+use crate::groups::member::MemberError;
 use crate::{CorruptRange, modules};
 
 /// Why a request to the engine failed.
@@ -132,7 +134,7 @@ pub enum Error {
     },
     /// A member of a group has to do something else first.
     #[error(transparent)]
-    Member(#[from] crate::MemberError),
+    Member(#[from] MemberError),
     /// An offset was given for several partitions.
     #[error(
         "topic {topic} has {partitions} partitions; choose the one of the offset with `logmill group reset --partition`"
@@ -161,6 +163,21 @@ pub enum Error {
         /// What the right is required on, such as `topic orders`.
         resource: String,
     },
+    /// A quota of the client's token does not allow the change. Nothing was changed.
+    #[error("token {token} has a quota of {max} {quota}, and this needs {needed}")]
+    QuotaExceeded {
+        /// The token's name.
+        token: String,
+        /// The unit of the quota.
+        quota: &'static str,
+        /// The quota.
+        max: u64,
+        /// The usage after the change.
+        needed: u64,
+    },
+    /// A parameter is outside its range.
+    #[error("{0}")]
+    InvalidParameter(String),
     /// The request has a destructive side effect that it did not confirm. Nothing was changed.
     #[error("this would {consequence}; add {flag} to do it")]
     ConfirmationRequired {
@@ -405,7 +422,10 @@ impl Error {
     /// Whether it is certain that nothing was changed.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
-        !matches!(self, Self::Unknown | Self::Log(_) | Self::Io { .. } | Self::Panicked(_))
+        !matches!(
+            self,
+            Self::Unknown | Self::NoStore | Self::Log(_) | Self::Io { .. } | Self::Panicked(_)
+        )
     }
 }
 
@@ -414,6 +434,150 @@ impl From<Refusal> for Error {
         match refusal {
             Refusal::DiskFull => Self::DiskFull,
             other => Self::Refused(other),
+        }
+    }
+}
+
+/// The only mapping to error codes. Each protocol maps the codes to its own.
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        let code = match &error {
+            Error::Invalid(error) => return error.clone().into(),
+            Error::OtherShard { .. } => ErrorCode::OtherShard,
+            Error::NameTaken { name: PlacedName::Topic(_), .. } => ErrorCode::TopicExists,
+            Error::NameTaken { .. } => ErrorCode::DeploymentRefused,
+            Error::NoFirstShard | Error::NoAnswer(_) => ErrorCode::NotOwner,
+            Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
+            Error::TopicExists(_) => ErrorCode::TopicExists,
+            Error::TopicInUse { .. } | Error::KeysMove { .. } => ErrorCode::TopicInUse,
+            Error::PartitionCount { .. }
+            | Error::FewerPartitions { .. }
+            | Error::ShardNumber { .. } => ErrorCode::BadRequest,
+            Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
+            Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
+            Error::TopicFull { .. } => ErrorCode::TopicFull,
+            Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
+            Error::UnknownModule(_) => ErrorCode::UnknownModule,
+            Error::ModuleRefused(_) => ErrorCode::ModuleRefused,
+            Error::DeploymentRefused(_) | Error::FilterUnusable { .. } => {
+                ErrorCode::DeploymentRefused
+            }
+            Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
+            Error::Member(_) => ErrorCode::NotMember,
+            Error::Forbidden { .. } => ErrorCode::Forbidden,
+            Error::ConfirmationRequired { .. } => ErrorCode::ConfirmationRequired,
+            Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
+            Error::GroupInUse(_) => ErrorCode::GroupInUse,
+            Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
+            Error::OffsetOfMany { .. }
+            | Error::BadExpression(_)
+            | Error::InvalidParameter(_)
+            | Error::TokenRefused(_)
+            | Error::Secret(_)
+            | Error::Backup(_)
+            | Error::NoCluster
+            | Error::QueueRefused(_)
+            | Error::ReplayRefused(_)
+            | Error::ScheduleRefused(_)
+            | Error::ResetRefused { .. }
+            | Error::MoveRefused { .. }
+            | Error::LettersRefused(_) => ErrorCode::BadRequest,
+            Error::LettersFull => ErrorCode::Overloaded,
+            Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
+            Error::RouterRefused { .. } => ErrorCode::RouterRefused,
+            Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,
+            Error::FilterNotReady { .. } => ErrorCode::FilterNotReady,
+            Error::Refused(refusal) => refusal_code(refusal),
+            Error::DiskFull => ErrorCode::DiskFull,
+            Error::CorruptRange(_)
+            | Error::Corrupt(_)
+            | Error::Unreadable { .. }
+            | Error::Quarantined(_) => ErrorCode::Corrupt,
+            Error::Unknown | Error::NoStore => ErrorCode::Unknown,
+            Error::ShuttingDown => ErrorCode::ShuttingDown,
+            Error::Log(_)
+            | Error::UnreadableState { .. }
+            | Error::Wasm(_)
+            | Error::Io { .. }
+            | Error::Panicked(_) => {
+                tracing::warn!(%error, "a request failed with an internal error");
+                ErrorCode::Internal
+            }
+        };
+        let index = match &error {
+            Error::RouterRefused { index, .. } => Some(*index),
+            Error::OtherShard { shard, .. } => Some(shard.0.into()),
+            _ => None,
+        };
+        Self {
+            retryable: error.is_retryable(),
+            no_side_effects: error.has_no_side_effects(),
+            ..Self::new(code, error.to_string()).at_record(index)
+        }
+    }
+}
+
+fn refusal_code(refusal: &Refusal) -> ErrorCode {
+    match refusal {
+        Refusal::NoSuchPartition(_) => ErrorCode::UnknownPartition,
+        Refusal::Moving(_) => ErrorCode::NotOwner,
+        Refusal::Full { .. } => ErrorCode::TopicFull,
+        Refusal::EndMoved { partition, .. } if !partition.topic.is_internal() => {
+            ErrorCode::EndMoved
+        }
+        Refusal::EndMoved { .. } | Refusal::StaleRevision(_) => ErrorCode::Overloaded,
+        Refusal::TooLarge { .. } | Refusal::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
+        Refusal::DiskFull => ErrorCode::DiskFull,
+        Refusal::Invalid { .. } => ErrorCode::BadRequest,
+        Refusal::TooManyKeys(_) => ErrorCode::Overloaded,
+        Refusal::DuplicateKeys { .. }
+        | Refusal::Duplicate(_)
+        | Refusal::ExpiredDuplicate { .. } => ErrorCode::Duplicate,
+        Refusal::SequenceGap { .. } => ErrorCode::SequenceGap,
+        Refusal::Fenced { .. } => ErrorCode::Fenced,
+        Refusal::UnknownProducer(_) => ErrorCode::UnknownProducer,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::limits;
+
+    use super::*;
+
+    #[test]
+    fn each_fault_of_a_batch_has_its_code_and_names_its_record() {
+        for (error, code, index) in [
+            (logmill_model::Error::Batch { what: "x" }, 20, None),
+            (logmill_model::Error::Checksum { expected: 1, actual: 2 }, 21, None),
+            (logmill_model::Error::BatchTooLarge { bytes: 9, max: 8 }, 22, None),
+            (
+                logmill_model::Error::RecordTooLarge {
+                    index: 3,
+                    bytes: 9,
+                    max: limits::RECORD_BYTES_MAX,
+                },
+                23,
+                Some(3),
+            ),
+            (logmill_model::Error::TooManyHeaders { index: 2, headers: 993 }, 20, Some(2)),
+            (logmill_model::Error::ReservedHeader { index: 4, name: "dlq-x".into() }, 24, Some(4)),
+            (logmill_model::Error::EmptyIdempotencyKey { index: 5 }, 2, Some(5)),
+            (logmill_model::Error::TopicName("_x".into()), 10, None),
+        ] {
+            let fault = Fault::from(Error::Invalid(error.clone()));
+            assert_eq!((fault.code.number(), fault.index), (code, index), "{error}");
+            assert!(fault.no_side_effects);
+            assert_eq!(fault.text, error.to_string());
+        }
+    }
+
+    #[test]
+    fn a_fault_keeps_the_engines_hints_on_retries_and_side_effects() {
+        for error in [Error::Unknown, Error::ShuttingDown] {
+            let hints = (error.is_retryable(), error.has_no_side_effects());
+            let fault = Fault::from(error);
+            assert_eq!((fault.retryable, fault.no_side_effects), hints);
         }
     }
 }

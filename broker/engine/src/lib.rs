@@ -86,7 +86,7 @@ pub use crate::requests::partition::PartitionChunk;
 pub use crate::requests::produce::{Ack, Produce};
 pub use crate::requests::queues::Polled;
 pub use crate::requests::subscribe::{Chunk, Subscribe, Subscription};
-pub use crate::requests::tokens::{AccessKey, Grant, NewToken};
+pub use crate::requests::tokens::{AccessKey, NewToken, Token};
 pub use corrupt::CorruptRange;
 pub use engine::{BeforeCall, Engine, Options};
 pub use error::Error;

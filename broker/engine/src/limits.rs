@@ -109,6 +109,8 @@ pub(crate) const BROKEN_RECORDS_MAX: u32 = 20;
 pub(crate) const ALARMS_MAX: usize = 64;
 /// Bytes of completed HTTP requests that a deployment keeps for traces and replays.
 pub(crate) const SENT_REQUESTS_BYTES: u64 = 64 << 20;
+/// The size of the audit log of a shard: about half a million changes.
+pub(crate) const AUDIT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 20 };
 /// Bytes that a lane reads at once.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 

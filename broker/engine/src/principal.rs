@@ -4,10 +4,16 @@
 //! activates old ones, and a group has other members. The engine authorizes those after it has
 //! resolved them.
 
-use logmill_model::{BuiltIn, DeploymentSettings, Right, TopicName, TopicPattern};
+use std::ops::Deref;
+use std::sync::LazyLock;
+
+use logmill_model::{
+    BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, TopicName,
+};
 
 use crate::outbox::access::HttpAccess;
-use crate::{Error, Grant};
+use crate::views::catalog::Catalog;
+use crate::{Error, Token};
 
 /// An authenticated client.
 #[derive(Debug, Clone)]
@@ -15,51 +21,55 @@ pub enum Principal {
     /// Has all rights.
     Operator,
     /// Has the rights of a stored token.
-    Token(Grant),
+    Token(Token),
+}
+
+impl Deref for Principal {
+    type Target = Rights;
+
+    fn deref(&self) -> &Rights {
+        static ALL: LazyLock<Rights> = LazyLock::new(Rights::all);
+        match self {
+            Self::Operator => &ALL,
+            Self::Token(token) => token.rights(),
+        }
+    }
 }
 
 impl Principal {
-    /// Whether it has a right on a topic.
+    /// The token's name, or `operator`.
     #[must_use]
-    pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
-        self.grant().is_none_or(|grant| grant.rights().allows(right, topic))
-    }
-
-    /// Whether it has a right on all topics.
-    #[must_use]
-    pub fn allows_everywhere(&self, right: Right) -> bool {
-        self.grant().is_none_or(|grant| grant.rights().allows_everywhere(right))
-    }
-
-    /// Whether it has a right on at least one topic.
-    #[must_use]
-    pub fn has(&self, right: Right) -> bool {
-        self.grant().is_none_or(|grant| grant.rights().has(right))
-    }
-
-    /// Whether its topic pattern is `*` or equals that of `other`.
-    pub(crate) fn covers(&self, other: &Self) -> bool {
-        let pattern = |principal: &Self| {
-            principal.grant().map_or_else(TopicPattern::all, |grant| grant.rights().topic.clone())
-        };
-        [TopicPattern::all(), pattern(other)].contains(&pattern(self))
-    }
-
-    fn grant(&self) -> Option<&Grant> {
+    pub fn name(&self) -> &str {
         match self {
-            Self::Operator => None,
-            Self::Token(grant) => Some(grant),
+            Self::Operator => "operator",
+            Self::Token(token) => token.name().as_str(),
         }
+    }
+
+    /// Whether it has any right on a topic, and may therefore know its name.
+    #[must_use]
+    pub fn sees(&self, topic: &TopicName) -> bool {
+        Right::ALL.into_iter().any(|right| self.allows(right, topic))
+    }
+
+    /// Whether it may consume every topic that `other` may.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let patterns = |rights| Rights::patterns(rights, Right::Consume, ResourceKind::Topic);
+        // A `*` in the other pattern is only matched by a `*`.
+        patterns(other).all(|theirs| patterns(self).any(|own| own.matches(theirs.as_str())))
     }
 
     /// The error for a missing right on `resource`, such as `topic orders`.
     #[must_use]
     pub fn denial(&self, right: Right, resource: &str) -> Error {
-        let token = self.grant().map_or("operator", |grant| grant.name().as_str()).to_owned();
-        Error::Forbidden { token, right, resource: resource.to_owned() }
+        Error::Forbidden { token: self.name().to_owned(), right, resource: resource.to_owned() }
     }
 
-    pub(crate) fn require<'a>(
+    /// Requires a right on each topic.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names the topic.
+    pub fn require<'a>(
         &self,
         right: Right,
         topics: impl IntoIterator<Item = &'a TopicName>,
@@ -68,6 +78,44 @@ impl Principal {
             Some(topic) => Err(self.denial(right, &format!("topic {topic}"))),
             None => Ok(()),
         }
+    }
+
+    /// Checks the quotas for a deployment that is created, or gets this memory limit.
+    pub(crate) fn check_quotas(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        memory_bytes: u64,
+    ) -> Result<(), Error> {
+        if self.quotas.is_unlimited() {
+            return Ok(());
+        }
+        let manages = |name: &DeploymentName| {
+            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+                && catalog.active_version(name).is_some_and(|version| {
+                    version
+                        .settings
+                        .sources_and_outputs()
+                        .all(|topic| self.allows(Right::Deploy, topic))
+                })
+        };
+        let others = || catalog.deployments().filter(|(other, _)| *other != name && manages(other));
+        let check = |quota, max: Option<u64>, needed| match max {
+            Some(max) if needed > max => {
+                Err(Error::QuotaExceeded { token: self.name().to_owned(), quota, max, needed })
+            }
+            _ => Ok(()),
+        };
+        // A token above its quota can still make changes that need no more.
+        let before = catalog.deployment(name).map(|record| record.limits.memory_bytes);
+        if before.is_none() {
+            check("deployments", self.quotas.deployments, others().count() as u64 + 1)?;
+        }
+        if memory_bytes > before.unwrap_or(0) {
+            let used: u64 = others().map(|(_, record)| record.limits.memory_bytes).sum();
+            check("bytes of module memory", self.quotas.module_memory_bytes, used + memory_bytes)?;
+        }
+        Ok(())
     }
 
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
@@ -83,7 +131,7 @@ impl Principal {
             let resource = format!("topic {}, the dead-letter topic", settings.dlq);
             return Err(self.denial(Right::Deploy, &resource));
         }
-        if widens_privileges(settings, active) && !self.allows_everywhere(Right::Admin) {
+        if widens_privileges(settings, active) && !self.is_administrator() {
             let resource =
                 "all topics, which is required to grant a host secrets or private-network access";
             return Err(self.denial(Right::Admin, resource));

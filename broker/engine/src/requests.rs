@@ -1,5 +1,6 @@
 //! Requests of applications and operators, one file for each kind.
 
+mod audit;
 pub(crate) mod backup;
 mod clock;
 mod crons;

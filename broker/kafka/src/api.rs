@@ -123,7 +123,7 @@ pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answ
     let size = request.len();
     if std::mem::take(&mut session.has_shaken_hands) && !is_request(&request) {
         // As clients do that know only version 0 of the handshake: credentials without a head.
-        let bytes = requests::raw_credentials(session, &request)?;
+        let bytes = requests::raw_credentials(session, &request).await?;
         return Ok(ready(Frame { bytes, memory: None }));
     }
     let mut reader = Reader { bytes: request, elements: 0, version: 0, is_flexible: false };
@@ -146,6 +146,7 @@ pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answ
     // Metadata reveals nothing before authentication, but its errors tell users what is missing.
     if !session.is_authenticated() && ![SASL_HANDSHAKE, SASL_AUTHENTICATE, METADATA].contains(&key)
     {
+        session.peer.authentication_failed(&session.home);
         return Err(Rejected::Unauthenticated(key));
     }
     reader.is_flexible = has_tags(key, version);

@@ -1,7 +1,7 @@
-//! The protocol's error numbers, and which one an error of the engine has.
+//! The protocol's error numbers, and their mapping from error codes.
 
-use logmill_engine::{Error, MemberError};
-use logmill_model::{Error as ModelError, Refusal};
+use logmill_model::Error as ModelError;
+use logmill_service::{Fault, MemberError, metrics};
 
 use crate::records::BadBatch;
 
@@ -30,11 +30,12 @@ pub(crate) const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 pub(crate) const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 pub(crate) const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
 pub(crate) const UNSUPPORTED_VERSION: i16 = 35;
-const TOPIC_ALREADY_EXISTS: i16 = 36;
-const INVALID_PARTITIONS: i16 = 37;
+pub(crate) const TOPIC_ALREADY_EXISTS: i16 = 36;
+pub(crate) const INVALID_PARTITIONS: i16 = 37;
 pub(crate) const INVALID_CONFIG: i16 = 40;
 pub(crate) const INVALID_REQUEST: i16 = 42;
 pub(crate) const UNSUPPORTED_FOR_MESSAGE_FORMAT: i16 = 43;
+const POLICY_VIOLATION: i16 = 44;
 const OUT_OF_ORDER_SEQUENCE: i16 = 45;
 const DUPLICATE_SEQUENCE: i16 = 46;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
@@ -46,43 +47,75 @@ const NON_EMPTY_GROUP: i16 = 68;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 const MEMBER_ID_REQUIRED: i16 = 79;
 const GROUP_MAX_SIZE_REACHED: i16 = 81;
-const FENCED_INSTANCE_ID: i16 = 82;
-const INVALID_RECORD: i16 = 87;
+pub(crate) const FENCED_INSTANCE_ID: i16 = 82;
+pub(crate) const INVALID_RECORD: i16 = 87;
 
-/// The number for an error of the engine.
-pub(crate) fn of_engine(error: &Error) -> i16 {
-    match error {
-        Error::Member(error) => of_member(error),
-        Error::NoFirstShard => LEADER_NOT_AVAILABLE,
-        Error::OtherShard { .. } => NOT_LEADER_OR_FOLLOWER,
-        Error::UnknownTopic(_) | Error::UnknownPartition { .. } => UNKNOWN_TOPIC_OR_PARTITION,
-        Error::TopicExists(_) | Error::NameTaken { .. } => TOPIC_ALREADY_EXISTS,
-        Error::PartitionCount { .. } | Error::FewerPartitions { .. } | Error::KeysMove { .. } => {
-            INVALID_PARTITIONS
-        }
-        Error::OffsetOutOfRange { .. } => OFFSET_OUT_OF_RANGE,
-        Error::UnknownGroup(_) => GROUP_ID_NOT_FOUND,
-        Error::GroupInUse(_) => NON_EMPTY_GROUP,
-        Error::Invalid(ModelError::TopicPolicy(_)) => INVALID_CONFIG,
-        Error::Invalid(error) => of_batch(&BadBatch::Invalid(error.clone())),
-        Error::RouterRefused { .. } => INVALID_RECORD,
-        Error::Refused(refusal) => of_refusal(refusal),
-        // Clients try again.
-        Error::TopicFull { .. }
-        | Error::DiskFull
-        | Error::RouterNotReady { .. }
-        | Error::Unknown
-        | Error::ShuttingDown => REQUEST_TIMED_OUT,
-        Error::CorruptRange(_) | Error::Corrupt(_) | Error::Unreadable { .. } => STORAGE_ERROR,
-        Error::Quarantined(_) => COORDINATOR_NOT_AVAILABLE,
-        _ => {
-            tracing::warn!(%error, "a request failed with an error that Kafka has no code for");
-            UNKNOWN
-        }
+/// The error number for a request about a topic.
+pub(crate) fn code(fault: Fault) -> i16 {
+    use logmill_service::ErrorCode as E;
+    metrics::fault(fault.code);
+    match fault.code {
+        E::Forbidden => TOPIC_AUTHORIZATION_FAILED,
+        E::NotOwner | E::OtherShard => NOT_LEADER_OR_FOLLOWER,
+        E::UnknownTopic | E::UnknownPartition | E::TopicReplaced => UNKNOWN_TOPIC_OR_PARTITION,
+        E::BadName => INVALID_TOPIC,
+        E::TopicExists => TOPIC_ALREADY_EXISTS,
+        E::TopicInUse | E::QuotaExceeded | E::ConfirmationRequired => POLICY_VIOLATION,
+        E::OffsetOutOfRange => OFFSET_OUT_OF_RANGE,
+        E::UnknownGroup => GROUP_ID_NOT_FOUND,
+        E::GroupInUse => NON_EMPTY_GROUP,
+        E::NotMember => UNKNOWN_MEMBER_ID,
+        E::Checksum => CORRUPT_MESSAGE,
+        E::BatchTooLarge | E::RecordTooLarge => MESSAGE_TOO_LARGE,
+        E::MalformedBatch | E::ReservedHeader | E::RouterRefused => INVALID_RECORD,
+        E::SequenceGap => OUT_OF_ORDER_SEQUENCE,
+        E::Duplicate => DUPLICATE_SEQUENCE,
+        E::Fenced => INVALID_PRODUCER_EPOCH,
+        E::UnknownProducer => UNKNOWN_PRODUCER_ID,
+        E::UnsupportedVersion => UNSUPPORTED_VERSION,
+        // Clients retry these. After a change of its token, a client reconnects and authenticates again.
+        E::Unauthenticated
+        | E::Overloaded
+        | E::ShuttingDown
+        | E::Unknown
+        | E::DiskFull
+        | E::TopicFull
+        | E::RouterNotReady
+        | E::FilterNotReady => REQUEST_TIMED_OUT,
+        E::Corrupt => STORAGE_ERROR,
+        E::BadRequest
+        | E::EndMoved
+        | E::UnknownDeployment
+        | E::UnknownModule
+        | E::ModuleRefused
+        | E::DeploymentRefused
+        | E::FilterFailed => INVALID_REQUEST,
+        E::Internal | E::Unlisted(_) => UNKNOWN,
     }
 }
 
-fn of_member(error: &MemberError) -> i16 {
+/// The same for a request to the group coordinator.
+pub(crate) fn group_code(fault: Fault) -> i16 {
+    match code(fault) {
+        TOPIC_AUTHORIZATION_FAILED => GROUP_AUTHORIZATION_FAILED,
+        NOT_LEADER_OR_FOLLOWER => NOT_COORDINATOR,
+        STORAGE_ERROR | REQUEST_TIMED_OUT => COORDINATOR_NOT_AVAILABLE,
+        code => code,
+    }
+}
+
+/// An error number and its message.
+pub(crate) type Refused = (i16, Option<String>);
+
+/// Converts errors of a request that has its own number for invalid input.
+pub(crate) fn refused(invalid: i16) -> impl Fn(Fault) -> Refused {
+    move |fault| match code(fault.clone()) {
+        INVALID_REQUEST => (invalid, Some(fault.text)),
+        code => (code, Some(fault.text)),
+    }
+}
+
+pub(crate) fn member_code(error: &MemberError) -> i16 {
     match error {
         MemberError::Unknown => UNKNOWN_MEMBER_ID,
         MemberError::IdRequired(_) => MEMBER_ID_REQUIRED,
@@ -92,19 +125,6 @@ fn of_member(error: &MemberError) -> i16 {
         MemberError::Fenced => FENCED_INSTANCE_ID,
         MemberError::Session => INVALID_SESSION_TIMEOUT,
         MemberError::Full => GROUP_MAX_SIZE_REACHED,
-    }
-}
-
-fn of_refusal(refusal: &Refusal) -> i16 {
-    match refusal {
-        Refusal::NoSuchPartition(_) => UNKNOWN_TOPIC_OR_PARTITION,
-        Refusal::Moving(_) => NOT_LEADER_OR_FOLLOWER,
-        Refusal::SequenceGap { .. } => OUT_OF_ORDER_SEQUENCE,
-        Refusal::ExpiredDuplicate { .. } => DUPLICATE_SEQUENCE,
-        Refusal::Fenced { .. } => INVALID_PRODUCER_EPOCH,
-        Refusal::UnknownProducer(_) => UNKNOWN_PRODUCER_ID,
-        Refusal::TooLarge { .. } | Refusal::TooManyAppends { .. } => MESSAGE_TOO_LARGE,
-        _ => REQUEST_TIMED_OUT,
     }
 }
 

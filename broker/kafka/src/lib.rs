@@ -1,4 +1,4 @@
-//! Kafka's protocol on the engine of Logmill, so that its clients produce, consume and share work in groups.
+//! Kafka's protocol on the service layer, so that its clients produce, consume and share work in groups.
 //!
 //! | to | see |
 //! |---|---|
@@ -7,7 +7,7 @@
 //! | translate record batches | `records.rs` |
 //! | answer requests | `requests/`, a file for each kind |
 //!
-//! This crate knows no sockets: a [`Session`] gets the bytes of requests and returns those of answers.
+//! Only `listener.rs` uses sockets: a [`Session`] turns the bytes of requests into those of responses.
 
 #![forbid(unsafe_code)]
 
@@ -15,6 +15,7 @@ mod api;
 mod api_names;
 mod codec;
 mod error;
+mod listener;
 mod messages;
 mod records;
 mod requests;
@@ -22,4 +23,5 @@ mod session;
 
 pub use api::Rejected;
 pub use codec::Malformed;
-pub use session::{Answer, Broker, Frame, Later, Node, Reserved, Session};
+pub use listener::{serve, split_host};
+pub use session::{Answer, Frame, Session};

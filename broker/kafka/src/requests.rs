@@ -20,21 +20,10 @@ pub(crate) use produce::{init_producer_id, produce};
 pub(crate) use sasl::{raw_credentials, sasl_authenticate, sasl_handshake};
 pub(crate) use topics::{create_partitions, create_topics, delete_records, delete_topics};
 
-use logmill_model::{Right, TopicName};
-
-use crate::error::{INVALID_TOPIC, TOPIC_AUTHORIZATION_FAILED};
-use crate::session::Session;
-
 /// Where a leader epoch belongs: there are none.
 const NO_EPOCH: i32 = -1;
 /// Where operations belong: they were not determined.
 const NO_OPERATIONS: i32 = i32::MIN;
-
-/// A topic on which the client has a right, or the number of the error.
-fn topic(session: &Session, name: &str, right: Right) -> Result<TopicName, i16> {
-    let topic: TopicName = name.parse().map_err(|_| INVALID_TOPIC)?;
-    if session.allows(right, &topic) { Ok(topic) } else { Err(TOPIC_AUTHORIZATION_FAILED) }
-}
 
 /// A partition's number; one that can't exist is unknown later.
 fn index(partition: i32) -> u32 {

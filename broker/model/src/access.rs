@@ -1,11 +1,14 @@
 //! What clients may do: rights on topics, which belong to tokens.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::num::NonZeroU64;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::forms::{named_enum, parse_by_name};
-use crate::{Timestamp, TokenName, TopicName, TopicPattern};
+use crate::forms::{named_enum, parse_by_name, serialize_as_text};
+use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern};
 
 named_enum! {
     /// What a token allows on its topics.
@@ -23,34 +26,159 @@ named_enum! {
 
 parse_by_name!(Right, "right", "produce, consume, deploy or admin");
 
-/// Rights on the topics that match a pattern.
+named_enum! {
+    /// The kind of name that a [`Grant`] applies to.
+    ResourceKind {
+        /// Topics.
+        Topic = "topic",
+        /// Consumer groups.
+        Group = "group",
+        /// Modules, queues, webhooks and bindings.
+        Deployment = "deployment",
+        /// Producer names.
+        Producer = "producer",
+    }
+}
+parse_by_name!(ResourceKind, "resource", "topic, group, deployment or producer");
+
+/// A right on the names that match a pattern. As text: `RIGHT:KIND:PATTERN`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    right: Right,
+    kind: ResourceKind,
+    pattern: TopicPattern,
+}
+
+impl FromStr for Grant {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let invalid = |problem: &dyn fmt::Display| Error::Grant(format!("{text:?}: {problem}"));
+        let [right, kind, pattern] = text.splitn(3, ':').collect::<Vec<_>>()[..] else {
+            return Err(invalid(&"it must be RIGHT:KIND:PATTERN, such as consume:group:billing.*"));
+        };
+        let right = right.parse().map_err(|error| invalid(&error))?;
+        let kind = kind.parse().map_err(|error| invalid(&error))?;
+        let applies = match kind {
+            ResourceKind::Topic => true,
+            ResourceKind::Group => right == Right::Consume,
+            ResourceKind::Deployment => right != Right::Produce,
+            ResourceKind::Producer => right == Right::Produce,
+        };
+        if !applies && right != Right::Admin {
+            return Err(invalid(&format_args!("the right {right} does not apply to a {kind}")));
+        }
+        Ok(Self { right, kind, pattern: pattern.parse()? })
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.right, self.kind, self.pattern)
+    }
+}
+serialize_as_text!(Grant);
+
+/// Limits on the resources that a token uses. None is unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Quotas {
+    /// Bytes per second and broker, separately for producing and consuming.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<NonZeroU64>,
+    /// The number of deployments that the token may manage, per shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployments: Option<u64>,
+    /// The sum of the memory limits of those deployments, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub module_memory_bytes: Option<u64>,
+}
+
+impl Quotas {
+    /// Whether no limit is set.
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The grants and quotas of a token.
+///
+/// A group, deployment or producer name requires the right on the topics that it uses. If the token has
+/// any grant for that kind of name, one of those must match as well.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// The rights.
+    /// The rights on the topics that match `topic`.
     pub allow: BTreeSet<Right>,
-    /// The topics.
+    /// The pattern for `allow`.
     pub topic: TopicPattern,
+    /// Further grants, at most [`GRANTS_MAX`](Self::GRANTS_MAX).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<Grant>,
+    /// The quotas.
+    #[serde(default, skip_serializing_if = "Quotas::is_unlimited")]
+    pub quotas: Quotas,
 }
 
 impl Rights {
+    /// The maximum number of grants of a token.
+    pub const GRANTS_MAX: usize = 64;
+
+    /// Rights on the topics that match one pattern.
+    pub fn new(allow: impl IntoIterator<Item = Right>, topic: TopicPattern) -> Self {
+        Self {
+            allow: allow.into_iter().collect(),
+            topic,
+            grants: Vec::new(),
+            quotas: Quotas::default(),
+        }
+    }
+
     /// All rights on all topics.
     pub fn all() -> Self {
-        Self { allow: BTreeSet::from([Right::Admin]), topic: TopicPattern::all() }
+        Self::new([Right::Admin], TopicPattern::all())
+    }
+
+    /// The patterns of the names on which they include this right.
+    pub fn patterns(
+        &self,
+        right: Right,
+        kind: ResourceKind,
+    ) -> impl Iterator<Item = &TopicPattern> {
+        let allowed = self.allow.iter().map(|right| (*right, ResourceKind::Topic, &self.topic));
+        let granted = self.grants.iter().map(|grant| (grant.right, grant.kind, &grant.pattern));
+        allowed.chain(granted).filter_map(move |(granted, on, pattern)| {
+            (on == kind && [right, Right::Admin].contains(&granted)).then_some(pattern)
+        })
     }
 
     /// Whether they include this right on a topic.
     pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
-        self.has(right) && self.topic.matches(topic.as_str())
+        self.allows_name(right, ResourceKind::Topic, topic.as_str())
+    }
+
+    /// Whether they allow a name, regardless of the topics that it uses.
+    pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
+        let is_restricted =
+            kind == ResourceKind::Topic || self.grants.iter().any(|grant| grant.kind == kind);
+        !is_restricted || self.patterns(right, kind).any(|pattern| pattern.matches(name))
     }
 
     /// Whether they include this right on all topics.
     pub fn allows_everywhere(&self, right: Right) -> bool {
-        self.has(right) && self.topic == TopicPattern::all()
+        self.patterns(right, ResourceKind::Topic).any(|pattern| pattern.as_str() == "*")
+    }
+
+    /// Whether they include managing the broker. A restricted token must not, since it could lift its
+    /// own restrictions.
+    pub fn is_administrator(&self) -> bool {
+        self.allows_everywhere(Right::Admin)
+            && self.quotas.is_unlimited()
+            && self.grants.iter().all(|grant| grant.kind == ResourceKind::Topic)
     }
 
     /// Whether they include this right on some topic.
     pub fn has(&self, right: Right) -> bool {
-        self.allow.contains(&right) || self.allow.contains(&Right::Admin)
+        self.patterns(right, ResourceKind::Topic).next().is_some()
     }
 }
 
@@ -75,9 +203,8 @@ mod tests {
 
     #[test]
     fn rights_are_denied_unless_they_are_given() {
-        let rights = |allow: &[Right], topic: &str| Rights {
-            allow: allow.iter().copied().collect(),
-            topic: topic.parse().unwrap(),
+        let rights = |allow: &[Right], topic: &str| {
+            Rights::new(allow.iter().copied(), topic.parse().unwrap())
         };
         let topic = |name: &str| name.parse().unwrap();
         let produce = rights(&[Right::Produce], "orders.*");

@@ -39,6 +39,9 @@ pub enum Error {
     /// A pattern of topics has other characters than their names, and `*`.
     #[error("bad topic pattern {0:?}; use the characters of topic names, and * for any text")]
     TopicPattern(String),
+    /// An invalid grant of a token.
+    #[error("invalid grant {0}")]
+    Grant(String),
     /// A cluster id is not 32 hexadecimal digits.
     #[error("bad cluster id {0:?}; use 32 hexadecimal digits")]
     ClusterId(String),

@@ -98,19 +98,22 @@ macro_rules! ids {
     (
         broker { $($(#[$doc:meta])* $id:literal $ID:ident $name:literal $view:ident: $View:ident,)* }
         consumer { $($(#[$own_doc:meta])* $own_id:literal $OWN:ident $own_name:literal $of:ident compacted: $compacted:literal,)* }
+        log { $($(#[$log_doc:meta])* $log_id:literal $LOG:ident $log_name:literal,)* }
     ) => {
         impl TopicId {
             $($(#[$doc])* pub const $ID: Self = Self($id);)*
             $($(#[$own_doc])* pub const $OWN: Self = Self($own_id);)*
+            $($(#[$log_doc])* pub const $LOG: Self = Self($log_id);)*
 
             /// The names of internal topics.
-            pub(crate) const INTERNAL_NAMES: &[&str] = &[$($name,)* $($own_name,)*];
+            pub(crate) const INTERNAL_NAMES: &[&str] = &[$($name,)* $($own_name,)* $($log_name,)*];
 
             /// The name of an internal topic.
             pub(crate) fn internal_name(self) -> Option<&'static str> {
                 match self.0 {
                     $($id => Some($name),)*
                     $($own_id => Some($own_name),)*
+                    $($log_id => Some($log_name),)*
                     _ => None,
                 }
             }
@@ -124,6 +127,7 @@ macro_rules! ids {
             pub fn is_compacted(self) -> bool {
                 match self {
                     $(Self::$OWN => $compacted,)*
+                    $(Self::$LOG => false,)*
                     _ => self.is_internal(),
                 }
             }
@@ -132,9 +136,11 @@ macro_rules! ids {
         impl PartitionId {
             $(#[doc = concat!("The only partition of `", $name, "`.")]
             pub const $ID: Self = Self::new(TopicId::$ID, 0);)*
+            $(#[doc = concat!("The only partition of `", $log_name, "`.")]
+            pub const $LOG: Self = Self::new(TopicId::$LOG, 0);)*
 
             /// The partitions of internal topics that always exist, in the order in which a start reads them.
-            pub const INTERNAL: &[Self] = &[$(Self::$ID),*];
+            pub const INTERNAL: &[Self] = &[$(Self::$ID,)* $(Self::$LOG,)*];
 
             $(#[doc = concat!("The partition of `", $own_name, "` that belongs to a deployment; None beyond 2³² deployments.")]
             pub fn $of(deployment: DeploymentId) -> Option<Self> {

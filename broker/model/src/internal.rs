@@ -34,12 +34,14 @@
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `places/`, in snapshots only |
 //! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
+//! | 44 | [`AuditRecord`] | `_audit` | none |
 //!
 //! Records of `_requests` are those of [`HttpOutput`](crate::HttpOutput), which have no type.
 //!
 //! Records of `_claims` and `_state` are numerous and hold bytes from modules, so they use fields
 //! of fixed length instead of CBOR. Those of `_letters` are bitmaps.
 
+mod audit;
 mod catalog;
 mod claims;
 mod cursor;
@@ -59,6 +61,7 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use audit::AuditRecord;
 pub use catalog::{
     CatalogRecord, DeploymentRecord, Moving, TopicRecord, UpgradePoint, VersionRecord,
     WebhookRecord,

@@ -5,6 +5,7 @@
 //! docs of the module that reads them; all integers in them are little-endian.
 
 mod access;
+mod audit;
 mod batch;
 mod byte_string;
 mod cluster;
@@ -55,7 +56,8 @@ mod trace;
 mod version;
 mod webhook;
 
-pub use access::{Right, Rights, TokenDescription};
+pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
+pub use audit::{AuditEntry, AuditQuery, Protocol};
 pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Records};
 pub use cluster::{BrokerDescription, ClusterDescription, MoveStep};
 pub use commit::{

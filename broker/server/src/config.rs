@@ -15,9 +15,11 @@ use bytesize::ByteSize;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
+use logmill_kafka::split_host;
+use logmill_service::limits;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, limits};
+use crate::Error;
 use environment::Environment;
 
 /// All settings of the server, as in its TOML file. Relative paths start at the working directory.
@@ -245,13 +247,6 @@ impl From<KafkaAddress> for String {
     fn from(address: KafkaAddress) -> Self {
         address.address().map_or_else(|| "off".to_owned(), |address| address.to_string())
     }
-}
-
-/// The parts of `HOST:PORT`.
-pub(crate) fn split_host(text: &str) -> Option<(String, u16)> {
-    let (host, port) = text.rsplit_once(':')?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    (!host.is_empty()).then_some((host.to_owned(), port.parse().ok()?))
 }
 
 /// A checked [`Config`].

@@ -3,36 +3,41 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use logmill_service::{Caller, Service, limits, metrics};
 use logmill_wire::{ErrorCode, Fault, Frame, StreamKind};
 use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{Instrument, debug, debug_span, error};
 
-use crate::access::Access;
-use crate::admission::{ConnectionPermit, HandshakePermit};
-use crate::broker::{Broker, Client};
+use crate::client::Client;
 use crate::fault::StreamError;
+use crate::handlers;
 use crate::hello::{self, Authenticated, NotServed};
-use crate::process::Process;
 use crate::stream::{FrameReader, FrameWriter};
-use crate::{fault, handlers, limits, metrics};
+use crate::transport::WindowBudget;
+use logmill_service::admission::{ConnectionPermit, HandshakePermit};
 
 /// Performs the handshake, then serves the client until it disconnects or the broker stops.
-pub(crate) async fn serve(process: Arc<Process>, incoming: Incoming, permit: HandshakePermit) {
+pub(crate) async fn serve(
+    service: Arc<Service>,
+    windows: Arc<WindowBudget>,
+    incoming: Incoming,
+    permit: HandshakePermit,
+) {
     let client = tokio::select! {
         biased;
-        () = process.ending() => return,
-        client = accept_client(&process, incoming, permit) => client,
+        () = service.ending() => return,
+        client = accept_client(&service, incoming, permit) => client,
     };
     if let Some((connection, connection_permit, client)) = client {
-        serve_client(&connection, connection_permit, client).await;
+        serve_client(&connection, &windows, connection_permit, client).await;
     }
 }
 
 /// Performs the handshake and receives the hello; None if there is no client to serve.
 async fn accept_client(
-    process: &Process,
+    service: &Arc<Service>,
     incoming: Incoming,
     permit: HandshakePermit,
 ) -> Option<(Connection, ConnectionPermit, Authenticated)> {
@@ -48,7 +53,7 @@ async fn accept_client(
     };
     permit.connected();
     let hello_result = tokio::select! {
-        hello = timeout_at(deadline, hello::receive(&connection, process)) => hello,
+        hello = timeout_at(deadline, hello::receive(&connection, service)) => hello,
         () = &mut displaced => {
             let busy = "too many connection attempts; try again later";
             refuse(&connection, &Fault::new(ErrorCode::Overloaded, busy));
@@ -76,7 +81,7 @@ async fn accept_client(
             return None;
         }
         Err(_) => {
-            refuse(&connection, &Fault::new(ErrorCode::BadRequest, late()));
+            refuse(&connection, &Fault::bad_request(late()));
             return None;
         }
     };
@@ -111,46 +116,51 @@ fn close(connection: &Connection, fault: &Fault) {
     connection.close(VarInt::from_u32(fault.code.number().into()), fault.text.as_bytes());
 }
 
-async fn serve_client(connection: &Connection, _seat: ConnectionPermit, client: Authenticated) {
-    let Authenticated { broker, client: name, access, mut writer } = client;
-    let broker = &broker;
+async fn serve_client(
+    connection: &Connection,
+    windows: &WindowBudget,
+    _permit: ConnectionPermit,
+    client: Authenticated,
+) {
+    let Authenticated { client: name, caller, mut writer } = client;
+    let shard = caller.home();
     let _open = metrics::Open::connection();
-    let (window, _memory) = broker.windows.widen(connection);
+    let (window, _memory) = windows.widen(connection);
     debug!(client = name, "client connected");
-    let welcomed = writer.reply(&hello::welcome(broker)).await;
+    let welcomed = writer.reply(&hello::welcome(&caller)).await;
     let mut streams = JoinSet::new();
     if welcomed.is_ok() {
         streams.spawn(writer.finish().in_current_span());
         tokio::select! {
-            () = serve_streams(broker, connection, (access.clone(), window), &mut streams) => {}
-            () = access.ended(broker) => close(connection, &fault::token_removed()),
+            () = serve_streams(&caller, connection, window, &mut streams) => {}
+            fault = caller.revoked() => close(connection, &fault),
         }
     }
     let last_answers = async { while streams.join_next().await.is_some() {} };
     let wait = limits::LAST_ANSWERS_WAIT + connection.rtt() * limits::LAST_ANSWERS_ROUND_TRIPS;
     tokio::select! {
         () = last_answers => {}
-        () = async { broker.settled().await; sleep(wait).await } => {}
+        () = async { shard.settled().await; sleep(wait).await } => {}
     }
-    if broker.is_stopping() {
-        close(connection, &fault::shutting_down());
+    if shard.is_stopping() {
+        close(connection, &Fault::shutting_down());
     }
     debug!(client = name, "client disconnected");
 }
 
 /// Accepts streams until the client disconnects or the broker stops.
 async fn serve_streams(
-    broker: &Arc<Broker>,
+    caller: &Caller,
     connection: &Connection,
-    (access, window): (Access, u32),
+    window: u32,
     streams: &mut JoinSet<()>,
 ) {
-    let client = Client::new(Arc::clone(broker), connection.clone(), access, window);
+    let client = Client::new(caller.clone(), connection.clone(), window);
     let client = Arc::new(client);
     loop {
         tokio::select! {
             biased;
-            () = broker.stopping() => return,
+            () = caller.home().stopping() => return,
             Some(ended) = streams.join_next() => {
                 if let Err(error) = ended {
                     error!(%error, "a stream's task failed");
@@ -193,7 +203,7 @@ async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
         StreamKind::Upload => handlers::upload(&client, &bytes, reader, writer).await,
         StreamKind::Hello => {
             let text = "a connection has one hello, on its first stream";
-            writer.refuse(Fault::new(ErrorCode::BadRequest, text)).await;
+            writer.refuse(Fault::bad_request(text)).await;
         }
     }
 }

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use logmill_engine::BrokerAddress;
 use logmill_model::ModuleDigest;
+use logmill_service::hash_token;
 use serde::Serialize;
 
-use crate::{Error, private_file, token};
+use crate::{Error, private_file};
 
 /// The content of the file. It can't be printed, since the token is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize)]
@@ -60,7 +61,7 @@ impl ConnectionFile {
             kafka: self.kafka.map(at),
             http: at(self.http),
             fingerprint: self.fingerprint.clone(),
-            token: self.token.as_deref().map(|it| ModuleDigest(token::hash(it)).to_string()),
+            token: self.token.as_deref().map(|it| ModuleDigest(hash_token(it)).to_string()),
         }
     }
 }

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use logmill_service::Service;
 use quinn::Endpoint;
 use tokio::sync::watch;
 use tracing::error;
 
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::identity::TlsIdentity;
-use crate::process::Process;
 use crate::server::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::token::TokenSet;
 use crate::{Error, Settings, transport};
@@ -71,7 +71,7 @@ impl Credentials {
 pub struct Reloader {
     pub(crate) settings: Settings,
     pub(crate) endpoint: Endpoint,
-    pub(crate) process: Arc<Process>,
+    pub(crate) service: Arc<Service>,
     pub(crate) connection: ConnectionFile,
     /// For clients over TCP.
     pub(crate) tls: watch::Sender<Arc<rustls::ServerConfig>>,
@@ -92,7 +92,7 @@ impl Reloader {
         let is_loopback = self.settings.listen.ip().is_loopback();
         self.endpoint.set_server_config(Some(transport::server_config(tls, is_loopback)?));
         self.tls.send_replace(tls_of_kafka);
-        self.process.tokens.send_replace(credentials.tokens);
+        self.service.set_operator_tokens(credentials.tokens.hashes);
         if let Err(error) = connection.write(&self.settings.data.join(CONNECTION_FILE)) {
             error!(%error, "can't update the connection file; clients that use it reject the new certificate");
         }

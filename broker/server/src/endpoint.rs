@@ -2,24 +2,26 @@
 
 use std::sync::Arc;
 
+use logmill_service::{Service, metrics};
 use quinn::{Endpoint, Incoming};
 use tokio::task::{JoinError, JoinSet};
 use tracing::{Instrument, debug, error, info_span};
 
-use crate::admission::AdmissionDecision;
-use crate::process::Process;
-use crate::{connection, metrics};
+use crate::connection;
+use crate::transport::WindowBudget;
+use logmill_service::admission::AdmissionDecision;
 
 /// Accepts connections until the broker stops, then waits until all clients have disconnected.
-pub(crate) async fn accept(process: Arc<Process>, endpoint: Endpoint) {
+pub(crate) async fn accept(service: Arc<Service>, endpoint: Endpoint, windows: WindowBudget) {
+    let windows = Arc::new(windows);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            () = process.ending() => break,
+            () = service.ending() => break,
             Some(ended) = connections.join_next() => report(ended),
             incoming = endpoint.accept() => match incoming {
-                Some(incoming) => decide(&process, incoming, &mut connections),
+                Some(incoming) => decide(&service, &windows, incoming, &mut connections),
                 None => break,
             },
         }
@@ -30,12 +32,18 @@ pub(crate) async fn accept(process: Arc<Process>, endpoint: Endpoint) {
     }
 }
 
-fn decide(process: &Arc<Process>, incoming: Incoming, connections: &mut JoinSet<()>) {
+fn decide(
+    service: &Arc<Service>,
+    windows: &Arc<WindowBudget>,
+    incoming: Incoming,
+    connections: &mut JoinSet<()>,
+) {
     let peer = incoming.remote_address();
-    match process.admission.decide(peer.ip(), incoming.remote_address_validated()) {
+    match service.admission.decide(peer.ip(), incoming.remote_address_validated()) {
         AdmissionDecision::Handshake(permit) => {
             let span = info_span!("connection", %peer);
-            let served = connection::serve(Arc::clone(process), incoming, permit);
+            let served =
+                connection::serve(Arc::clone(service), Arc::clone(windows), incoming, permit);
             connections.spawn(served.instrument(span));
         }
         AdmissionDecision::Prove => {

@@ -1,13 +1,9 @@
-//! The request handlers, one file per kind of stream. A handler reads its stream, calls the engine
-//! and answers; it keeps no state.
+//! The request handlers, one file per kind of stream. A handler reads its stream, calls the service
+//! and responds; it keeps no state.
 
-pub(crate) mod control;
-mod lists;
+mod control;
 mod produce;
-mod queue;
-mod schedules;
 mod subscribe;
-mod tokens;
 mod upload;
 
 pub(crate) use control::control;

@@ -3,27 +3,21 @@
 
 use std::sync::Arc;
 
-use logmill_model::{Epoch, ShardId, limits as model};
+use logmill_model::{Epoch, Protocol, ShardId, limits as model};
+use logmill_service::{BrokerAddress, BrokerView, Caller, Peer, Service, Shard, limits};
 use logmill_wire::{
     Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, StreamKind, VERSION,
     Welcome,
 };
 use quinn::Connection;
 
-use logmill_engine::{BrokerAddress, BrokerView};
-
-use crate::access::Access;
-use crate::broker::Broker;
 use crate::fault::StreamError;
-use crate::process::Process;
 use crate::stream::{FrameReader, FrameWriter};
-use crate::{fault, limits};
 
 /// An authenticated client of a shard, and the stream on which it waits for the answer.
 pub(crate) struct Authenticated {
-    pub(crate) broker: Arc<Broker>,
     pub(crate) client: String,
-    pub(crate) access: Access,
+    pub(crate) caller: Caller,
     pub(crate) writer: FrameWriter,
 }
 
@@ -40,7 +34,7 @@ pub(crate) enum NotServed {
 /// Receives and checks the hello.
 pub(crate) async fn receive(
     connection: &Connection,
-    process: &Process,
+    service: &Arc<Service>,
 ) -> Result<Authenticated, NotServed> {
     let (send, recv) = connection.accept_bi().await.map_err(|_| NotServed::Gone)?;
     let writer = FrameWriter::new(send);
@@ -49,15 +43,15 @@ pub(crate) async fn receive(
         Err(StreamError::Fault(fault)) => return Err(NotServed::Refused(fault, writer)),
         Err(StreamError::Disconnected) => return Err(NotServed::Gone),
     };
-    let Some(broker) = process.shard(hello.shard) else {
-        return Err(match elsewhere(process, hello.shard) {
+    let Some(shard) = service.shard(hello.shard) else {
+        return Err(match elsewhere(service, hello.shard) {
             Ok(welcome) => NotServed::Elsewhere(Box::new(welcome), writer),
             Err(fault) => NotServed::Refused(fault, writer),
         });
     };
-    let access = Access::find(&broker, &hello.token).await;
-    match authenticate(&hello, access) {
-        Ok((client, access)) => Ok(Authenticated { broker, client, access, writer }),
+    let peer = service.peer(Protocol::Quic, connection.remote_address());
+    match authenticate(&hello, &peer, shard).await {
+        Ok(caller) => Ok(Authenticated { client: hello.client, caller, writer }),
         Err(fault) => Err(NotServed::Refused(fault, writer)),
     }
 }
@@ -65,7 +59,7 @@ pub(crate) async fn receive(
 async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
     let Some(Frame::Open(StreamKind::Hello, bytes)) = reader.next().await? else {
         let text = "the first stream of a connection must begin with a hello";
-        return Err(Fault::new(ErrorCode::BadRequest, text).into());
+        return Err(Fault::bad_request(text).into());
     };
     let hello = Hello::from_bytes(&bytes)?;
     if hello.version == VERSION {
@@ -78,28 +72,28 @@ async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
     Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
 }
 
-fn authenticate(hello: &Hello, access: Option<Access>) -> Result<(String, Access), Fault> {
-    let access = access.ok_or_else(fault::unknown_token)?;
+async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<Caller, Fault> {
+    let caller = peer.authenticate(&shard, None, &hello.token).await?;
     let max = logmill_wire::limits::CLIENT_NAME_BYTES_MAX;
     if hello.client.len() > max {
         let text = format!("the client's name is too long; at most {max} bytes are allowed");
-        return Err(Fault::new(ErrorCode::BadRequest, text));
+        return Err(Fault::bad_request(text));
     }
-    Ok((hello.client.clone(), access))
+    Ok(caller.pinned(shard))
 }
 
 /// The answer to an accepted hello.
-pub(crate) fn welcome(broker: &Broker) -> Welcome {
-    welcome_to(broker, (broker.engine.shard(), broker.engine.epoch()), None)
+pub(crate) fn welcome(caller: &Caller) -> Welcome {
+    welcome_to(&caller.peer().service, (caller.home().id(), caller.home().epoch()), None)
 }
 
 /// The answer to a client whose shard another broker owns.
-fn elsewhere(process: &Process, shard: ShardId) -> Result<Welcome, Fault> {
-    match process.brokers().iter().find(|it| !it.is_self && it.shards.contains(&shard)) {
-        Some(owner) => Ok(welcome_to(process, (shard, Epoch::default()), Some(name_of(owner)))),
+fn elsewhere(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
+    match service.brokers().iter().find(|it| !it.is_self && it.shards.contains(&shard)) {
+        Some(owner) => Ok(welcome_to(service, (shard, Epoch::default()), Some(name_of(owner)))),
         None => {
             let owner = || format!("no broker owns shard {shard} at the moment; try again");
-            let text = process.failure(Some(shard)).unwrap_or_else(owner);
+            let text = service.failure(Some(shard)).unwrap_or_else(owner);
             Err(Fault::new(ErrorCode::NotOwner, text))
         }
     }
@@ -111,11 +105,11 @@ fn name_of(broker: &BrokerView) -> BrokerName {
 }
 
 fn welcome_to(
-    process: &Process,
+    service: &Service,
     (shard, epoch): (ShardId, Epoch),
     owner: Option<BrokerName>,
 ) -> Welcome {
-    let brokers = process.brokers();
+    let brokers = service.brokers();
     let others = brokers.iter().filter(|it| !it.is_self);
     Welcome {
         version: VERSION,
@@ -123,7 +117,7 @@ fn welcome_to(
         shard,
         epoch,
         owner,
-        shards: process.known_shards().into_iter().filter(|it| *it != shard).collect(),
+        shards: service.known_shards().into_iter().filter(|it| *it != shard).collect(),
         brokers: others.map(name_of).collect(),
         limits: Limits {
             record_bytes_max: model::RECORD_BYTES_MAX as u64,

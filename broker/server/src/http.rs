@@ -16,12 +16,8 @@
 //!
 //! # Add a route
 //!
-//! Write `pub(super) fn routes() -> Router` in a file of its own, and merge it in [`guarded`]:
-//!
-//! - Under `with_token`, a request gets there only with an accepted token. The handler takes an `Extension<Client>`, and calls
-//!   `client.access.require(…)` for each topic.
-//! - Under `with_own_authentication`, nobody has checked who asks. The handler takes an `Extension<Visitor>`, and
-//!   **does nothing before** it has found out. Then it calls [`Visitor::admit`], which gives the connection its place.
+//! Write `pub(super) fn routes() -> Router` in a file of its own, and merge it in `guarded`. The handler
+//! takes an `Extension<Visitor>`, and gets a `Caller` from `Visitor::sign_in`.
 //!
 //! Read a body with [`body::receive`] alone: it bounds the body, and takes its memory from the budget of who sends it.
 //! If authentication needs the body, use [`body::receive_signed`].
@@ -42,19 +38,17 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use axum::Router;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use logmill_console::{History, SAMPLE_INTERVAL};
-use logmill_engine::{SecretsKey, clock};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_service::{Phase, SecretsKey, Service, clock, limits, metrics};
+use logmill_wire::Fault;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, timeout};
 
-use crate::broker::Phase;
+use crate::Error;
 use crate::config::ConsoleMode;
-use crate::process::Process;
-use crate::{Error, limits, metrics};
 
 use failure::Failure;
 
@@ -99,7 +93,7 @@ impl Endpoint {
             let endpoint = Arc::clone(&self);
             let sample = move || {
                 let Some(started) = endpoint.started.get() else { return };
-                metrics::poll(&started.process.engines());
+                metrics::poll(&started.service);
                 let text = metrics::registry().render();
                 let mut history = endpoint.history.lock().unwrap_or_else(PoisonError::into_inner);
                 Arc::make_mut(&mut history).add(clock::now(), &text);
@@ -112,7 +106,7 @@ impl Endpoint {
 
 /// What is known once the log is open.
 pub(crate) struct Started {
-    pub(crate) process: Arc<Process>,
+    pub(crate) service: Arc<Service>,
     pub(crate) tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     pub(crate) exposure: Exposure,
     pub(crate) console: Option<ConsoleMode>,
@@ -166,15 +160,11 @@ impl HttpServer {
 
 /// All paths that are not for everybody.
 fn guarded(endpoint: &Arc<Endpoint>) -> Router {
-    let with_token = Router::new().merge(records::reading());
-    let with_own_authentication = Router::new().merge(records::producing()).merge(sqs::routes());
-    let with_own_authentication = with_own_authentication.merge(console::routes(endpoint));
-    let with_token = with_token.route_layer(from_fn(client::authenticate));
-    let all = with_token.merge(with_own_authentication);
+    let all = records::routes().merge(sqs::routes()).merge(console::routes(endpoint));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 
 fn no_such_path() -> Failure {
     let text = "nothing is at this path; the console is at /, and /healthz, /readyz and /metrics are for monitors";
-    Failure::new(axum::http::StatusCode::NOT_FOUND, Fault::new(ErrorCode::BadRequest, text))
+    Failure::new(axum::http::StatusCode::NOT_FOUND, Fault::bad_request(text))
 }

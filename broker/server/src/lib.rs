@@ -35,16 +35,11 @@ mod private_file;
 mod secrets_key;
 mod token;
 
-mod access;
-mod admission;
-mod batch_validator;
-mod broker;
+mod client;
 mod connection;
 mod endpoint;
 mod handlers;
 mod hello;
-mod memory_budget;
-mod process;
 mod shards;
 mod stream;
 mod transport;
@@ -53,9 +48,6 @@ mod unsent;
 mod fault;
 mod http;
 mod http_client;
-mod kafka;
-mod limits;
-mod metrics;
 mod raw;
 mod traces;
 

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use logmill_engine::SecretsKey;
+use logmill_service::random_token;
 
 use crate::server::DIRECTORY;
-use crate::{Error, Settings, private_file, token};
+use crate::{Error, Settings, private_file};
 
 /// The name of the created file.
 const FILE: &str = "secrets.key";
@@ -42,7 +43,8 @@ impl SecretsKeyFile {
         let (text, new) = match found {
             Some(text) => (text, None),
             None => {
-                let text = token::random().map_err(|cause| Error::create("secrets key", cause))?;
+                let text =
+                    random_token().map_err(|fault| Error::create("secrets key", fault.text))?;
                 (text.clone(), Some((path.clone(), text)))
             }
         };

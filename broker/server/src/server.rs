@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use logmill_engine::Cluster;
 use logmill_engine::{Engine, HttpClient, Options, Tracer};
+use logmill_kafka::split_host;
 use logmill_model::ClusterId;
+use logmill_service::{Fault, Phase, Service, Shard, limits};
 use quinn::{Endpoint, VarInt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -15,17 +17,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use crate::broker::{Broker, Phase};
-use crate::config::split_host;
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
 use crate::http::{Exposure, HttpServer, Started};
 use crate::http_client::Requests;
-use crate::process::Process;
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::Spans;
-use crate::{Error, Settings, endpoint, fault, kafka, limits, preflight, private_file, transport};
+use crate::{Error, Settings, endpoint, preflight, private_file, transport};
 
 /// The server's directory in the data directory.
 pub(crate) const DIRECTORY: &str = "server";
@@ -88,10 +87,9 @@ async fn serve_own_log(settings: Settings, options: Options) -> Result<Server, E
     };
     let started = bound.start(settings, engine.recovered().cluster, None).await;
     match started {
-        Ok((mut server, process)) => {
-            let broker =
-                Broker::new(engine.clone(), Arc::clone(&process), server.phase.subscribe());
-            process.set_shard(engine.shard(), Some(Arc::new(broker)));
+        Ok((mut server, service)) => {
+            let broker = Shard::new(engine.clone(), server.phase.subscribe());
+            service.set_shard(engine.shard(), Some(Arc::new(broker)));
             info!(address = %server.address, http = %server.http_address(), epoch = %engine.epoch(), "ready");
             server.engine = Some(engine);
             Ok(server)
@@ -127,11 +125,11 @@ async fn serve_shards(
     let options = bound.options(&settings, options);
     let advertised = settings.advertise.clone();
     let started = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await;
-    let (mut server, process) = started?;
+    let (mut server, service) = started?;
     let address = server.connection().advertised(advertised.as_deref());
     Arc::clone(&cluster).join(address).await;
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(Shards { process, cluster, options }.run(stopped));
+    let serving = tokio::spawn(Shards { service, cluster, options }.run(stopped));
     server.shards = Some(ClusterShards { serving, stop });
     info!(address = %server.address, http = %server.http_address(), "ready");
     Ok(server)
@@ -177,13 +175,13 @@ impl Bound {
         settings: Settings,
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
-    ) -> Result<(Server, Arc<Process>), Error> {
+    ) -> Result<(Server, Arc<Service>), Error> {
         let Self { socket, kafka, http_server, secrets, phase } = self;
         let addresses = (http_server.address, kafka.as_ref().map(|(_, address)| *address));
         let cluster = (phase.subscribe(), cluster);
         let stored = secrets.store();
         let listening = stored.and_then(|()| listen(&settings, id, socket, addresses, cluster));
-        let Listening { endpoint, address, connection, process, tls } = match listening {
+        let Listening { endpoint, address, connection, service, tls } = match listening {
             Ok(listening) => listening,
             Err(error) => {
                 http_server.close().await;
@@ -196,7 +194,7 @@ impl Bound {
             None => SecretsKeyFile::random()?,
         };
         http_server.start(Started {
-            process: Arc::clone(&process),
+            service: Arc::clone(&service),
             tls: tls.subscribe(),
             exposure: Exposure {
                 is_behind_proxy: settings.http_behind_proxy,
@@ -205,16 +203,19 @@ impl Bound {
             console: settings.console,
             session_key,
         });
-        let accepting = tokio::spawn(endpoint::accept(Arc::clone(&process), endpoint.clone()));
+        let windows =
+            transport::WindowBudget::new(settings.half_memory(), settings.connections_max as usize);
+        let accepting =
+            tokio::spawn(endpoint::accept(Arc::clone(&service), endpoint.clone(), windows));
         let kafka = kafka.map(|(listener, _)| {
             let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
-            let process = Arc::clone(&process);
-            tokio::spawn(kafka::serve(process, listener, tls.subscribe(), advertised))
+            let service = Arc::clone(&service);
+            tokio::spawn(logmill_kafka::serve(service, listener, tls.subscribe(), advertised))
         });
         let endpoint_of = endpoint.clone();
-        let process_of = Arc::clone(&process);
+        let service_of = Arc::clone(&service);
         let reloader =
-            Reloader { settings, endpoint: endpoint_of, process: process_of, connection, tls };
+            Reloader { settings, endpoint: endpoint_of, service: service_of, connection, tls };
         let reloader = Arc::new(reloader);
         let (engine, shards) = (None, None);
         let server = Server {
@@ -228,7 +229,7 @@ impl Bound {
             phase,
             http_server,
         };
-        Ok((server, process))
+        Ok((server, service))
     }
 }
 
@@ -236,7 +237,7 @@ struct Listening {
     endpoint: Endpoint,
     address: SocketAddr,
     connection: ConnectionFile,
-    process: Arc<Process>,
+    service: Arc<Service>,
     /// For clients over TCP.
     tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
@@ -271,9 +272,15 @@ fn listen(
     // Written before clients connect: those from before this start read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)?;
-    let process = Arc::new(Process::new(credentials.tokens, settings, phase, cluster));
+    let service = Arc::new(Service::new(
+        settings.connections_max as usize,
+        settings.half_memory(),
+        phase,
+        cluster,
+    ));
+    service.set_operator_tokens(credentials.tokens.hashes);
     let tls = watch::Sender::new(tls_of_kafka);
-    Ok(Listening { endpoint, address, connection, process, tls })
+    Ok(Listening { endpoint, address, connection, service, tls })
 }
 
 impl Server {
@@ -380,7 +387,7 @@ impl Server {
         {
             kafka.abort();
         }
-        let fault = fault::shutting_down();
+        let fault = Fault::shutting_down();
         let code = VarInt::from_u32(fault.code.number().into());
         self.endpoint.close(code, fault.text.as_bytes());
         // Most connections are closed by then; the others would only repeat the close.

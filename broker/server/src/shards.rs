@@ -12,16 +12,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::broker::{Broker, Phase};
-use crate::limits;
-use crate::process::Process;
+use logmill_service::{Phase, Service, Shard, limits};
 
 /// How long to wait after a shard could not be opened.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(3);
 
 /// Serves shards until it is told to stop; then hands them over to other brokers.
 pub(crate) struct Shards {
-    pub(crate) process: Arc<Process>,
+    pub(crate) service: Arc<Service>,
     pub(crate) cluster: Arc<dyn Cluster>,
     /// For each shard, with its own log and directory.
     pub(crate) options: Options,
@@ -114,8 +112,8 @@ impl Shards {
         serving.spawn(async move { shards.serve(shard, close).await });
         if let Some(Err(error)) = serving.join_next().await {
             warn!(shard = shard.0, %error, "serving the shard failed; retrying");
-            self.process.set_shard(shard, None);
-            self.process.set_failure(shard, Some(error.to_string()));
+            self.service.set_shard(shard, None);
+            self.service.set_failure(shard, Some(error.to_string()));
             sleep(OPEN_AGAIN_AFTER).await;
             self.cluster.release(shard).await;
         }
@@ -124,7 +122,7 @@ impl Shards {
     /// Opens a shard and serves it, until it is closed or its log fails. Then another broker can have it.
     async fn serve(&self, shard: ShardId, mut close: watch::Receiver<bool>) {
         let opened = Engine::open(self.options_of(shard)).await;
-        self.process.set_failure(shard, opened.as_ref().err().map(ToString::to_string));
+        self.service.set_failure(shard, opened.as_ref().err().map(ToString::to_string));
         let engine = match opened {
             Ok(engine) => engine,
             Err(error) => {
@@ -135,18 +133,18 @@ impl Shards {
             }
         };
         let (phase, watched) = watch::channel(Phase::Serving);
-        let broker = Broker::new(engine.clone(), Arc::clone(&self.process), watched);
+        let broker = Shard::new(engine.clone(), watched);
         let serving = async {
             self.cluster.settled(shard).await;
             info!(shard = shard.0, epoch = %engine.epoch(), "the shard is open");
-            self.process.set_shard(shard, Some(Arc::new(broker)));
+            self.service.set_shard(shard, Some(Arc::new(broker)));
             engine.failed().await
         };
         let failure = tokio::select! {
             why = serving => Some(why),
             _ = close.wait_for(|close| *close) => None,
         };
-        self.process.set_shard(shard, None);
+        self.service.set_shard(shard, None);
         // After a failure, what is in flight has no outcome: clients ask the next owner.
         if let Some(why) = failure {
             warn!(shard = shard.0, why, "the shard is closed here");

@@ -1,13 +1,11 @@
 //! Reads and writes the frames of a stream: connects the network with [`logmill_wire`].
 
 use bytes::Bytes;
+use logmill_service::{MemoryBudget, MemoryPermit, limits, metrics};
 use logmill_wire::limits::REPLY_BYTES_MAX;
 use logmill_wire::{Accepts, Decoded, Decoder, ErrorCode, Fault, Frame, FrameBuffer, Message};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::{Instant, timeout, timeout_at};
-
-use crate::memory_budget::{MemoryBudget, MemoryPermit};
-use crate::{limits, metrics};
 
 /// Why no more frames can be read from a stream.
 #[derive(Debug, thiserror::Error)]

@@ -3,13 +3,9 @@
 use std::path::Path;
 
 use logmill_model::ModuleDigest;
-use sha2::{Digest, Sha256};
-use subtle::{Choice, ConstantTimeEq};
+use logmill_service::{TokenHash, hash_token, limits, random_token};
 
-use crate::{Error, limits, private_file};
-
-/// The SHA-256 of a token.
-pub(crate) type TokenHash = [u8; 32];
+use crate::{Error, private_file};
 
 /// Tells the operator how to create a line of the token file.
 const LINE_COMMAND: &str = "`printf %s \"$TOKEN\" | sha256sum` prints the line of a token";
@@ -17,7 +13,7 @@ const LINE_COMMAND: &str = "`printf %s \"$TOKEN\" | sha256sum` prints the line o
 /// The hashes of the accepted tokens.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenSet {
-    hashes: Vec<TokenHash>,
+    pub(crate) hashes: Vec<TokenHash>,
 }
 
 impl TokenSet {
@@ -32,7 +28,7 @@ impl TokenSet {
             }
             return Ok((Self::of(token), token.to_owned()));
         }
-        let token = random().map_err(|cause| Error::create("token", cause))?;
+        let token = random_token().map_err(|fault| Error::create("token", fault.text))?;
         private_file::write(path, format!("{token}\n").as_bytes())?;
         Ok((Self::of(&token), token))
     }
@@ -55,7 +51,7 @@ impl TokenSet {
                 Error::content(path, what)
             })?;
             // What `sha256sum` prints if $TOKEN is not set.
-            if listed == hash("") {
+            if listed == hash_token("") {
                 let what = format!(
                     "has an empty token on line {number}, which would admit everybody; {LINE_COMMAND}"
                 );
@@ -71,36 +67,22 @@ impl TokenSet {
     }
 
     fn of(token: &str) -> Self {
-        Self { hashes: vec![hash(token)] }
+        Self { hashes: vec![hash_token(token)] }
     }
 
     /// Whether this token is accepted.
     #[cfg(test)]
     fn accepts(&self, token: &str) -> bool {
-        self.contains(&hash(token))
+        self.hashes.contains(&hash_token(token))
     }
-
-    /// Whether the token with this hash is accepted. Compares all hashes in constant time.
-    pub(crate) fn contains(&self, hash: &TokenHash) -> bool {
-        self.hashes.iter().fold(Choice::from(0), |found, known| found | known.ct_eq(hash)).into()
-    }
-}
-
-/// A new token.
-pub(crate) fn random() -> Result<String, getrandom::Error> {
-    let mut random = [0; limits::TOKEN_BYTES];
-    getrandom::fill(&mut random)?;
-    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-/// Hashes a client's token.
-pub(crate) fn hash(token: &str) -> TokenHash {
-    Sha256::digest(token).into()
 }
 
 #[cfg(test)]
 mod tests {
+    use sha2::Digest as _;
+
     use super::*;
+    use sha2::Sha256;
 
     #[test]
     fn a_token_is_created_once_and_is_private() {

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::limits::{SPANS_MAX, SPANS_SENT_MAX};
+use logmill_service::limits::{SPANS_MAX, SPANS_SENT_MAX};
 
 /// How long spans are gathered for one request.
 const GATHER: Duration = Duration::from_millis(500);
@@ -107,7 +107,7 @@ fn span_json(span: &Span) -> Value {
                 attribute("logmill.version", version),
                 attribute("logmill.attempt", attempt),
             ]);
-            (CONSUMER, format!("{deployment} process {topic}"), "process")
+            (CONSUMER, format!("{deployment} service {topic}"), "service")
         }
     };
     attributes.push(attribute("messaging.operation.type", operation));

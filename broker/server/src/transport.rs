@@ -7,6 +7,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use logmill_service::limits;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
@@ -16,7 +17,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{Error, limits};
+use crate::Error;
 
 /// Creates the endpoint on this socket, which is bound to `address`. With the `secret` of an
 /// earlier endpoint it can reset that one's connections when their clients send something.

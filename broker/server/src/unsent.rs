@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 
 use tokio::sync::Notify;
 
-use crate::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
+use logmill_service::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
 
 /// The memory of one client, in bytes.
 #[derive(Debug)]

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use logmill_engine::{Engine, Error as EngineError};
-use logmill_model::{DeploymentName, Right, TopicName};
+use logmill_model::{DeploymentName, Right, Timestamp};
+use logmill_service::{Caller, ErrorCode, Queue as Handle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
@@ -18,16 +18,11 @@ use crate::{Error, Kind};
 /// its encoded size.
 const VALUES_MAX: usize = 4096;
 
-/// Whether a client has a right on a topic.
-type Allows = dyn Fn(Right, &TopicName) -> bool + Send + Sync;
-
-/// Who asks, and what it may reach.
+/// The sender of a request.
 #[derive(Clone)]
-pub struct Caller {
-    /// The engines of the shards that are here.
-    pub engines: Vec<Engine>,
-    /// Whether it has a right on a topic.
-    pub allows: Arc<Allows>,
+pub struct Client {
+    /// Its identity.
+    pub caller: Caller,
     /// Where it reaches this API, such as `http://127.0.0.1:7461/sqs`.
     pub url: String,
     /// The region that it believes to talk to.
@@ -50,7 +45,7 @@ impl Api {
     /// What the client gets instead.
     pub async fn answer(
         &self,
-        caller: &Caller,
+        client: &Client,
         operation: &str,
         body: &[u8],
     ) -> Result<Vec<u8>, Error> {
@@ -61,35 +56,35 @@ impl Api {
             _ => None,
         };
         match operation {
-            "SendMessage" => json(&send::one(caller, parse(body)?).await?),
-            "SendMessageBatch" => json(&send::batch(caller, parse(body)?).await?),
-            "ReceiveMessage" => receive::receive(&self.attempts, caller, parse(body)?).await,
-            "DeleteMessage" => done(settle::delete(caller, parse(body)?).await),
-            "DeleteMessageBatch" => json(&settle::delete_batch(caller, parse(body)?).await?),
-            "ChangeMessageVisibility" => done(settle::change(caller, parse(body)?).await),
+            "SendMessage" => json(&send::one(client, parse(body)?).await?),
+            "SendMessageBatch" => json(&send::batch(client, parse(body)?).await?),
+            "ReceiveMessage" => receive::receive(&self.attempts, client, parse(body)?).await,
+            "DeleteMessage" => done(settle::delete(client, parse(body)?).await),
+            "DeleteMessageBatch" => json(&settle::delete_batch(client, parse(body)?).await?),
+            "ChangeMessageVisibility" => done(settle::change(client, parse(body)?).await),
             "ChangeMessageVisibilityBatch" => {
-                json(&settle::change_batch(caller, parse(body)?).await?)
+                json(&settle::change_batch(client, parse(body)?).await?)
             }
-            "CreateQueue" => json(&queues::create(caller, parse(body)?).await?),
-            "DeleteQueue" => done(queues::delete(caller, parse(body)?).await),
-            "PurgeQueue" => done(queues::purge(caller, parse(body)?).await),
-            "GetQueueUrl" => json(&queues::url(caller, parse(body)?)?),
-            "ListQueues" => json(&queues::list(caller, parse(body)?)?),
-            "ListDeadLetterSourceQueues" => json(&queues::list_sources(caller, parse(body)?)?),
-            "GetQueueAttributes" => json(&queues::attributes(caller, parse(body)?)?),
-            "SetQueueAttributes" => done(queues::set_attributes(caller, parse(body)?).await),
-            "ListQueueTags" => json(&tags::list(caller, parse(body)?)?),
-            "TagQueue" => done(tags::add(caller, parse(body)?).await),
-            "UntagQueue" => done(tags::remove(caller, parse(body)?).await),
-            "StartMessageMoveTask" => json(&moves::start(&self.moves, caller, parse(body)?)?),
-            "ListMessageMoveTasks" => json(&moves::list(&self.moves, caller, parse(body)?)?),
-            "CancelMessageMoveTask" => json(&moves::cancel(&self.moves, caller, parse(body)?)?),
+            "CreateQueue" => json(&queues::create(client, parse(body)?).await?),
+            "DeleteQueue" => done(queues::delete(client, parse(body)?).await),
+            "PurgeQueue" => done(queues::purge(client, parse(body)?).await),
+            "GetQueueUrl" => json(&queues::url(client, parse(body)?)?),
+            "ListQueues" => json(&queues::list(client, parse(body)?)?),
+            "ListDeadLetterSourceQueues" => json(&queues::list_sources(client, parse(body)?)?),
+            "GetQueueAttributes" => json(&queues::attributes(client, parse(body)?).await?),
+            "SetQueueAttributes" => done(queues::set_attributes(client, parse(body)?).await),
+            "ListQueueTags" => json(&tags::list(client, parse(body)?)?),
+            "TagQueue" => done(tags::add(client, parse(body)?).await),
+            "UntagQueue" => done(tags::remove(client, parse(body)?).await),
+            "StartMessageMoveTask" => json(&moves::start(&self.moves, client, parse(body)?).await?),
+            "ListMessageMoveTasks" => json(&moves::list(&self.moves, client, parse(body)?)?),
+            "CancelMessageMoveTask" => json(&moves::cancel(&self.moves, client, parse(body)?)?),
             "AddPermission" | "RemovePermission" => {
                 let text = "the rights of tokens replace permissions; see `logmill token create`";
                 Err(Error::new(Kind::Unsupported, text))
             }
             _ => {
-                let text = format!("unknown operation {operation}; SQS has no such one");
+                let text = format!("unknown SQS operation {operation}");
                 Err(Error::new(Kind::NoOperation, text))
             }
         }
@@ -130,69 +125,34 @@ fn done(done: Result<(), Error>) -> Result<Vec<u8>, Error> {
     done.map(|()| b"{}".to_vec())
 }
 
-impl Caller {
-    /// The queue with this address, if the caller has the right on all its topics.
-    pub(crate) fn queue(&self, address: &str, right: Right) -> Result<(&Engine, Queue), Error> {
+impl Client {
+    /// The queue with this address, if the client has the right on all its topics.
+    pub(crate) fn queue(&self, address: &str, right: Right) -> Result<(Handle, Queue), Error> {
         if address.is_empty() {
             return Err(Error::new(Kind::NoParameter, "the request needs a QueueUrl"));
         }
-        let (engine, queue) = self.find(name_of(address)?)?;
-        self.require(right, &queue.settings.on)?;
-        Ok((engine, queue))
+        self.find(name_of(address)?, Some(right))
     }
 
-    pub(crate) fn find(&self, name: DeploymentName) -> Result<(&Engine, Queue), Error> {
-        for engine in &self.engines {
-            match engine.queue_settings(&name) {
-                Ok(settings) => return Ok((engine, Queue::new(name, settings))),
-                Err(EngineError::UnknownDeployment(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let unknown = EngineError::UnknownDeployment(name.clone());
-        let located = self.engines.first().map(|engine| engine.located(unknown));
-        match located {
-            Some(error @ EngineError::OtherShard { .. }) => Err(error.into()),
-            Some(_) => {
-                let text = format!("queue {name} does not exist; CreateQueue creates it");
-                Err(Error::new(Kind::NoQueue, text))
-            }
-            None => Err(Error::new(Kind::Unavailable, "no log is here at the moment; try again")),
-        }
-    }
-
-    pub(crate) fn require<'a>(
+    /// The queue with this name, if the client has the right on it, or any right for None.
+    pub(crate) fn find(
         &self,
-        right: Right,
-        topics: impl IntoIterator<Item = &'a TopicName>,
-    ) -> Result<(), Error> {
-        match topics.into_iter().find(|topic| !(self.allows)(right, topic)) {
-            Some(topic) => {
-                let text = format!(
-                    "this access key has no right to {right} on topic {topic}; `logmill token ls` lists what tokens allow"
-                );
-                Err(Error::new(Kind::Denied, text))
+        name: DeploymentName,
+        right: Option<Right>,
+    ) -> Result<(Handle, Queue), Error> {
+        let handle = match self.caller.queue(name.clone(), right) {
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
+                let text = format!("queue {name} does not exist; CreateQueue creates it");
+                return Err(Error::new(Kind::NoQueue, text));
             }
-            None => Ok(()),
-        }
+            handle => handle?,
+        };
+        let queue = Queue::new(name, handle.settings.clone());
+        Ok((handle, queue))
     }
 
-    /// The engine for a new queue on this topic.
-    pub(crate) fn engine_for(&self, topic: &TopicName) -> Result<&Engine, Error> {
-        let has_topic = self.engines.iter().find(|engine| engine.topic_id(topic).is_ok());
-        let none = || Error::new(Kind::Unavailable, "no log is here at the moment; try again");
-        has_topic.or_else(|| self.engines.first()).ok_or_else(none)
-    }
-
-    /// All queues that are here.
-    pub(crate) fn queues(&self) -> Vec<(&Engine, Queue)> {
-        let of = |engine: &Engine| engine.queues();
-        let all = self.engines.iter().flat_map(|engine| {
-            of(engine).into_iter().map(move |(name, settings)| (engine, Queue::new(name, settings)))
-        });
-        let mut all: Vec<_> = all.collect();
-        all.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
-        all
+    pub(crate) fn now(&self) -> Timestamp {
+        self.caller.home().now()
     }
 
     pub(crate) fn url_of(&self, queue: &DeploymentName) -> String {

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use logmill_engine::Error as EngineError;
+use logmill_service::{Fault, metrics};
 use serde_json::json;
 
 /// Defines the kinds of errors: the name that JSON has, the code of the older protocol, and the HTTP status.
@@ -64,6 +64,8 @@ kinds! {
     NoOperation = "UnknownOperationException", "InvalidAction", 404;
     /// The client lacks a right.
     Denied = "AccessDeniedException", "AccessDenied", 403;
+    /// A quota does not allow it.
+    OverLimit = "OverLimit", "OverLimit", 403;
     /// The access key is unknown or was revoked.
     NoKey = "InvalidClientTokenId", "InvalidClientTokenId", 403;
     /// The signature is not that of the request.
@@ -127,23 +129,60 @@ impl Error {
     }
 }
 
-impl From<EngineError> for Error {
-    fn from(error: EngineError) -> Self {
-        let kind = match &error {
-            EngineError::UnknownDeployment(_) | EngineError::UnknownTopic(_) => Kind::NoQueue,
-            EngineError::Invalid(_)
-            | EngineError::DeploymentRefused(_)
-            | EngineError::QueueRefused(_) => Kind::BadParameter,
-            it if it.is_retryable() => Kind::Unavailable,
-            _ => Kind::Internal,
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        use logmill_service::ErrorCode as E;
+        metrics::fault(fault.code);
+        let kind = match fault.code {
+            E::Unauthenticated => Kind::NoKey,
+            E::Forbidden => Kind::Denied,
+            E::QuotaExceeded => Kind::OverLimit,
+            E::UnknownDeployment | E::UnknownTopic | E::UnknownPartition | E::TopicReplaced => {
+                Kind::NoQueue
+            }
+            E::TopicExists => Kind::QueueExists,
+            E::RouterRefused => Kind::BadContents,
+            E::BadRequest
+            | E::BadName
+            | E::UnsupportedVersion
+            | E::TopicInUse
+            | E::OffsetOutOfRange
+            | E::EndMoved
+            | E::MalformedBatch
+            | E::Checksum
+            | E::BatchTooLarge
+            | E::RecordTooLarge
+            | E::ReservedHeader
+            | E::UnknownModule
+            | E::ModuleRefused
+            | E::DeploymentRefused
+            | E::Fenced
+            | E::UnknownProducer
+            | E::SequenceGap
+            | E::Duplicate
+            | E::NotMember
+            | E::UnknownGroup
+            | E::GroupInUse
+            | E::ConfirmationRequired => Kind::BadParameter,
+            E::Overloaded
+            | E::ShuttingDown
+            | E::DiskFull
+            | E::TopicFull
+            | E::RouterNotReady
+            | E::FilterNotReady
+            | E::NotOwner
+            | E::OtherShard => Kind::Unavailable,
+            E::Internal | E::Unknown | E::Corrupt | E::FilterFailed | E::Unlisted(_) => {
+                Kind::Internal
+            }
         };
-        Self::new(kind, error.to_string())
+        Self::new(kind, fault.text)
     }
 }
 
 impl From<logmill_model::Error> for Error {
     fn from(error: logmill_model::Error) -> Self {
-        EngineError::from(error).into()
+        Fault::from(error).into()
     }
 }
 
@@ -160,7 +199,7 @@ mod tests {
             r#"{"__type":"com.amazonaws.sqs#QueueDoesNotExist","message":"queue q does not exist"}"#
         );
         assert_eq!(error.query_error(), "AWS.SimpleQueueService.NonExistentQueue;Sender");
-        let stopping = Error::from(EngineError::ShuttingDown);
+        let stopping = Error::from(Fault::shutting_down());
         assert_eq!(
             (stopping.status(), stopping.query_error().as_str()),
             (503, "ServiceUnavailable;Receiver")

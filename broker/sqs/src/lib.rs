@@ -1,4 +1,4 @@
-//! The API of Amazon SQS on the engine of Logmill, so that the SDKs of AWS use its queues.
+//! The API of Amazon SQS on the service layer, so that the SDKs of AWS use its queues.
 //!
 //! | to | see |
 //! |---|---|
@@ -23,6 +23,6 @@ mod requests;
 mod settings;
 mod signature;
 
-pub use api::{Api, Caller};
+pub use api::{Api, Client};
 pub use error::{Error, Kind};
 pub use signature::Signature;

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use logmill_engine::QueuedRecord;
 use logmill_model::{DeadLetter, Header, Idempotency, Offset, Record, Timestamp};
+use logmill_service::QueuedRecord;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 

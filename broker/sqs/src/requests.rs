@@ -1,4 +1,4 @@
-//! What the engine does for each request.
+//! The handlers of requests.
 
 mod batch;
 mod delay;

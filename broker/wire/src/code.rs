@@ -6,7 +6,6 @@ macro_rules! codes {
     ($($(#[doc = $doc:literal])* $name:ident = $number:literal $text:literal $retry:ident $effects:ident;)*) => {
         /// The reason for a fault. Numbers are stable; `PROTOCOL.md` has their meaning.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        #[non_exhaustive]
         pub enum ErrorCode {
             $($(#[doc = $doc])* $name,)*
             /// A code unknown to this version; the fault's own flags say how to act on it.
@@ -148,6 +147,10 @@ codes! {
     OtherShard = 48 "other shard" retry no_effect;
     /// The request has a destructive side effect, which the text states. Repeat it with confirmation.
     ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
+    /// The group has members.
+    GroupInUse = 50 "group in use" no_retry no_effect;
+    /// A quota of the token does not allow the change.
+    QuotaExceeded = 51 "quota exceeded" no_retry no_effect;
 }
 
 impl ErrorCode {

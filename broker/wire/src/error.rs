@@ -1,6 +1,8 @@
 //! Errors in bytes from the other end.
 
-use crate::FrameType;
+use logmill_model::Error as ModelError;
+
+use crate::{ErrorCode, Fault, FrameType};
 
 /// Why bytes are not a valid frame or message. The receiver answers `bad request` and closes the
 /// stream, because the start of the next frame is unknown.
@@ -48,4 +50,46 @@ pub enum Error {
         /// The limit.
         max: usize,
     },
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+impl From<ModelError> for Fault {
+    fn from(error: ModelError) -> Self {
+        let (code, index) = match &error {
+            ModelError::TopicName(_)
+            | ModelError::DeploymentName(_)
+            | ModelError::ProducerName(_)
+            | ModelError::GroupName(_)
+            | ModelError::TokenName(_)
+            | ModelError::TopicPattern(_) => (ErrorCode::BadName, None),
+            ModelError::Batch { .. } => (ErrorCode::MalformedBatch, None),
+            ModelError::Checksum { .. } => (ErrorCode::Checksum, None),
+            ModelError::BatchTooLarge { .. } => (ErrorCode::BatchTooLarge, None),
+            ModelError::RecordTooLarge { index, .. } => (ErrorCode::RecordTooLarge, Some(*index)),
+            ModelError::TooManyHeaders { index, .. } => (ErrorCode::MalformedBatch, Some(*index)),
+            ModelError::ReservedHeader { index, .. } => (ErrorCode::ReservedHeader, Some(*index)),
+            ModelError::EmptyIdempotencyKey { index } | ModelError::ControlHeader { index, .. } => {
+                (ErrorCode::BadRequest, Some(*index))
+            }
+            ModelError::ClusterId(_)
+            | ModelError::ModuleDigest(_)
+            | ModelError::Position(_)
+            | ModelError::TopicPolicy(_)
+            | ModelError::Backoff(_)
+            | ModelError::Idempotency(_)
+            | ModelError::LeaseId(_)
+            | ModelError::WebhookSecret(_)
+            | ModelError::CronName(_)
+            | ModelError::ScheduleId(_)
+            | ModelError::Grant(_)
+            | ModelError::DelayTooLong
+            | ModelError::Layout { .. } => (ErrorCode::BadRequest, None),
+        };
+        Self::new(code, error.to_string()).at_record(index)
+    }
 }

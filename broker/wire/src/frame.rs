@@ -97,6 +97,16 @@ impl Fault {
         }
     }
 
+    /// An [`ErrorCode::BadRequest`].
+    pub fn bad_request(text: impl Into<String>) -> Self {
+        Self::new(ErrorCode::BadRequest, text)
+    }
+
+    /// An [`ErrorCode::ShuttingDown`].
+    pub fn shutting_down() -> Self {
+        Self::new(ErrorCode::ShuttingDown, "the broker is shutting down; connect again later")
+    }
+
     /// Makes this fault the answer to a produce frame.
     #[must_use]
     pub fn of_request(self, request: u64) -> Self {

@@ -2,13 +2,13 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    BackupReport, BrokerStatus, ClusterDescription, CreateWebhook, CronDescription, CronEntry,
-    CronName, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord,
-    DeployRequest, Deployed, DeploymentDescription, DeploymentName, GroupAssignment,
-    GroupDescription, GroupName, Idempotency, ModuleDescription, ModuleLogLine, MoveStep,
-    MovedLane, MovedOffset, Offset, PolicyChange, ProducerIdentity, ProducerName, QueueReply,
-    ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest, Rights,
-    ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, SettingChange,
+    AuditEntry, AuditQuery, BackupReport, BrokerStatus, ClusterDescription, CreateWebhook,
+    CronDescription, CronEntry, CronName, DeadLettersMarked, DeadLettersPage, DecisionQuery,
+    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, DeploymentName,
+    GroupAssignment, GroupDescription, GroupName, Idempotency, ModuleDescription, ModuleLogLine,
+    MoveStep, MovedLane, MovedOffset, Offset, PolicyChange, ProducerIdentity, ProducerName,
+    QueueReply, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
+    Rights, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, SettingChange,
     ShardId, SkippedLane, StateEntry, StateQuery, TokenDescription, TokenName, TopicDescription,
     TopicName, TopicPartition, TopicPolicy, VersionDescription, WebhookScheme, WebhookSecret,
 };
@@ -266,6 +266,16 @@ operations! {
     "cluster.status" ClusterStatus -> ClusterDescription, Read;
     /// Lists the tokens.
     "token.ls" TokenLs -> Vec<TokenDescription>, Read;
+    /// Replaces the grants and quotas of a token, and keeps its secret.
+    "token.alter" TokenAlter {
+        /// Its name.
+        pub name: TokenName,
+        /// Its new grants and quotas.
+        #[serde(flatten)]
+        pub rights: Rights,
+    } -> (), Admin;
+    /// Reads the newest matching entries of the audit log, oldest first.
+    "audit.ls" AuditLs(pub AuditQuery) -> Vec<AuditEntry>, Read;
     /// Revokes a token.
     "token.revoke" TokenRevoke {
         /// Its name.
@@ -418,6 +428,8 @@ responses! {
     DeadLetters(DeadLettersPage),
     /// The result of a redrive or purge.
     Marked(DeadLettersMarked),
+    /// Entries of the audit log.
+    Audit(Vec<AuditEntry>),
     /// The uploaded module: the reply to an [`Upload`](crate::Upload).
     Module(ModuleDescription),
 }
@@ -488,5 +500,13 @@ impl Sharded for Status {
         all.corrupt.extend(more.corrupt);
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
+    }
+}
+
+impl Sharded for AuditLs {
+    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
+        all.extend(more);
+        all.sort_by_key(|entry| entry.ts);
+        all.drain(..all.len().saturating_sub(self.0.max as usize));
     }
 }

@@ -54,7 +54,7 @@ async fn a_deployment_from_before_secrets_replays_its_random_numbers() {
 #[tokio::test]
 async fn golden_data_has_every_internal_topic_and_deployment_kind() {
     macro_rules! ids_and_names {
-        ($($group:ident { $($(#[$doc:meta])* $id:literal $constant:ident $name:literal $($field:ident)+ : $value:tt,)* })*) => {
+        ($($group:ident { $($(#[$doc:meta])* $id:literal $constant:ident $name:literal $($field:ident)* $(: $value:tt)?,)* })*) => {
             [$($(($id, $name),)*)*]
         };
     }

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
-use logmill_model::TopicPolicy;
+use logmill_model::{Protocol, TopicPolicy};
+use logmill_service::{Caller, Phase, Service, Shard};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 /// Starting an engine takes far longer than a request, so the fuzzer reuses it. A replay doesn't.
 const INPUTS_PER_ENGINE: u32 = if cfg!(fuzzing) { 500 } else { 1 };
@@ -28,6 +30,7 @@ impl Fixture {
         let options = Options::new(Arc::new(MemoryStore::default()), data.path().to_owned());
         let engine = runtime.block_on(async {
             let engine = Engine::open(options).await.unwrap();
+            engine.allow_anonymous();
             engine.create_topic(&"t".parse().unwrap(), 2, TopicPolicy::default()).await.unwrap();
             engine
         });
@@ -36,11 +39,16 @@ impl Fixture {
 }
 
 /// Runs a request on an engine that started with the topic `t`. Returns false after a timeout.
-pub(crate) fn with_engine(request: impl AsyncFnOnce(Engine) -> bool) -> bool {
+pub(crate) fn with_engine(request: impl AsyncFnOnce(Caller) -> bool) -> bool {
     static IDLE: Mutex<Option<Fixture>> = Mutex::new(None);
     let idle = IDLE.lock().unwrap().take();
     let mut fixture = idle.unwrap_or_else(Fixture::start);
-    let request = request(fixture.engine.clone());
+    let (_phase, phase) = watch::channel(Phase::Serving);
+    let service = Arc::new(Service::new(1, 64 << 20, phase.clone(), None));
+    let shard = Arc::new(Shard::new(fixture.engine.clone(), phase));
+    service.set_shard(shard.id(), Some(Arc::clone(&shard)));
+    let peer = service.peer(Protocol::Kafka, ([127, 0, 0, 1], 1).into());
+    let request = request(peer.anonymous(&shard).unwrap());
     let accepted = fixture.runtime.block_on(async { tokio::time::timeout(TIMEOUT, request).await });
     fixture.inputs += 1;
     if fixture.inputs == INPUTS_PER_ENGINE {

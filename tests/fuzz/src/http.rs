@@ -1,11 +1,9 @@
 //! Targets for HTTP. An input is a request target, header lines, an empty line and a body.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::request::Parts;
 use logmill_model::{Secret, Timestamp};
-use logmill_sqs::{Api, Caller, Signature};
+use logmill_sqs::{Api, Client, Signature};
 
 use crate::engine::with_engine;
 use crate::model::read_records;
@@ -26,7 +24,7 @@ pub fn http_body(input: &[u8]) -> bool {
     let Some((head, body)) = parse_request(input) else { return false };
     let Some(batches) = logmill_server::fuzzing::decode_records(&head, &body) else { return false };
     assert!(!batches.is_empty());
-    assert!(batches.iter().all(|produce| read_records(&produce.batch)));
+    assert!(batches.iter().all(read_records));
     true
 }
 
@@ -48,16 +46,15 @@ pub fn sigv4(input: &[u8]) -> bool {
 /// The JSON body of the SQS operation that the path names, run on an engine with the queue `q`.
 pub fn sqs_request(input: &[u8]) -> bool {
     let Some((head, body)) = parse_request(input) else { return false };
-    with_engine(async |engine| {
-        let caller = Caller {
-            engines: vec![engine],
-            allows: Arc::new(|_, _| true),
+    with_engine(async |caller| {
+        let client = Client {
+            caller,
             url: "http://localhost/sqs".to_owned(),
             region: "us-east-1".to_owned(),
         };
         let api = Api::default();
         // This fails if an earlier input has changed the queue.
-        let _ = api.answer(&caller, "CreateQueue", br#"{"QueueName":"q"}"#).await;
-        api.answer(&caller, head.uri.path().trim_start_matches('/'), &body).await.is_ok()
+        let _ = api.answer(&client, "CreateQueue", br#"{"QueueName":"q"}"#).await;
+        api.answer(&client, head.uri.path().trim_start_matches('/'), &body).await.is_ok()
     })
 }

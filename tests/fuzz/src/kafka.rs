@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use logmill_engine::{Contents, Engine, Principal};
-use logmill_kafka::{Broker, Later, Node, Reserved, Session};
-use tokio::sync::watch;
+use logmill_kafka::Session;
+use logmill_service::Caller;
 
 use crate::engine::with_engine;
 
 /// A request without its length, run on an engine. The response has the right length and
 /// correlation ID.
 pub fn kafka_request(input: &[u8]) -> bool {
-    with_engine(async |engine| respond(engine, input).await.is_some())
+    with_engine(async |caller| respond(caller, input).await.is_some())
 }
 
 /// A record batch, given a matching length and checksum, and produced to partition 0 of `t`.
@@ -30,53 +29,17 @@ pub fn kafka_batch(input: &[u8]) -> bool {
         batch[17..21].copy_from_slice(&crc32c::crc32c(checked).to_be_bytes());
     }
     let request = [REQUEST, &length.to_be_bytes(), &batch].concat();
-    with_engine(async |engine| {
-        respond(engine, &request).await.unwrap().slice(ERROR_CODE..).get_i16() == 0
+    with_engine(async |caller| {
+        respond(caller, &request).await.unwrap().slice(ERROR_CODE..).get_i16() == 0
     })
 }
 
 /// Returns the body of the response; `None` if the request is malformed or has no response.
-async fn respond(engine: Engine, request: &[u8]) -> Option<Bytes> {
+async fn respond(caller: Caller, request: &[u8]) -> Option<Bytes> {
     let address = ("localhost".to_owned(), 9092);
-    let broker = Arc::new(Standalone(engine.clone()));
-    let mut session = Session::new(broker, engine, Some(Principal::Operator), address);
+    let mut session = Session::new(caller.peer().clone(), Arc::clone(caller.home()), address);
     let mut response = session.handle(Bytes::copy_from_slice(request)).await.ok()?.await?.bytes;
     assert_eq!(response.get_u32() as usize, response.len());
     assert_eq!(response.split_to(4), request[4..8]);
     Some(response)
-}
-
-struct Standalone(Engine);
-
-impl Broker for Standalone {
-    fn engines(&self) -> Vec<Engine> {
-        vec![self.0.clone()]
-    }
-
-    fn contents(&self) -> Option<watch::Receiver<Arc<Contents>>> {
-        None
-    }
-
-    fn nodes(&self) -> Vec<Node> {
-        Vec::new()
-    }
-
-    fn sign_in(&self, _: &str, _: &str) -> Option<Principal> {
-        Some(Principal::Operator)
-    }
-
-    fn reservation(&self) -> Box<dyn Reserved> {
-        Box::new(Unrestricted)
-    }
-}
-
-/// All rights, and any amount of memory.
-struct Unrestricted;
-
-impl Reserved for Unrestricted {
-    fn grow(&mut self, _: usize) -> Later<'_, ()> {
-        Box::pin(async {})
-    }
-
-    fn shrink(&mut self, _: usize) {}
 }

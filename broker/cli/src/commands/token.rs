@@ -1,14 +1,14 @@
 //! `logmill token`: creates, lists and revokes tokens.
 
-use std::time::Duration;
+use std::num::NonZeroU64;
 
 use clap::Subcommand;
-use logmill_client::AwsToken;
-use logmill_model::{Right, Rights, TokenName, TopicPattern};
+use logmill_client::ops;
+use logmill_model::{Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern};
 
 use crate::confirm::ConfirmFlag;
-use crate::quantity::{format_time, parse_ms};
-use crate::{Result, Session};
+use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
+use crate::{Result, Session, usage};
 
 /// Create, list and revoke tokens: what clients may do
 ///
@@ -27,13 +27,9 @@ pub(crate) enum Commands {
     Create {
         /// Name of the token; `anonymous` stands for clients without one
         name: TokenName,
-        /// What it allows: produce, consume, deploy or admin (all of them); may be repeated
-        #[arg(long, value_name = "RIGHT", required = true)]
-        allow: Vec<Right>,
-        /// The topics, as one pattern: * stands for any text
-        #[arg(long, value_name = "PATTERN", default_value = "*")]
-        topic: TopicPattern,
-        /// End it after this time, e.g. 30d
+        #[command(flatten)]
+        rights: RightsFlags,
+        /// Expire after this time, e.g. 30d
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         expires: Option<u64>,
         /// Also print an access key and its secret, for clients of the SQS API
@@ -42,6 +38,20 @@ pub(crate) enum Commands {
         /// Revoke the existing token of this name, and disconnect its clients
         #[arg(long)]
         replace: bool,
+    },
+    /// Replace all grants and quotas of a token, and keep its secret
+    ///
+    /// Its clients are disconnected, and have the new rights when they reconnect.
+    #[command(
+        after_help = "Example:\n  logmill token alter shop --grant 'consume:topic:orders.*' --yes"
+    )]
+    Alter {
+        /// The token
+        name: TokenName,
+        #[command(flatten)]
+        rights: RightsFlags,
+        #[command(flatten)]
+        confirm: ConfirmFlag,
     },
     /// List tokens, without their secrets
     #[command(after_help = "Example:\n  logmill token ls")]
@@ -56,52 +66,114 @@ pub(crate) enum Commands {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct RightsFlags {
+    /// Right on the topics of --topic: produce, consume, deploy or admin (all of them); may be repeated
+    #[arg(long, value_name = "RIGHT", required_unless_present = "grant")]
+    allow: Vec<Right>,
+    /// The topics of --allow, as one pattern: * matches any text [default: *]
+    #[arg(long, value_name = "PATTERN", requires = "allow")]
+    topic: Option<TopicPattern>,
+    /// Right on a topic, group, deployment or producer, e.g. 'consume:group:billing.*'; may be repeated
+    ///
+    /// A grant for groups, deployments or producers restricts the token to the granted names of that
+    /// kind. It still needs the right on their topics.
+    #[arg(long, value_name = "RIGHT:KIND:PATTERN")]
+    grant: Vec<Grant>,
+    /// Throttle producing and consuming to this rate each, per broker, e.g. 10MiB
+    #[arg(long, value_name = "B", value_parser = parse_rate)]
+    max_bytes_per_second: Option<NonZeroU64>,
+    /// Limit the number of deployments that the token may manage, per shard
+    #[arg(long, value_name = "N")]
+    max_deployments: Option<u64>,
+    /// Limit the sum of the memory limits of those deployments, e.g. 1GiB
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    max_module_memory: Option<u64>,
+}
+
+fn parse_rate(text: &str) -> Result<NonZeroU64> {
+    NonZeroU64::new(parse_bytes(text).map_err(usage)?)
+        .ok_or_else(|| usage("the rate must be positive"))
+}
+
+impl From<RightsFlags> for Rights {
+    fn from(flags: RightsFlags) -> Self {
+        let quotas = Quotas {
+            bytes_per_second: flags.max_bytes_per_second,
+            deployments: flags.max_deployments,
+            module_memory_bytes: flags.max_module_memory,
+        };
+        Self {
+            grants: flags.grant,
+            quotas,
+            ..Self::new(flags.allow, flags.topic.unwrap_or_else(TopicPattern::all))
+        }
+    }
+}
+
+fn row(token: &TokenDescription) -> Vec<String> {
+    let Rights { allow, topic, grants, quotas } = &token.rights;
+    let allowed = allow.iter().map(|right| format!("{right}:topic:{topic}"));
+    let grants: Vec<_> = allowed.chain(grants.iter().map(Grant::to_string)).collect();
+    let quotas = [
+        quotas.bytes_per_second.map(|bytes| format!("{}/s", format_bytes(bytes.get()))),
+        quotas.deployments.map(|count| counted(count, "deployment")),
+        quotas.module_memory_bytes.map(|bytes| format!("{} of module memory", format_bytes(bytes))),
+    ];
+    vec![
+        token.name.to_string(),
+        grants.join(" "),
+        format_time(token.created_ts),
+        token.expires_ts.map_or_else(|| "never".to_owned(), format_time),
+        quotas.into_iter().flatten().collect::<Vec<_>>().join(", "),
+    ]
+}
+
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { name, allow, topic, expires, replace, aws: true } => {
-                let rights = Rights { allow: allow.into_iter().collect(), topic };
-                let lasts = expires.map(Duration::from_millis);
-                let admin = session.admin().await?;
-                let created = admin.create_aws_token(name.clone(), rights, lasts, replace).await?;
-                let AwsToken { token, access_key, secret_key } = created;
-                let text = format!(
-                    "token       {token}\naccess key  {access_key}\nsecret key  {secret_key}"
-                );
-                let created = serde_json::json!({"name": name, "token": token, "access_key": access_key, "secret_key": secret_key});
+            Self::Create { name, rights, expires, replace, aws } => {
+                let create = ops::TokenCreate {
+                    name,
+                    rights: rights.into(),
+                    lasts_ms: expires,
+                    aws,
+                    replace,
+                };
+                let created = session.admin().await?.call(create).await?;
+                let ops::CreatedToken { name, token, access_key, secret_key } = created.clone();
+                let text = match access_key.zip(secret_key) {
+                    Some((id, secret)) => {
+                        format!("token       {token}\naccess key  {id}\nsecret key  {secret}")
+                    }
+                    None if token.is_empty() => {
+                        format!("clients without a token now have the rights of {name}")
+                    }
+                    None => token,
+                };
                 session.output.show_lines(&created, text)
             }
-            Self::Create { name, allow, topic, expires, replace, aws: false } => {
-                let rights = Rights { allow: allow.into_iter().collect(), topic };
-                let lasts = expires.map(Duration::from_millis);
-                let token = session
+            Self::Alter { name, rights, confirm } => {
+                confirm.require(&format!(
+                    "replace all grants and quotas of token {name} and disconnect its clients"
+                ))?;
+                session
                     .admin()
                     .await?
-                    .create_token(name.clone(), rights, lasts, replace)
+                    .call(ops::TokenAlter { name: name.clone(), rights: rights.into() })
                     .await?;
-                let created = serde_json::json!({"name": name, "token": token});
-                let text = if token.is_empty() {
-                    format!("clients without a token now have the rights of {name}")
-                } else {
-                    token
-                };
-                session.output.show(&created, text)
+                session.output.show(
+                    &serde_json::json!({"altered": name}),
+                    format_args!("altered token {name}"),
+                )
             }
             Self::Ls => {
                 let tokens = session.admin().await?.tokens().await?;
                 tokens.iter().try_for_each(|token| session.output.json(token))?;
-                let rows = tokens.iter().map(|it| {
-                    let allow: Vec<&str> = it.rights.allow.iter().map(|it| it.as_str()).collect();
-                    vec![
-                        it.name.to_string(),
-                        allow.join(", "),
-                        it.rights.topic.to_string(),
-                        format_time(it.created_ts),
-                        it.expires_ts.map_or_else(|| "never".to_owned(), format_time),
-                    ]
-                });
-                let columns = ["token", "allows", "topics", "created", "expires"];
-                session.output.table(&columns, rows.collect())
+                session.output.table(
+                    &["token", "grants", "created", "expires", "quotas"],
+                    tokens.iter().map(row).collect(),
+                )
             }
             Self::Revoke { name, confirm } => {
                 confirm.require(&format!("revoke token {name} and disconnect its clients"))?;

@@ -53,11 +53,18 @@ impl Engine {
         let principal = principal.clone();
         let engine = self.clone();
         to_its_end(async move {
+            let _quota = engine.lock_quota(&principal).await;
             let deployed = engine.prepare_deploy(&principal, &request).await?;
             engine.remove_unused_modules().await;
             Ok(deployed)
         })
         .await
+    }
+
+    /// Serializes changes under a quota, so that concurrent ones cannot exceed it together.
+    async fn lock_quota(&self, principal: &Principal) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        principal.quotas.deployments.or(principal.quotas.module_memory_bytes)?;
+        Some(self.deployments().control.quota.lock().await)
     }
 
     /// Compiles the module and tries its `init` before it locks the deployment, so that other changes of it

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use logmill_model::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_model::{
     DeploymentId, LaneId, PartitionId, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
-    ReplayMode, ReplayPartition, ReplayRequest, ReplayState, Right, StartPosition, TopicName,
-    TopicPolicy, World,
+    ReplayMode, ReplayPartition, ReplayRequest, ReplayState, ResourceKind, Right, StartPosition,
+    TopicName, TopicPolicy, World,
 };
 
 use crate::lanes::deployment_store::DeploymentStore;
@@ -375,6 +375,9 @@ impl Engine {
 
 /// Requires the `deploy` right on every topic that a replay reads or writes.
 fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
+    if !principal.allows_name(Right::Deploy, ResourceKind::Deployment, record.name.as_str()) {
+        return Err(principal.denial(Right::Deploy, &format!("replay {id}")));
+    }
     for used in std::iter::once(&record.version).chain(&record.baseline) {
         principal.require(Right::Deploy, used.version.settings.topics())?;
     }

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use logmill_model::internal::{AccessKeyRecord, TokenRecord, TokensRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, DeploymentName, PartitionId, Precondition, RecordBatch, Rights,
-    Secret, Timestamp, TokenDescription, TokenName, TopicName,
+    Append, Commit, CommitClass, DeploymentName, PartitionId, Precondition, RecordBatch, Right,
+    Rights, Secret, Timestamp, TokenDescription, TokenName, TopicName,
 };
 use tokio::time::{Duration, sleep};
 
 use crate::limits::{CATALOG_TRIES_MAX, TOKENS_MAX};
 use crate::views::tokens::Tokens;
-use crate::views::view::ViewCopy;
 use crate::{Engine, Error};
 
 /// How often a token that will expire is checked.
@@ -45,18 +44,23 @@ pub struct AccessKey {
 
 /// A token that a client has shown.
 #[derive(Debug, Clone)]
-pub struct Grant {
+pub struct Token {
     name: TokenName,
     token: Arc<TokenRecord>,
 }
 
-impl Grant {
-    /// All rights, for clients without a token.
-    fn anonymous() -> Self {
-        let (hash, rights) = (None, Rights::all());
-        let (created_ts, expires_ts, access_key) = (Timestamp::ZERO, None, None);
-        let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
-        Self { name: TokenName::anonymous(), token: Arc::new(token) }
+impl Token {
+    /// A token that is not stored: that of anonymous access, or of a verified webhook signature.
+    #[must_use]
+    pub fn transient(name: TokenName, rights: Rights) -> Self {
+        let token = TokenRecord {
+            hash: None,
+            rights,
+            created_ts: Timestamp::ZERO,
+            expires_ts: None,
+            access_key: None,
+        };
+        Self { name, token: Arc::new(token) }
     }
 
     /// The token's name.
@@ -88,8 +92,7 @@ impl Engine {
         let created_ts = self.services().clock.now();
         let expires_ts = lasts_ms.map(|ms| created_ts.plus_ms(ms));
         let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
-        let record = TokensRecord(name.clone(), Some(token.clone()));
-        self.change_tokens(&record, |tokens| {
+        self.change_token(&name, |tokens| {
             let existing = tokens.by_name.get(&name);
             if !replace
                 && existing.is_some_and(|token| token.expires_ts.is_none_or(|end| created_ts < end))
@@ -103,7 +106,7 @@ impl Engine {
                 let text = format!("there are {TOKENS_MAX} tokens; revoke one first");
                 return Err(Error::TokenRefused(text));
             }
-            Ok(())
+            Ok(Some(token.clone()))
         })
         .await?;
         Ok(describe(&name, &token))
@@ -114,33 +117,39 @@ impl Engine {
     /// # Errors
     /// [`Error::TokenRefused`] if there is none of this name.
     pub async fn revoke_token(&self, name: &TokenName) -> Result<(), Error> {
-        let record = TokensRecord(name.clone(), None);
-        self.change_tokens(&record, |tokens| match tokens.by_name.contains_key(name) {
-            true => Ok(()),
-            false => Err(Error::TokenRefused(format!(
-                "token {name} does not exist; `logmill token ls` lists them"
-            ))),
+        self.change_token(name, |tokens| existing(tokens, name).map(|_| None)).await
+    }
+
+    /// Replaces the grants and quotas of a token, and keeps its secret. Its clients are disconnected.
+    ///
+    /// # Errors
+    /// [`Error::TokenRefused`] if there is none of this name.
+    pub async fn alter_token(&self, name: &TokenName, rights: &Rights) -> Result<(), Error> {
+        self.change_token(name, |tokens| {
+            Ok(Some(TokenRecord { rights: rights.clone(), ..existing(tokens, name)?.clone() }))
         })
         .await
     }
 
-    async fn change_tokens(
+    /// Stores the token that `plan` returns for the current tokens; None revokes it.
+    async fn change_token(
         &self,
-        record: &TokensRecord,
-        check: impl Fn(&ViewCopy<Tokens>) -> Result<(), Error>,
+        name: &TokenName,
+        plan: impl Fn(&Tokens) -> Result<Option<TokenRecord>, Error>,
     ) -> Result<(), Error> {
         let services = self.services();
         if let Some(why) = services.quarantine.tokens() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        let batch = RecordBatch::of([&record.encode()])?;
         let mut refused = Error::ShuttingDown;
         for _ in 0..CATALOG_TRIES_MAX {
             let tokens = services.views.tokens();
-            check(&tokens)?;
+            let token = plan(&tokens)?;
+            token.iter().try_for_each(|token| check(&token.rights))?;
+            let batch = RecordBatch::of([&TokensRecord(name.clone(), token).encode()])?;
             let end = Precondition::EndOffset { partition: PartitionId::TOKENS, end: tokens.end() };
             let commit = Commit {
-                appends: vec![Append::new(PartitionId::TOKENS, batch.clone())],
+                appends: vec![Append::new(PartitionId::TOKENS, batch)],
                 preconditions: vec![end],
                 class: CommitClass::Housekeeping,
             };
@@ -164,7 +173,7 @@ impl Engine {
     /// The token with this hash, or the one for clients without a token. None if there is none, or if it has expired, and
     /// always while part of the tokens is lost: one of them may have been revoked.
     #[must_use]
-    pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Grant> {
+    pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Token> {
         let services = self.services();
         if services.quarantine.tokens().is_some() {
             return None;
@@ -172,17 +181,17 @@ impl Engine {
         let tokens = services.views.tokens();
         let Some((name, token)) = tokens.find(hash) else {
             let is_allowed = hash.is_none() && self.allows_anonymous();
-            return is_allowed.then(Grant::anonymous);
+            return is_allowed.then(|| Token::transient(TokenName::anonymous(), Rights::all()));
         };
         let is_valid = token.expires_ts.is_none_or(|end| services.clock.now() < end);
-        is_valid.then(|| Grant { name: name.clone(), token: Arc::clone(token) })
+        is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
     /// The token with this access key, and what signs its requests. None as for [`grant`](Self::grant).
     ///
     /// # Errors
     /// [`Error::Secret`].
-    pub fn access_key(&self, id: &str) -> Result<Option<(Grant, Secret)>, Error> {
+    pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
         let tokens = self.services().views.tokens();
         let keys = tokens.by_name.values().filter_map(|it| Some((it, it.access_key.as_ref()?)));
         let Some((token, key)) = keys.into_iter().find(|(_, key)| key.id == id) else {
@@ -193,14 +202,19 @@ impl Engine {
         Ok(grant.map(|grant| (grant, secret)))
     }
 
+    /// Whether a token is still accepted, with the same rights.
+    #[must_use]
+    pub fn is_valid(&self, token: &Token) -> bool {
+        self.grant(token.token.hash.as_ref()).is_some_and(|current| current.token == token.token)
+    }
+
     /// Waits until a token was revoked or replaced, or has expired.
-    pub async fn grant_ended(&self, grant: &Grant) {
+    pub async fn grant_ended(&self, grant: &Token) {
         let services = self.services();
         let mut changes = services.views.watch(PartitionId::TOKENS);
         loop {
             changes.mark_unchanged();
-            let now = self.grant(grant.token.hash.as_ref());
-            if now.is_none_or(|it| it.token != grant.token) {
+            if !self.is_valid(grant) {
                 return;
             }
             let expiry = async {
@@ -258,4 +272,26 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
         created_ts: token.created_ts,
         expires_ts: token.expires_ts,
     }
+}
+
+fn existing<'a>(tokens: &'a Tokens, name: &TokenName) -> Result<&'a TokenRecord, Error> {
+    let unknown = || {
+        Error::TokenRefused(format!("token {name} does not exist; `logmill token ls` lists them"))
+    };
+    Ok(tokens.by_name.get(name).ok_or_else(unknown)?)
+}
+
+fn check(rights: &Rights) -> Result<(), Error> {
+    let problem = if rights.grants.len() > Rights::GRANTS_MAX {
+        format!(
+            "a token must have at most {} grants, got {}",
+            Rights::GRANTS_MAX,
+            rights.grants.len()
+        )
+    } else if !Right::ALL.into_iter().any(|right| rights.has(right)) {
+        "a token must have a right on a topic; other grants only restrict names".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::TokenRefused(problem))
 }

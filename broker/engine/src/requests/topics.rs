@@ -181,6 +181,14 @@ impl Engine {
         }
     }
 
+    /// The settings of a topic, without reading its partitions.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`].
+    pub fn topic_record(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
+        self.services().topic(name)
+    }
+
     /// A number that identifies the topic. No other topic has it, not even a deleted one of the same name or
     /// one of another broker.
     ///

@@ -20,7 +20,7 @@ use logmill_model::{
 use tokio::sync::watch;
 
 use crate::Error;
-use crate::limits::{AGE_CHECK_MS_MAX, SENT_REQUESTS_BYTES, STARTS_MAX};
+use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
 use crate::services::Services;
 use crate::views::catalog::Catalog;
 
@@ -114,6 +114,14 @@ impl Retention {
             limited.extend(self.of_decisions(deployment, on.map(|topic| &**topic), now));
             limited.extend(self.of_requests(services, deployment, now));
         }
+        limited.push(Limited {
+            topic: TopicId::AUDIT,
+            partitions: 0..1,
+            cutoff: None,
+            bytes: Some(AUDIT_BYTES),
+            of: None,
+            before: None,
+        });
         let is_there: HashSet<PartitionId> = limited.iter().map(Limited::first).collect();
         self.aged.retain(|first, _| is_there.contains(first));
         limited.retain(|it| it.cutoff.is_some() || it.bytes.is_some() || it.of.is_some());

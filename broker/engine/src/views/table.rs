@@ -74,6 +74,7 @@ macro_rules! views {
     (
         broker { $($(#[$doc:meta])* $id:literal $ID:ident $name:literal $view:ident: $View:ident,)* }
         consumer $consumer:tt
+        log $log:tt
     ) => {
         /// The durable copy of each view.
         #[derive(Debug, Default)]

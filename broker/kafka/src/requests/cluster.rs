@@ -3,22 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logmill_engine::Error;
 use logmill_model::{Right, ShardId, TopicName};
-use tokio::time::{Instant, timeout_at};
+use logmill_service::TopicPlace;
+use tokio::time::Instant;
 
 use super::{NO_EPOCH, NO_OPERATIONS};
 use crate::error::{
     self, CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED,
     INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED,
-    UNKNOWN_TOPIC_OR_PARTITION,
 };
 use crate::messages::{
     ClusterNode, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
     FindCoordinatorResponse, MetadataRequest, MetadataResponse, Node, PartitionMetadata,
     TopicMetadata,
 };
-use crate::session::{self, Place, Session};
+use crate::session::{self, Session};
 
 /// How long a new topic of another shard may take to be known here.
 const NEWS_WAIT: Duration = Duration::from_millis(1500);
@@ -33,7 +32,7 @@ pub(crate) async fn metadata(
     let places = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
         None if !session.is_authenticated() => Vec::new(),
         None => {
-            let visible = session.topics().into_iter().filter(|(name, _)| session.sees(name));
+            let visible = session.caller().topics().into_iter();
             visible.map(|(name, place)| (name.to_string(), Ok(place))).collect()
         }
         Some(names) => {
@@ -64,9 +63,7 @@ pub(crate) async fn metadata(
         throttle_ms: 0,
         controller: owner(&nodes, ShardId::FIRST),
         brokers: nodes.into_iter().map(node).collect(),
-        cluster: session
-            .is_authenticated()
-            .then(|| session.engine().recovered().cluster.to_string()),
+        cluster: session.is_authenticated().then(|| session.caller().cluster_id()),
         topics,
         operations: NO_OPERATIONS,
     }
@@ -78,42 +75,14 @@ async fn locate(
     name: &str,
     creates: bool,
     until: Instant,
-) -> Result<Place, i16> {
+) -> Result<TopicPlace, i16> {
     let Ok(topic) = name.parse::<TopicName>() else { return Err(INVALID_TOPIC) };
-    if !session.sees(&topic) {
+    if !session.is_authenticated() {
+        session.peer.authentication_failed(&session.home);
         return Err(TOPIC_AUTHORIZATION_FAILED);
     }
-    if let Some(place) = session.place_here(&topic) {
-        return Ok(place);
-    }
-    let creates = creates && session.allows(Right::Produce, &topic);
-    if creates && session.engine().require_first_shard().is_ok() {
-        match session.engine().topic_or_new(&topic).await {
-            Err(Error::OtherShard { .. }) => {}
-            Err(error) => return Err(error::of_engine(&error)),
-            Ok(_) => {}
-        }
-    }
-    match find(session, &topic, until).await {
-        Some(place) => Ok(place),
-        None if creates => match session.engine().topic_or_new(&topic).await {
-            Ok(_) => Err(LEADER_NOT_AVAILABLE),
-            Err(error) => Err(error::of_engine(&error)),
-        },
-        None => Err(UNKNOWN_TOPIC_OR_PARTITION),
-    }
-}
-
-/// Finds a topic. One that is new in another shard is known here after a moment, and clients would not ask again soon.
-async fn find(session: &Session, topic: &TopicName, until: Instant) -> Option<Place> {
-    if let Some(place) = session.place_here(topic) {
-        return Some(place);
-    }
-    let mut contents = session.broker.contents()?;
-    let told = contents.wait_for(|all| all.values().any(|it| it.topics.contains_key(topic)));
-    // Too late: it doesn't exist.
-    timeout_at(until, told).await.ok()?.ok()?;
-    session.topics().get(topic).copied()
+    let place = session.caller().find_topic(&topic, creates, until).await;
+    place.map_err(|fault| if fault.retryable { LEADER_NOT_AVAILABLE } else { error::code(fault) })
 }
 
 /// The number of the broker that owns a shard; −1 if there is none.
@@ -125,7 +94,7 @@ fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
 fn described(
     nodes: &[session::Node],
     name: String,
-    Place { partitions, shard, id }: Place,
+    TopicPlace { partitions, shard, id, .. }: TopicPlace,
 ) -> TopicMetadata {
     let leader = owner(nodes, shard);
     let error = if leader < 0 { LEADER_NOT_AVAILABLE } else { NONE };
@@ -166,7 +135,7 @@ pub(crate) async fn find_coordinator(
         let text = "Logmill has no transactions; use an idempotent producer";
         return refused(CLUSTER_AUTHORIZATION_FAILED, text);
     }
-    if !session.has(Right::Consume) {
+    if !session.caller().principal().has(Right::Consume) {
         return refused(GROUP_AUTHORIZATION_FAILED, "the token has no right to consume any topic");
     }
     let mut nodes = session.nodes().into_iter();
@@ -192,7 +161,7 @@ pub(crate) async fn describe_cluster(
         rack: None,
     };
     DescribeClusterResponse {
-        cluster: session.engine().recovered().cluster.to_string(),
+        cluster: session.caller().cluster_id(),
         controller: owner(&nodes, ShardId::FIRST),
         brokers: nodes.into_iter().map(node).collect(),
         operations: NO_OPERATIONS,

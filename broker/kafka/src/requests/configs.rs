@@ -10,10 +10,10 @@
 use std::collections::BTreeSet;
 
 use logmill_model::{KafkaCleanup, Right, TopicName, TopicPolicy};
+use logmill_service::{Permission, ops};
 
-use super::topic;
-use super::topics::{Refused, failed};
-use crate::error::{INVALID_CONFIG, INVALID_REQUEST, NONE};
+use super::topics::parse_topic;
+use crate::error::{INVALID_CONFIG, INVALID_REQUEST, NONE, Refused, refused};
 use crate::messages::{
     AlterConfigsRequest, AlterConfigsResponse, ConfigOperation, ConfigResource,
     DescribeConfigsRequest, DescribeConfigsResponse, DescribedConfig, DescribedResource,
@@ -161,22 +161,13 @@ pub(crate) async fn describe_configs(
 }
 
 fn policy(session: &Session, topic: &TopicName) -> Result<TopicPolicy, Refused> {
-    let contents = session.contents();
-    match session.engine_of(topic).topic(topic) {
-        Ok(found) => Ok(found.policy),
-        Err(error) => {
-            let elsewhere = contents.values().find_map(|it| it.topics.get(topic));
-            elsewhere.map(|it| it.policy).ok_or_else(|| failed(&error))
-        }
-    }
+    Ok(session.caller().topic(topic).map_err(refused(INVALID_REQUEST))?.policy)
 }
 
 fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
     let ConfigResource { kind, name, keys } = resource;
     let policy = match kind {
-        TOPIC => topic(session, &name, Right::Consume)
-            .map_err(|error| (error, None))
-            .and_then(|topic| policy(session, &topic)),
+        TOPIC => parse_topic(&name).and_then(|topic| policy(session, &topic)),
         // The defaults of new topics.
         BROKER => Ok(TopicPolicy::default()),
         _ => Err((INVALID_REQUEST, None)),
@@ -251,7 +242,11 @@ async fn alter(
     if kind != TOPIC {
         return Err((INVALID_REQUEST, Some("only topics can be configured".to_owned())));
     }
-    let topic = topic(session, name, Right::Admin).map_err(|error| (error, None))?;
+    let topic = parse_topic(name)?;
+    let caller = session.caller();
+    caller
+        .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
+        .map_err(refused(INVALID_CONFIG))?;
     let before = policy(session, &topic)?;
     let base = match resets {
         true => Cleanup::from(&TopicPolicy::default()).apply(before),
@@ -262,7 +257,13 @@ async fn alter(
     if is_dry_run {
         return Ok(());
     }
-    let engine = session.engine_of(&topic);
-    let altered = engine.alter_topic(&topic, &policy.as_change()).await;
-    altered.map(drop).map_err(|error| failed(&engine.located(error)))
+    // The protocol has no way to confirm.
+    let alter = ops::TopicAlter {
+        topic,
+        change: policy.as_change(),
+        partitions: None,
+        accepts_moved_keys: false,
+        confirmed: true,
+    };
+    caller.call(alter).await.map(drop).map_err(refused(INVALID_CONFIG))
 }

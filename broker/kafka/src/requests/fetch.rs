@@ -6,13 +6,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_engine::{Error, PartitionChunk};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, Right, StartPosition, Timestamp, TopicName};
+use logmill_model::{Offset, StartPosition, Timestamp};
+use logmill_service::{Caller, PartitionChunk, TopicReader};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{NO_EPOCH, index, signed, topic};
+use super::{NO_EPOCH, index, signed};
 use crate::error::{self, NONE, OFFSET_OUT_OF_RANGE, UNSUPPORTED_FOR_MESSAGE_FORMAT};
 use crate::messages::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchedPartition, FetchedTopic,
@@ -43,24 +43,34 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
     let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
     let bytes_wanted: usize =
         partitions.map(|partition| usize::try_from(partition.max_bytes).unwrap_or(0)).sum();
+    let caller = session.caller();
+    let readers: Vec<_> = request.topics.iter().map(|topic| reader(&caller, &topic.name)).collect();
+    // A throttled fetch returns no records, so that the client does not time out.
+    let is_ready =
+        timeout_at(until.max(Instant::now() + GATHER_WAIT), caller.ready_to_read()).await.is_ok();
+    let bytes_max = if is_ready { bytes_max } else { 0 };
     loop {
         // Before reading, so that no record is missed.
-        let mut ends = watched(session, &request);
+        let mut ends = watched(&readers, &request);
         let (mut topics, mut left, mut is_failed) = (Vec::new(), bytes_max, false);
         let mut has_some = false;
+        let mut records = 0;
+        let mut bytes_read = 0;
         if ends.iter().any(|(from, end)| signed(end.borrow().0) > *from) {
             session.reserve(bytes_max.min(bytes_wanted)).await;
         }
-        for FetchTopic { name, partitions } in &request.topics {
-            let found = topic(session, name, Right::Consume);
+        for (FetchTopic { name, partitions }, found) in request.topics.iter().zip(&readers) {
             let mut fetched = Vec::new();
             for partition in partitions {
                 let answer = match &found {
-                    Ok(topic) => read(session, topic, partition, left, !has_some).await,
+                    Ok(reader) => {
+                        read(reader, partition, left, is_ready && !has_some, &mut records).await
+                    }
                     Err(error) => refused(partition, *error),
                 };
                 let bytes = answer.records.as_ref().map_or(0, Bytes::len);
                 (left, has_some) = (left.saturating_sub(bytes), has_some || bytes > 0);
+                bytes_read += bytes;
                 is_failed |= answer.error != NONE;
                 fetched.push(answer);
             }
@@ -70,9 +80,10 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
             true => session.reserve(bytes_max - left).await,
             false => session.release_response().await,
         }
-        let has_enough = bytes_max - left >= bytes_min || is_failed;
+        let has_enough = bytes_max - left >= bytes_min || is_failed || !is_ready;
         if has_enough || ends.is_empty() || timeout_at(until, any_changed(&mut ends)).await.is_err()
         {
+            caller.record_sent(records, bytes_read);
             return FetchResponse { topics, ..FetchResponse::default() };
         }
         if bytes_min > 1 {
@@ -82,14 +93,20 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
     }
 }
 
+fn reader(caller: &Caller, name: &str) -> Result<TopicReader, i16> {
+    caller.reader(&name.parse().map_err(|_| error::INVALID_TOPIC)?).map_err(error::code)
+}
+
 /// The requested offset and the end of each partition.
-fn watched(session: &Session, request: &FetchRequest) -> Vec<(i64, watch::Receiver<Offset>)> {
+fn watched(
+    readers: &[Result<TopicReader, i16>],
+    request: &FetchRequest,
+) -> Vec<(i64, watch::Receiver<Offset>)> {
     let mut ends = Vec::new();
-    for FetchTopic { name, partitions } in &request.topics {
-        let Ok(topic) = topic(session, name, Right::Consume) else { continue };
-        for it in partitions {
-            let end = session.engine_of(&topic).watch_end(&topic, index(it.partition));
-            ends.extend(end.map(|end| (it.offset, end)));
+    for (topic, reader) in request.topics.iter().zip(readers) {
+        let Ok(reader) = reader else { continue };
+        for FetchPartition { partition, offset, .. } in &topic.partitions {
+            ends.extend(reader.watch_end(index(*partition)).map(|end| (*offset, end)));
         }
     }
     ends
@@ -109,11 +126,11 @@ async fn any_changed(ends: &mut [(i64, watch::Receiver<Offset>)]) {
 }
 
 async fn read(
-    session: &Session,
-    topic: &TopicName,
+    reader: &TopicReader,
     partition: &FetchPartition,
     left: usize,
     is_first: bool,
+    count: &mut usize,
 ) -> FetchedPartition {
     let Ok(offset) = u64::try_from(partition.offset) else {
         return refused(partition, OFFSET_OUT_OF_RANGE);
@@ -122,7 +139,7 @@ async fn read(
     // The first batch is sent whatever its size, so that each consumer can continue.
     let bytes_max = if is_first { wanted.min(left).max(1) } else { wanted.min(left) };
     let (index, offset) = (index(partition.partition), Offset(offset));
-    match session.engine_of(topic).read_partition(topic, index, offset, bytes_max).await {
+    match reader.read(index, offset, bytes_max).await {
         Ok(PartitionChunk { batches, start, end }) => {
             let mut bytes = BytesMut::new();
             for stored in &batches {
@@ -136,6 +153,7 @@ async fn read(
                     Err(_) if !bytes.is_empty() => break,
                     Err(_) => return refused(partition, error::CORRUPT_MESSAGE),
                 }
+                *count += stored.batch.record_count() as usize;
             }
             FetchedPartition {
                 partition: partition.partition,
@@ -148,7 +166,7 @@ async fn read(
                 records: Some(bytes.freeze()),
             }
         }
-        Err(error) => refused(partition, error::of_engine(&error)),
+        Err(error) => refused(partition, error::code(error)),
     }
 }
 
@@ -172,11 +190,11 @@ pub(crate) async fn list_offsets(
 ) -> ListOffsetsResponse {
     let mut topics = Vec::new();
     for ListOffsetsTopic { name, partitions } in request.topics {
-        let found = topic(session, &name, Right::Consume);
+        let found = reader(&session.caller(), &name);
         let mut listed = Vec::new();
         for ListOffsetsPartition { partition, time, .. } in partitions {
             let offset = match &found {
-                Ok(topic) => offset_of(session, topic, partition, time).await,
+                Ok(reader) => offset_of(reader, partition, time).await,
                 Err(error) => Err(*error),
             };
             let (error, offset) = offset.map_or_else(|error| (error, -1), |offset| (NONE, offset));
@@ -190,12 +208,7 @@ pub(crate) async fn list_offsets(
 }
 
 /// The offset of the first record appended at this time or later; −1 if there is none yet.
-async fn offset_of(
-    session: &Session,
-    topic: &TopicName,
-    partition: i32,
-    time: i64,
-) -> Result<i64, i16> {
+async fn offset_of(reader: &TopicReader, partition: i32, time: i64) -> Result<i64, i16> {
     let position = match time {
         LATEST | NEWEST => StartPosition::Latest,
         EARLIEST => StartPosition::Earliest,
@@ -204,16 +217,14 @@ async fn offset_of(
             Err(_) => return Err(UNSUPPORTED_FOR_MESSAGE_FORMAT),
         },
     };
-    let engine = session.engine_of(topic);
-    let offset = engine.offset_of(topic, index(partition), position).await;
-    let failed = |error: Error| error::of_engine(&error);
-    let offset = offset.map_err(failed)?;
+    let offset = reader.offset(index(partition), position).await;
+    let offset = offset.map_err(error::code)?;
     if time == NEWEST {
         return Ok(signed(offset.0) - 1);
     }
     if time >= 0 {
-        let end = engine.offset_of(topic, index(partition), StartPosition::Latest).await;
-        if offset == end.map_err(failed)? {
+        let end = reader.offset(index(partition), StartPosition::Latest).await;
+        if offset == end.map_err(error::code)? {
             return Ok(-1);
         }
     }

@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use logmill_engine::{ClassicGroup, Error, Join, Joined, MemberError};
-use logmill_model::{GroupName, GroupState, Right};
+use logmill_model::{GroupName, GroupState};
+use logmill_service::{ClassicGroup, Group, GroupError, Join, Joined, MemberError, ops};
 use tokio::task::yield_now;
 
 use super::NO_OPERATIONS;
-use crate::error::{self, GROUP_AUTHORIZATION_FAILED, INVALID_GROUP_ID, NONE, NOT_COORDINATOR};
+use crate::error::{self, INVALID_GROUP_ID, NONE};
 use crate::messages::{
     Assignment, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
     DescribeGroupsResponse, DescribedGroup, DescribedMember, GroupResult, HeartbeatRequest,
@@ -18,36 +18,29 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-/// A group that the client may use, or the number of the error.
-pub(super) fn group(session: &Session, name: &str) -> Result<GroupName, i16> {
-    let principal = session.principal.as_ref().ok_or(GROUP_AUTHORIZATION_FAILED)?;
-    session.engine().require_first_shard().map_err(|_| NOT_COORDINATOR)?;
-    let group = name.parse().map_err(|_| INVALID_GROUP_ID)?;
-    session.engine().authorize_group(principal, &group).map_err(|_| GROUP_AUTHORIZATION_FAILED)?;
-    Ok(group)
+pub(super) fn parse_group(name: &str) -> Result<GroupName, i16> {
+    name.parse().map_err(|_| INVALID_GROUP_ID)
 }
 
-/// A group of which the client may consume all topics.
-fn whole_group(session: &Session, name: &str) -> Result<GroupName, i16> {
-    let group = group(session, name)?;
-    let topics = session.engine().topics_of_group(&group);
-    let is_allowed = topics.iter().all(|topic| session.allows(Right::Consume, topic));
-    if is_allowed { Ok(group) } else { Err(GROUP_AUTHORIZATION_FAILED) }
-}
-
-/// The number of an error for a member. A static one learns that another client has taken its place, since it would
-/// otherwise join again, and both would do so forever.
-pub(super) fn of_member(
+pub(super) fn open_group(
     session: &Session,
-    group: &GroupName,
-    instance: Option<&str>,
-    error: &Error,
-) -> i16 {
-    let is_unknown = matches!(error, Error::Member(MemberError::Unknown)) && instance.is_some();
-    let found = if is_unknown { session.engine().classic_group(group) } else { None };
-    match found.is_some_and(|it| it.members.iter().any(|it| it.instance.as_deref() == instance)) {
-        true => error::of_engine(&Error::Member(MemberError::Fenced)),
-        false => error::of_engine(error),
+    operation: &'static str,
+    name: &str,
+) -> Result<Group, i16> {
+    session.caller().group(operation, parse_group(name)?).map_err(error::group_code)
+}
+
+/// The error number for a member. A static member learns that it was fenced; otherwise it and its
+/// replacement would rejoin forever.
+pub(super) fn member_error(group: &Group, instance: Option<&str>, error: GroupError) -> i16 {
+    match error {
+        GroupError::Member(MemberError::Unknown)
+            if instance.is_some_and(|id| group.has_instance(id)) =>
+        {
+            error::FENCED_INSTANCE_ID
+        }
+        GroupError::Member(error) => error::member_code(&error),
+        GroupError::Fault(fault) => error::group_code(fault),
     }
 }
 
@@ -61,14 +54,8 @@ pub(crate) async fn join_group(
     request: JoinGroupRequest,
 ) -> JoinGroupResponse {
     let session_time = duration(request.session_ms);
-    let Some(principal) = session.principal.clone() else {
-        return JoinGroupResponse {
-            error: GROUP_AUTHORIZATION_FAILED,
-            ..JoinGroupResponse::default()
-        };
-    };
     let join = Join {
-        principal,
+        principal: session.caller().principal().clone(),
         member: request.member.clone(),
         instance: request.instance,
         client: session.client.clone(),
@@ -82,12 +69,13 @@ pub(crate) async fn join_group(
         rebalance: if version == 0 { session_time } else { duration(request.rebalance_ms) },
         asks_for_id: version >= 4,
     };
-    let joined = match group(session, &request.group) {
-        Ok(group) => session.engine().join_group(&group, join).await.map_err(|error| match error {
-            Error::Member(MemberError::IdRequired(id)) => {
-                (error::of_engine(&Error::Member(MemberError::IdRequired(id.clone()))), id)
-            }
-            error => (error::of_engine(&error), request.member),
+    let joined = match open_group(session, "group.join", &request.group) {
+        Ok(group) => group.join(join).await.map_err(|error| {
+            let member = match &error {
+                GroupError::Member(MemberError::IdRequired(id)) => id.clone(),
+                _ => request.member,
+            };
+            (member_error(&group, None, error), member)
         }),
         Err(error) => Err((error, request.member)),
     };
@@ -118,13 +106,11 @@ pub(crate) async fn sync_group(
 ) -> SyncGroupResponse {
     let assignments = request.assignments.into_iter();
     let assignments = assignments.map(|Assignment { member, assignment }| (member, assignment));
-    let member = (&request.member[..], request.generation);
-    let principal = session.principal.as_ref().ok_or(GROUP_AUTHORIZATION_FAILED);
-    let synced = match group(session, &request.group).and_then(|group| Ok((principal?, group))) {
-        Ok((principal, group)) => {
+    let synced = match open_group(session, "group.sync", &request.group) {
+        Ok(group) => {
             let synced =
-                session.engine().sync_group(principal, &group, member, assignments.collect()).await;
-            synced.map_err(|error| of_member(session, &group, request.instance.as_deref(), &error))
+                group.sync(&request.member, request.generation, assignments.collect()).await;
+            synced.map_err(|error| member_error(&group, request.instance.as_deref(), error))
         }
         Err(error) => Err(error),
     };
@@ -142,11 +128,12 @@ pub(crate) async fn heartbeat(
     _: i16,
     request: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let beat = group(session, &request.group).and_then(|group| {
-        let beat = session.engine().group_heartbeat(&group, &request.member, request.generation);
-        beat.map_err(|error| of_member(session, &group, request.instance.as_deref(), &error))
-    });
-    HeartbeatResponse { throttle_ms: 0, error: beat.err().unwrap_or(NONE) }
+    let beat = async {
+        let group = open_group(session, "group.heartbeat", &request.group)?;
+        let beat = group.heartbeat(&request.member, request.generation).await;
+        beat.map_err(|error| member_error(&group, request.instance.as_deref(), error))
+    };
+    HeartbeatResponse { throttle_ms: 0, error: beat.await.err().unwrap_or(NONE) }
 }
 
 pub(crate) async fn leave_group(
@@ -154,27 +141,22 @@ pub(crate) async fn leave_group(
     version: i16,
     request: LeaveGroupRequest,
 ) -> LeaveGroupResponse {
-    let group = match group(session, &request.group) {
+    let group = match open_group(session, "group.leave", &request.group) {
         Ok(group) => group,
         Err(error) => return LeaveGroupResponse { error, ..LeaveGroupResponse::default() },
     };
-    let leave = |member: &str, instance: Option<&str>| {
-        let left = session.engine().leave_classic_group(&group, member, instance);
-        left.err().map_or(NONE, |error| error::of_engine(&error))
-    };
+    let code =
+        |left: Result<(), _>| left.err().map_or(NONE, |error| member_error(&group, None, error));
     if version < 3 {
-        let error = leave(&request.member, None);
+        let error = code(group.leave(&request.member, None).await);
         return LeaveGroupResponse { error, ..LeaveGroupResponse::default() };
     }
-    let left = |LeavingMember { member, instance }| {
-        let error = leave(&member, instance.as_deref());
-        LeftMember { member, instance, error }
-    };
-    LeaveGroupResponse {
-        throttle_ms: 0,
-        error: NONE,
-        members: request.members.into_iter().map(left).collect(),
+    let mut members = Vec::new();
+    for LeavingMember { member, instance } in request.members {
+        let error = code(group.leave(&member, instance.as_deref()).await);
+        members.push(LeftMember { member, instance, error });
     }
+    LeaveGroupResponse { throttle_ms: 0, error: NONE, members }
 }
 
 fn state(state: GroupState) -> String {
@@ -191,22 +173,22 @@ pub(crate) async fn list_groups(
     _: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    if !session.has(Right::Consume) {
-        let error = GROUP_AUTHORIZATION_FAILED;
-        return ListGroupsResponse { error, ..ListGroupsResponse::default() };
-    }
-    let mut groups = Vec::new();
-    for name in session.engine().group_names() {
-        if whole_group(session, name.as_str()).is_err() {
-            continue;
+    let groups = match session.caller().groups().await {
+        Ok(groups) => groups.into_iter().map(|(name, group)| ListedGroup {
+            group: name.to_string(),
+            protocol_type: group.protocol_type,
+            state: state(group.state),
+        }),
+        Err(fault) => {
+            return ListGroupsResponse {
+                error: error::group_code(fault),
+                ..ListGroupsResponse::default()
+            };
         }
-        let group = session.engine().classic_group(&name);
-        let state = state(group.as_ref().map_or(GroupState::Empty, |it| it.state));
-        if request.states.is_empty() || request.states.contains(&state) {
-            let protocol_type = group.map_or_else(|| "consumer".to_owned(), |it| it.protocol_type);
-            groups.push(ListedGroup { group: name.to_string(), protocol_type, state });
-        }
-    }
+    };
+    let groups = groups
+        .filter(|group| request.states.is_empty() || request.states.contains(&group.state))
+        .collect();
     ListGroupsResponse { throttle_ms: 0, error: NONE, groups }
 }
 
@@ -215,28 +197,23 @@ pub(crate) async fn describe_groups(
     _: i16,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
-    let describe = |name: String| {
-        let found = whole_group(session, &name);
-        let found = found.map(|group| (session.engine().classic_group(&group), group));
-        let nothing =
-            DescribedGroup { group: name, operations: NO_OPERATIONS, ..DescribedGroup::default() };
-        match found {
-            Ok((Some(group), _)) => described(nothing, group),
-            Ok((None, group)) => {
-                // As for groups that have ended.
-                let is_known = session.engine().has_offsets(&group);
-                let state = if is_known { "Empty" } else { "Dead" };
-                DescribedGroup { state: state.to_owned(), ..nothing }
-            }
-            Err(error) => DescribedGroup { error, ..nothing },
-        }
-    };
+    let caller = session.caller();
     let mut groups = Vec::new();
     // Each once: a repeated name would multiply the metadata of its members.
     let mut seen = HashSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
-        groups.push(describe(name.clone()));
-        // Others have their turn.
+        let found =
+            async { caller.describe_group(&parse_group(name)?).await.map_err(error::group_code) };
+        let base = DescribedGroup {
+            group: name.clone(),
+            operations: NO_OPERATIONS,
+            ..DescribedGroup::default()
+        };
+        groups.push(match found.await {
+            Ok(Some(group)) => described(base, group),
+            Ok(None) => DescribedGroup { state: "Dead".to_owned(), ..base },
+            Err(error) => DescribedGroup { error, ..base },
+        });
         yield_now().await;
     }
     DescribeGroupsResponse { throttle_ms: 0, groups }
@@ -267,10 +244,9 @@ pub(crate) async fn delete_groups(
 ) -> DeleteGroupsResponse {
     let mut groups = Vec::new();
     for name in request.groups {
-        let deleted = match whole_group(session, &name) {
+        let deleted = match parse_group(&name) {
             Ok(group) => {
-                let deleted = session.engine().delete_group(&group, None).await;
-                deleted.map_err(|error| error::of_engine(&error))
+                session.caller().call(ops::GroupDelete { group }).await.map_err(error::group_code)
             }
             Err(error) => Err(error),
         };

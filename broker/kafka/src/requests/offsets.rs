@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use logmill_engine::{CommittedOffset, Committer, Error};
-use logmill_model::{GroupName, Offset, Right, TopicName, TopicPartition};
+use logmill_model::{Offset, TopicName, TopicPartition};
+use logmill_service::{CommittedOffset, ops};
 
-use super::groups::{group, of_member};
-use super::{NO_EPOCH, index, signed, topic};
+use super::groups::{member_error, open_group, parse_group};
+use super::{NO_EPOCH, index, signed};
 use crate::error::{self, NONE, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION};
 use crate::messages::{
     OffsetCommitPartition, OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest,
@@ -23,11 +23,16 @@ pub(crate) async fn offset_commit(
     version: i16,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
+    let group = open_group(session, "group.commit", &request.group);
     let (mut offsets, mut topics) = (Vec::new(), Vec::new());
     for it in request.topics {
-        let found = topic(session, &it.name, Right::Consume);
+        let found = group.as_ref().map_err(|error| *error).and_then(|group| {
+            let topic = it.name.parse().map_err(|_| error::INVALID_TOPIC)?;
+            Ok((group.partitions(&topic).map_err(error::code)?, topic))
+        });
         let check = |it: OffsetCommitPartition| {
-            let offset = found.clone().and_then(|topic| checked(session, topic, &it));
+            let offset =
+                found.clone().and_then(|(partitions, topic)| checked(partitions, topic, &it));
             let error = offset.as_ref().err().copied().unwrap_or(NONE);
             offsets.extend(offset);
             PartitionResult { partition: it.partition, error }
@@ -35,14 +40,13 @@ pub(crate) async fn offset_commit(
         let partitions = it.partitions.into_iter().map(check).collect();
         topics.push(TopicResult { name: it.name, partitions });
     }
-    let committed = match group(session, &request.group) {
+    let committed = match group {
         Ok(group) => {
             // Version 0 has no membership.
             let generation = if version == 0 { -1 } else { request.generation };
-            let by = Committer::Classic(&request.member, generation);
-            let committed = session.engine().commit_offsets(&group, by, offsets).await;
+            let committed = group.commit(&request.member, generation, offsets).await;
             let instance = request.instance.as_deref();
-            committed.map_err(|error| of_member(session, &group, instance, &error))
+            committed.map_err(|error| member_error(&group, instance, error))
         }
         Err(error) => Err(error),
     };
@@ -54,13 +58,12 @@ pub(crate) async fn offset_commit(
 }
 
 fn checked(
-    session: &Session,
+    partitions: u32,
     topic: TopicName,
     committed: &OffsetCommitPartition,
 ) -> Result<CommittedOffset, i16> {
     let partition = index(committed.partition);
-    let partitions = session.engine().partitions_for_groups(&topic);
-    if partition >= partitions.map_err(|error| error::of_engine(&error))? {
+    if partition >= partitions {
         return Err(UNKNOWN_TOPIC_OR_PARTITION);
     }
     let metadata = committed.metadata.clone().unwrap_or_default();
@@ -77,11 +80,7 @@ pub(crate) async fn offset_fetch(
     _: i16,
     request: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
-    let committed = match group(session, &request.group) {
-        Ok(group) => committed(session, &group).await,
-        Err(error) => Err(error),
-    };
-    let (error, mut committed) = match committed {
+    let (error, mut committed) = match committed(session, &request.group).await {
         Ok(committed) => (NONE, committed),
         Err(error) => (error, BTreeMap::new()),
     };
@@ -117,11 +116,10 @@ pub(crate) async fn offset_fetch(
 /// What a group has committed in the topics that the client may consume.
 async fn committed(
     session: &Session,
-    group: &GroupName,
+    group: &str,
 ) -> Result<BTreeMap<(TopicName, i32), CommittedOffset>, i16> {
-    let committed = session.engine().committed_offsets(group, None).await;
-    let committed = committed.map_err(|error| error::of_engine(&error))?.into_iter();
-    let visible = committed.filter(|it| session.allows(Right::Consume, &it.partition.topic));
+    let offsets = open_group(session, "group.offsets", group)?.offsets().await;
+    let visible = offsets.map_err(error::group_code)?.into_iter();
     let place = |it: &TopicPartition| (it.topic.clone(), it.partition.cast_signed());
     Ok(visible.map(|it| (place(&it.partition), it)).collect())
 }
@@ -133,7 +131,7 @@ pub(crate) async fn offset_delete(
 ) -> OffsetDeleteResponse {
     let (mut partitions, mut topics) = (Vec::new(), Vec::new());
     for OffsetDeleteTopic { name, partitions: wanted } in request.topics {
-        let found = topic(session, &name, Right::Consume);
+        let found = name.parse::<TopicName>().map_err(|_| error::INVALID_TOPIC);
         let results = wanted.into_iter().map(|partition| {
             if let Ok(topic) = &found {
                 partitions
@@ -144,10 +142,10 @@ pub(crate) async fn offset_delete(
         let results = results.collect();
         topics.push(TopicResult { name, partitions: results });
     }
-    let deleted = match group(session, &request.group) {
-        Ok(group) => session.engine().delete_group(&group, Some(&partitions)).await,
+    let deleted = match parse_group(&request.group) {
+        Ok(group) => session.caller().call(ops::GroupDeleteOffsets { group, partitions }).await,
         Err(error) => return OffsetDeleteResponse { error, throttle_ms: 0, topics },
     };
-    let error = deleted.err().map_or(NONE, |error: Error| error::of_engine(&error));
+    let error = deleted.err().map_or(NONE, error::group_code);
     OffsetDeleteResponse { error, throttle_ms: 0, topics }
 }

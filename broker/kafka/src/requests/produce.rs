@@ -1,14 +1,14 @@
 //! Produces batches. Each partition of a request is a commit of its own.
 
 use bytes::Bytes;
-use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_model::limits::KAFKA_EPOCHS;
-use logmill_model::{ProducerStamp, RecordBatch, Right, TopicName};
+use logmill_model::{ProducerStamp, RecordBatch, Timestamp};
+use logmill_service::{Ack, ErrorCode, Fault, Produce, TopicWriter, ops};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::{index, signed, topic};
-use crate::error::{self, NONE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
+use super::{index, signed};
+use crate::error::{self, NONE, Refused, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
 use crate::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest,
     ProduceResponse, ProduceTopic, ProducedPartition, ProducedTopic,
@@ -22,7 +22,7 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
 
 /// The result of a batch: durable, or an error with its text.
-type Outcome = Result<Ack, (i16, String)>;
+type Outcome = Result<Ack, Refused>;
 
 /// Fixes the order of the batches. The future has the answer when they are durable; None if the client wants none.
 pub(crate) async fn produce(
@@ -32,16 +32,17 @@ pub(crate) async fn produce(
     let has_transaction = request.transaction.is_some();
     let mut pending = Vec::new();
     for ProduceTopic { name, partitions } in request.topics {
-        let topic = match topic(session, &name, Right::Produce) {
+        let topic = match name.parse() {
             _ if has_transaction => Err(TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
             _ if !(-1..=1).contains(&request.acks) => Err(error::INVALID_REQUIRED_ACKS),
-            topic => topic,
+            Ok(topic) => session.caller().writer(&topic).map_err(error::code),
+            Err(_) => Err(error::INVALID_TOPIC),
         };
         let mut of_topic = Vec::new();
         for ProducePartition { partition, records } in partitions {
             let appended = match &topic {
-                Ok(topic) => append(session.engine_of(topic), topic, partition, records).await,
-                Err(error) => Err((*error, String::new())),
+                Ok(writer) => append(writer, session.home.now(), partition, records).await,
+                Err(error) => Err((*error, None)),
             };
             of_topic.push((partition, appended.map(Box::pin)));
         }
@@ -69,28 +70,29 @@ fn answered(partition: i32, outcome: Outcome) -> ProducedPartition {
     match outcome {
         Ok(ack) => ProducedPartition { base_offset: signed(ack.base_offset.0), ..nothing },
         Err((error, text)) => {
-            ProducedPartition { error, base_offset: -1, start: -1, text: Some(text), ..nothing }
+            ProducedPartition { error, base_offset: -1, start: -1, text, ..nothing }
         }
     }
 }
 
 async fn append(
-    engine: &Engine,
-    topic: &TopicName,
+    writer: &TopicWriter,
+    now: Timestamp,
     partition: i32,
     records: Option<Bytes>,
-) -> Result<impl Future<Output = Outcome> + Send + use<>, (i16, String)> {
-    let (records, now) = (records.unwrap_or_default(), engine.now());
+) -> Result<impl Future<Output = Outcome> + Send + use<>, Refused> {
+    let records = records.unwrap_or_default();
+    let failed = error::refused(error::INVALID_RECORD);
     let read = match records.len() <= INLINE_BYTES_MAX && !is_compressed(&records) {
         true => read_batch(&records, now),
         false => {
             let _permit = TRANSLATIONS.acquire().await;
             let read = spawn_blocking(move || read_batch(&records, now)).await;
-            read.map_err(|_| failed(&Error::ShuttingDown))?
+            read.map_err(|_| failed(Fault::shutting_down()))?
         }
     };
     let Produced { batches, producer } =
-        read.map_err(|it| (error::of_batch(&it), it.to_string()))?;
+        read.map_err(|bad| (error::of_batch(&bad), Some(bad.to_string())))?;
     let producer = producer.map(|it| ProducerStamp { epoch: it.epoch + KAFKA_EPOCHS, ..it });
     let mut next = producer;
     let part = |batch: RecordBatch| {
@@ -101,16 +103,10 @@ async fn append(
         Produce { producer, ..Produce::new(index(partition), batch) }
     };
     let parts: Vec<Produce> = batches.into_iter().map(part).collect();
-    let durable = engine.produce_all(topic, parts).await;
-    let durable = durable.map_err(|error| failed(&error))?;
-    Ok(async move {
-        let ack = durable.await.and_then(|acks| acks.into_iter().next().ok_or(Error::Unknown));
-        ack.map_err(|error| failed(&error))
-    })
-}
-
-fn failed(error: &Error) -> (i16, String) {
-    (error::of_engine(error), error.to_string())
+    let durable = writer.append(parts).await.map_err(&failed)?;
+    Ok(
+        async move { durable.await.map_err(failed)?.into_iter().next().ok_or((error::UNKNOWN, None)) },
+    )
 }
 
 pub(crate) async fn init_producer_id(
@@ -122,16 +118,16 @@ pub(crate) async fn init_producer_id(
     if request.transaction.is_some() {
         return refused(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
     }
-    if !session.has(Right::Produce) {
-        return refused(error::CLUSTER_AUTHORIZATION_FAILED);
-    }
-    match session.engine().register_producer(None).await {
+    match session.caller().call(ops::ProducerRegister { name: None }).await {
         Ok(producer) => InitProducerIdResponse {
             throttle_ms: 0,
             error: NONE,
             producer: signed(producer.id),
             epoch: 0,
         },
-        Err(error) => refused(error::of_engine(&error)),
+        Err(fault) if fault.code == ErrorCode::Forbidden => {
+            refused(error::CLUSTER_AUTHORIZATION_FAILED)
+        }
+        Err(fault) => refused(error::code(fault)),
     }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn sasl_authenticate(
     _: i16,
     request: SaslAuthenticateRequest,
 ) -> SaslAuthenticateResponse {
-    if sign_in(session, &request.credentials) {
+    if sign_in(session, &request.credentials).await {
         return SaslAuthenticateResponse::default();
     }
     let text = "unknown token; the user is the name of a token, the password its secret";
@@ -36,22 +36,25 @@ pub(crate) async fn sasl_authenticate(
 }
 
 /// Credentials without a request around them. The answer is a length of 0.
-pub(crate) fn raw_credentials(
+pub(crate) async fn raw_credentials(
     session: &mut Session,
     credentials: &[u8],
 ) -> Result<Bytes, Malformed> {
-    if !sign_in(session, credentials) {
+    if !sign_in(session, credentials).await {
         return Err(Malformed("unknown token"));
     }
     Ok(Bytes::from_static(&[0; 4]))
 }
 
 /// An optional identity to act as, the name and the secret, each after a zero byte.
-fn sign_in(session: &mut Session, credentials: &[u8]) -> bool {
+async fn sign_in(session: &mut Session, credentials: &[u8]) -> bool {
     let text = std::str::from_utf8(credentials).unwrap_or_default();
     let mut parts = text.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else { return false };
-    let Some(principal) = session.broker.sign_in(name, token) else { return false };
-    session.principal = Some(principal);
+    let Ok(caller) = session.peer.authenticate(&session.home, Some(name), token).await else {
+        tracing::info!(name, "a Kafka client has an unknown or revoked token");
+        return false;
+    };
+    session.caller.send_replace(Some(caller));
     true
 }

@@ -1,11 +1,13 @@
 //! Creates, extends, trims and deletes topics.
 
-use logmill_engine::Error;
-use logmill_model::{Offset, Right, TopicName, TopicPolicy};
+use std::str::FromStr as _;
+
+use logmill_model::{Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy};
+use logmill_service::{ErrorCode, Permission, ops};
 
 use super::configs::policy_of;
-use super::{index, signed, topic};
-use crate::error::{self, INVALID_REQUEST, NONE};
+use super::{index, signed};
+use crate::error::{self, INVALID_PARTITIONS, INVALID_REQUEST, NONE, Refused, refused};
 use crate::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopic, CreateTopicsRequest,
     CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest,
@@ -17,15 +19,8 @@ use crate::session::Session;
 /// The offset that deletes all records of a partition.
 const HIGH_WATERMARK: i64 = -1;
 
-/// An error's number and its text.
-pub(super) type Refused = (i16, Option<String>);
-
-pub(super) fn failed(error: &Error) -> Refused {
-    (error::of_engine(error), Some(error.to_string()))
-}
-
-fn administrated(session: &Session, name: &str) -> Result<TopicName, Refused> {
-    topic(session, name, Right::Admin).map_err(|error| (error, None))
+pub(super) fn parse_topic(name: &str) -> Result<TopicName, Refused> {
+    TopicName::from_str(name).map_err(|error| (error::INVALID_TOPIC, Some(error.to_string())))
 }
 
 fn result(done: Result<(), Refused>) -> Refused {
@@ -48,7 +43,7 @@ pub(crate) async fn create_topics(
 
 /// Any replication factor is accepted.
 async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Result<(), Refused> {
-    let name = administrated(session, &topic.name)?;
+    let name = parse_topic(&topic.name)?;
     let configs = topic.configs.iter().map(|it| (&it.name[..], it.value.as_deref()));
     let policy = policy_of(TopicPolicy::default(), configs)?;
     let partitions = match topic.partitions {
@@ -56,16 +51,20 @@ async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Res
         -1 => index(i32::try_from(topic.assignments.len()).unwrap_or(i32::MAX)).max(1),
         partitions => index(partitions),
     };
+    let caller = session.caller();
+    let exists = (error::TOPIC_ALREADY_EXISTS, Some(format!("topic {name} already exists")));
     if is_dry_run {
-        return match session.engine().topic(&name) {
-            Ok(_) => Err(failed(&Error::TopicExists(name))),
-            Err(_) => Ok(()),
-        };
+        caller
+            .authorize("topic.create", &Permission::Topic(Right::Admin, &name))
+            .map_err(refused(INVALID_REQUEST))?;
+        return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(()) };
     }
-    match session.engine().create_topic(&name, partitions, policy).await {
-        Ok(_) => Ok(()),
-        Err(Error::OtherShard { .. }) => Err(failed(&Error::TopicExists(name))),
-        Err(error) => Err(failed(&error)),
+    // Any broker can create a topic, in a shard that it owns.
+    let shard =
+        Some(session.home.id()).filter(|_| session.peer.service.shard(ShardId::FIRST).is_none());
+    match caller.call(ops::TopicCreate { topic: name, partitions, policy, shard }).await {
+        Err(fault) if fault.code == ErrorCode::OtherShard => Err(exists),
+        created => created.map(drop).map_err(refused(INVALID_PARTITIONS)),
     }
 }
 
@@ -76,11 +75,12 @@ pub(crate) async fn delete_topics(
 ) -> DeleteTopicsResponse {
     let mut topics = Vec::new();
     for name in request.topics {
-        let deleted = match administrated(session, &name) {
-            Ok(topic) => {
-                let engine = session.engine_of(&topic);
-                engine.delete_topic(&topic).await.map_err(|error| failed(&engine.located(error)))
-            }
+        let deleted = match parse_topic(&name) {
+            Ok(topic) => session
+                .caller()
+                .call(ops::TopicDelete { topic })
+                .await
+                .map_err(refused(INVALID_REQUEST)),
             Err(refused) => Err(refused),
         };
         let (error, text) = result(deleted);
@@ -96,7 +96,7 @@ pub(crate) async fn delete_records(
 ) -> DeleteRecordsResponse {
     let mut topics = Vec::new();
     for it in request.topics {
-        let found = topic(session, &it.name, Right::Admin);
+        let found = parse_topic(&it.name);
         let mut partitions = Vec::new();
         for it in it.partitions {
             let before = match it.offset {
@@ -105,12 +105,15 @@ pub(crate) async fn delete_records(
             };
             let start = match (&found, before) {
                 (Ok(topic), Ok(before)) => {
-                    let start =
-                        session.engine_of(topic).delete_records(topic, index(it.partition), before);
-                    start.await.map_err(|error| error::of_engine(&error))
+                    let trim = ops::TopicTrim {
+                        topic: topic.clone(),
+                        partition: index(it.partition),
+                        before,
+                    };
+                    session.caller().call(trim).await.map_err(error::code)
                 }
                 (Ok(_), Err(_)) => Err(error::OFFSET_OUT_OF_RANGE),
-                (Err(error), _) => Err(*error),
+                (Err((error, _)), _) => Err(*error),
             };
             let (start, error) = start.map_or_else(|error| (-1, error), |it| (signed(it.0), NONE));
             partitions.push(TrimmedPartition { partition: it.partition, start, error });
@@ -127,14 +130,20 @@ pub(crate) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let mut topics = Vec::new();
     for it in request.topics {
-        let added = match administrated(session, &it.name) {
-            Ok(_) if request.is_dry_run => {
-                Err((INVALID_REQUEST, Some("only a real request can tell".to_owned())))
-            }
+        let added = match parse_topic(&it.name) {
+            Ok(_) if request.is_dry_run => Err((
+                INVALID_REQUEST,
+                Some("CreatePartitions does not support validate_only".to_owned()),
+            )),
             Ok(topic) => {
-                let engine = session.engine_of(&topic);
-                let added = engine.add_partitions(&topic, index(it.partitions), false);
-                added.await.map_err(|error| failed(&engine.located(error)))
+                let alter = ops::TopicAlter {
+                    topic,
+                    change: PolicyChange::default(),
+                    partitions: Some(index(it.partitions)),
+                    accepts_moved_keys: false,
+                    confirmed: false,
+                };
+                session.caller().call(alter).await.map(drop).map_err(refused(INVALID_PARTITIONS))
             }
             Err(refused) => Err(refused),
         };

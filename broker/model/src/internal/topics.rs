@@ -2,7 +2,8 @@
 //! folds its records into.
 
 /// Calls a macro with the table. Topics of `broker` have one partition and are compacted; those of
-/// `consumer` have one for each consumer, and are compacted or expire.
+/// `consumer` have one for each consumer, and are compacted or expire; those of `log` have one
+/// partition, no view, and a size limit.
 #[macro_export]
 macro_rules! internal_topics {
     ($with:ident) => {
@@ -36,6 +37,10 @@ macro_rules! internal_topics {
                 8 DECISIONS "_decisions" decisions_of compacted: false,
                 /// `_requests`: HTTP requests that a consumer's module has asked for.
                 13 REQUESTS "_requests" requests_of compacted: false,
+            }
+            log {
+                /// `_audit`: administrative changes and denied requests.
+                12 AUDIT "_audit",
             }
         }
     };

@@ -6,11 +6,10 @@
 
 use std::collections::HashSet;
 use std::pin::Pin;
-use std::time::Instant;
 
-use logmill_engine::Produce;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{ProducerStamp, Right, ShardId};
+use logmill_model::{ProducerStamp, ShardId};
+use logmill_service::{MemoryPermit, Produce, TopicWriter, limits, metrics};
 use logmill_wire::{
     Accepts, Ack, Append, AppendBatch, ErrorCode, Fault, Frame, Message, ProduceOpen, ProduceOpened,
 };
@@ -18,11 +17,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::broker::Client;
+use crate::client::Client;
 use crate::fault::StreamError;
-use crate::memory_budget::MemoryPermit;
 use crate::stream::{FrameReader, FrameWriter};
-use crate::{fault, limits, metrics};
 
 /// The future answer to a frame.
 type Answer = Pin<Box<dyn Future<Output = Vec<Frame>> + Send>>;
@@ -33,7 +30,7 @@ pub(crate) async fn produce(
     mut reader: FrameReader,
     mut writer: FrameWriter,
 ) {
-    let (open, opened) = match open(client, bytes).await {
+    let (open, topic, opened) = match open(client, bytes).await {
         Ok(opened) => opened,
         Err(error) => return error.end(&mut reader, writer).await,
     };
@@ -44,7 +41,7 @@ pub(crate) async fn produce(
     reader.accept(Accepts::PRODUCER);
     let (queue, answers) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
     let answering = tokio::spawn(answer(writer, answers));
-    let end = receive(client, &open, &mut reader, queue).await;
+    let end = receive(client, &open, &topic, &mut reader, queue).await;
     if let Err(StreamError::Fault(fault)) = &end {
         reader.stop(fault.code);
     }
@@ -55,24 +52,21 @@ pub(crate) async fn produce(
     }
 }
 
-async fn open(client: &Client, bytes: &[u8]) -> Result<(ProduceOpen, ProduceOpened), StreamError> {
+async fn open(
+    client: &Client,
+    bytes: &[u8],
+) -> Result<(ProduceOpen, TopicWriter, ProduceOpened), StreamError> {
     let open = ProduceOpen::from_bytes(bytes)?;
-    client.access.require(Right::Produce, &open.topic)?;
-    let engine = client.engine();
-    let topic = engine.open_topic(&open.topic).await.map_err(|error| engine.located(error))?;
-    let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-    if let Some(partition) = open.partition.filter(|partition| *partition >= partitions) {
-        let error =
-            logmill_engine::Error::UnknownPartition { topic: open.topic, partition, partitions };
-        return Err(error.into());
-    }
-    Ok((open, ProduceOpened { partitions }))
+    let topic = client.caller.writer(&open.topic)?;
+    let partitions = topic.partitions(open.partition).await?;
+    Ok((open, topic, ProduceOpened { partitions }))
 }
 
 /// Reads batches until the client ends the stream. Fails if the stream can't continue.
 async fn receive(
     client: &Client,
     open: &ProduceOpen,
+    topic: &TopicWriter,
     reader: &mut FrameReader,
     queue: mpsc::Sender<Answer>,
 ) -> Result<(), StreamError> {
@@ -82,9 +76,9 @@ async fn receive(
             let slot = queue.reserve().await.map_err(|_| StreamError::Disconnected)?;
             Ok::<_, StreamError>((slot, next(client, reader).await?))
         };
-        let (slot, next) = client.broker.unless_stopping(next).await??;
+        let (slot, next) = client.caller.home().unless_stopping(next).await??;
         let Some((frame, memory)) = next else { return Ok(()) };
-        slot.send(append(client, open, frame, memory).await);
+        slot.send(append(client, open, topic, frame, memory).await);
     }
 }
 
@@ -93,21 +87,21 @@ async fn next(
     client: &Client,
     reader: &mut FrameReader,
 ) -> Result<Option<(Append, MemoryPermit)>, StreamError> {
-    let Some((frame, mut memory)) = reader.next_within(&client.memory).await? else {
+    let Some((frame, mut memory)) = reader.next_within(&client.caller.peer().requests).await?
+    else {
         return Ok(None);
     };
     let Some(append) = batches_of(frame) else {
         let text = "only produce and append frames may follow the opening of a produce stream";
-        return Err(Fault::new(ErrorCode::BadRequest, text).into());
+        return Err(Fault::bad_request(text).into());
     };
     if append.request == 0 {
         let text = "a produce frame has request 0; number them from 1";
-        return Err(Fault::new(ErrorCode::BadRequest, text).into());
+        return Err(Fault::bad_request(text).into());
     }
     let bytes = bytes_of(&append);
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
-    metrics::received(bytes);
     Ok(Some((append, memory)))
 }
 
@@ -133,44 +127,32 @@ fn bytes_of(append: &Append) -> usize {
 async fn append(
     client: &Client,
     open: &ProduceOpen,
+    topic: &TopicWriter,
     append: Append,
     memory: MemoryPermit,
 ) -> Answer {
-    let received = Instant::now();
     let request = append.request;
     let partitions: Vec<u32> = append.batches.iter().map(|it| it.partition).collect();
-    let engine = client.engine();
-    let durable = match check(client, open, append).await {
-        Ok(batches) => {
-            let durable = engine.produce_all(&open.topic, batches).await;
-            durable.map_err(|error| fault::of_engine(&engine.located(error)))
-        }
-        Err(fault) => Err(fault),
-    };
-    let durable = match durable {
+    let durable = match async { topic.append(check(topic, open, append).await?).await }.await {
         Ok(durable) => durable,
         Err(fault) => return Box::pin(std::future::ready(vec![refusal(fault, request)])),
     };
-    let (shard, engine, topic) = (engine.shard(), engine.clone(), open.topic.clone());
+    let shard = client.caller.home().id();
     Box::pin(async move {
         let outcome = durable.await;
         drop(memory);
         match outcome {
             Ok(acks) => {
-                metrics::acked(received.elapsed());
                 let acks = acks.into_iter().zip(partitions);
                 acks.map(|(ack, partition)| acked(ack, request, partition, shard)).collect()
             }
-            Err(error) => {
-                let error = engine.of_missing(&topic, error);
-                vec![refusal(fault::of_engine(&error), request)]
-            }
+            Err(fault) => vec![refusal(fault, request)],
         }
     })
 }
 
-fn acked(ack: logmill_engine::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
-    let logmill_engine::Ack { base_offset, append_ts, csn, epoch, is_duplicate, duplicates } = ack;
+fn acked(ack: logmill_service::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
+    let logmill_service::Ack { base_offset, append_ts, csn, epoch, is_duplicate, duplicates } = ack;
     Frame::Ack(Ack {
         request,
         base_offset,
@@ -184,8 +166,12 @@ fn acked(ack: logmill_engine::Ack, request: u64, partition: u32, shard: ShardId)
     })
 }
 
-async fn check(client: &Client, open: &ProduceOpen, append: Append) -> Result<Vec<Produce>, Fault> {
-    let bad = |text: String| Fault::new(ErrorCode::BadRequest, text);
+async fn check(
+    topic: &TopicWriter,
+    open: &ProduceOpen,
+    append: Append,
+) -> Result<Vec<Produce>, Fault> {
+    let bad = |text: String| Fault::bad_request(text);
     if bytes_of(&append) > BATCH_BYTES_MAX {
         let text = format!(
             "the batches of a frame are too large; at most {BATCH_BYTES_MAX} bytes are allowed"
@@ -213,8 +199,7 @@ async fn check(client: &Client, open: &ProduceOpen, append: Append) -> Result<Ve
                 return Err(bad(text.to_owned()));
             }
         };
-        let batch = client.broker.validator.check(batch, crc).await?;
-        metrics::received_records(batch.record_count());
+        let batch = topic.validate(batch, crc).await?;
         batches.push(Produce { partition, batch, producer, expected_end });
     }
     Ok(batches)

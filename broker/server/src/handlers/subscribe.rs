@@ -1,20 +1,18 @@
 //! Subscribe streams: sends the batches of one partition, within the client's credit. **Without
 //! credit nothing is read**, and no more than the credit is sent, except a single larger batch.
 
-use logmill_engine::{Subscribe, Subscription};
-use logmill_model::{Offset, Right};
+use logmill_model::Offset;
 use logmill_wire::{
-    Accepts, Credit, Data, ErrorCode, Fault, Frame, Message, Progress, SubscribeOpen,
-    SubscribeOpened,
+    Accepts, Credit, Data, Fault, Frame, Message, Progress, SubscribeOpen, SubscribeOpened,
 };
 use tokio::sync::watch;
 use tracing::debug;
 
-use crate::broker::Client;
-use crate::fault::{self, StreamError};
-use crate::metrics;
+use crate::client::Client;
+use crate::fault::StreamError;
 use crate::stream::{FrameReader, FrameWriter};
 use crate::unsent::ReadAhead;
+use logmill_service::Subscription;
 
 pub(crate) async fn subscribe(
     client: &Client,
@@ -22,7 +20,7 @@ pub(crate) async fn subscribe(
     mut reader: FrameReader,
     mut writer: FrameWriter,
 ) {
-    let (subscription, topic_id, credit) = match open(client, bytes).await {
+    let (subscription, credit) = match open(client, bytes).await {
         Ok(opened) => opened,
         Err(error) => return error.end(&mut reader, writer).await,
     };
@@ -32,10 +30,10 @@ pub(crate) async fn subscribe(
     let stopped = writer.stopped();
     let end = tokio::select! {
         biased;
-        () = client.broker.stopping() => Err(fault::shutting_down().into()),
+        () = client.caller.home().stopping() => Err(Fault::shutting_down().into()),
         _ = stopped => Err(StreamError::Disconnected),
         error = receive_credit(&mut reader, returned) => Err(error),
-        end = feed(client, subscription, topic_id, account, &mut writer) => end,
+        end = feed(client, subscription, account, &mut writer) => end,
     };
     match end {
         Ok(()) => writer.finish().await,
@@ -43,23 +41,13 @@ pub(crate) async fn subscribe(
     }
 }
 
-async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, u64, Credit), StreamError> {
+async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, Credit), StreamError> {
     let open = SubscribeOpen::from_bytes(bytes)?;
     let SubscribeOpen { topic, partition, from, filter, credit, topic_id: before } = open;
-    client.access.require(Right::Consume, &topic)?;
-    let engine = client.engine();
-    engine.open_topic(&topic).await.map_err(|error| engine.located(error))?;
-    let topic_id = engine.topic_id(&topic)?;
-    if before.is_some_and(|before| before != topic_id) {
-        let text = format!(
-            "can't resume reading {topic}: it was deleted, and another topic has its name now; read that from earliest"
-        );
-        return Err(Fault::new(ErrorCode::TopicReplaced, text).into());
-    }
-    let wanted = Subscribe { topic: topic.clone(), partition, from, filter };
-    let subscription = engine.subscribe(wanted).await?;
+    let subscription =
+        client.caller.reader(&topic)?.subscribe(partition, from, filter, before).await?;
     debug!(%topic, partition, offset = %subscription.position(), "subscribe stream opened");
-    Ok((subscription, topic_id, Credit::new(credit)))
+    Ok((subscription, Credit::new(credit)))
 }
 
 /// Adds up the returned credit, in bytes. Returns when the stream can't continue; if the client only
@@ -72,7 +60,7 @@ async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) 
             }
             Ok(Some(_)) => {
                 let text = "only credit frames may follow the opening of a subscribe stream";
-                return Fault::new(ErrorCode::BadRequest, text).into();
+                return Fault::bad_request(text).into();
             }
             Ok(None) => {
                 drop(returned);
@@ -88,12 +76,11 @@ async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) 
 async fn feed(
     client: &Client,
     mut subscription: Subscription,
-    topic_id: u64,
     mut account: Account,
     writer: &mut FrameWriter,
 ) -> Result<(), StreamError> {
     let (start, end) = (subscription.position(), subscription.end());
-    let opened = SubscribeOpened { start, end, topic_id: Some(topic_id) };
+    let opened = SubscribeOpened { start, end, topic_id: Some(subscription.topic_id) };
     writer.push(&Frame::Reply(opened.to_bytes()?));
     if start == end {
         writer.push(&progress(start, end));
@@ -107,8 +94,7 @@ async fn feed(
         let bytes_max = reserved.as_ref().map_or_else(|| unsent.chunk_bytes(), ReadAhead::bytes);
         let bytes_max = usize::try_from(room).unwrap_or(usize::MAX).min(bytes_max);
         let from = subscription.position();
-        let chunk = subscription.next(bytes_max).await;
-        let chunk = chunk.map_err(|error| client.engine().located(error))?;
+        let chunk = subscription.next(bytes_max).await?;
         let bytes = chunk.batches.iter().map(|stored| stored.batch.bytes().len()).sum();
         _held = reserved.take().or_else(|| unsent.hold(bytes));
         if _held.is_none() {
@@ -130,7 +116,7 @@ async fn feed(
                 }
             }
             account.credit.spend(bytes);
-            metrics::sent(data.envelope.records, data.batch.len());
+            client.caller.record_sent(data.envelope.records as usize, data.batch.len());
             writer.push(&Frame::Data(data));
         }
         if is_empty || chunk.next == chunk.end {

@@ -4,18 +4,18 @@
 use bytes::Bytes;
 use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{Envelope, RecordBatch, Right};
+use logmill_service::{MemoryPermit, Permission, limits, ops};
 use logmill_wire::limits::COPY_BYTES_MAX;
 use logmill_wire::{
-    Accepts, Data, Decoded, Decoder, ErrorCode, Fault, Frame, Message, Response, Upload,
+    Accepts, Data, Decoded, Decoder, ErrorCode, Fault, Frame, Message, Operation as _, Response,
+    Upload,
 };
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::broker::Client;
+use crate::client::Client;
 use crate::fault::StreamError;
-use crate::memory_budget::MemoryPermit;
 use crate::stream::{FrameReader, FrameWriter, ReadEnd};
-use crate::{fault, limits};
 
 pub(crate) async fn upload(
     client: &Client,
@@ -38,32 +38,34 @@ async fn receive_upload(
     bytes: &[u8],
     reader: &mut FrameReader,
 ) -> Result<Response, StreamError> {
-    let (engine, broker) = (client.engine(), &client.broker);
+    let caller = &client.caller;
+    let shard = caller.home();
     let Upload { length, edit, copy } = Upload::from_bytes(bytes)?;
     if let Some(to) = copy {
-        client.access.require(Right::Admin, &to.topic)?;
+        caller.authorize(ops::TopicCopy::NAME, &Permission::Topic(Right::Admin, &to.topic))?;
         let length = checked(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
-        let copied = receive(reader, length, client.memory.permit());
-        let (copied, _memory) = broker.unless_stopping(copied).await??;
-        return Ok(Response::Copied(engine.receive_copied(&to, batches(copied)?).await?));
+        let copied = receive(reader, length, client.caller.peer().requests.permit());
+        let (copied, _memory) = shard.unless_stopping(copied).await??;
+        return Ok(Response::Copied(
+            caller.call(ops::TopicCopy { to, batches: batches(copied)? }).await?,
+        ));
     }
-    client.access.require_some(Right::Deploy)?;
     if let Some(edit) = edit {
-        client.access.require_deploy(&engine.topics_with_dlq(&edit.name))?;
+        caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
         let length = checked(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
-        let value = receive(reader, length, client.memory.permit());
-        let (value, _memory) = broker.unless_stopping(value).await??;
-        return Ok(Response::Edited(engine.edit_letter(&edit, value).await?));
+        let value = receive(reader, length, client.caller.peer().requests.permit());
+        let (value, _memory) = shard.unless_stopping(value).await??;
+        return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
     }
+    caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
     let length = checked(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRefused)?;
-    let module = timeout(limits::UPLOAD_DEADLINE, receive(reader, length, client.uploads.permit()));
-    let (module, _memory) = broker.unless_stopping(module).await?.map_err(|_| {
+    let module =
+        timeout(limits::UPLOAD_DEADLINE, receive(reader, length, caller.peer().uploads.permit()));
+    let (module, _memory) = shard.unless_stopping(module).await?.map_err(|_| {
         let seconds = limits::UPLOAD_DEADLINE.as_secs();
         bad(format!("the upload timed out after {seconds} s"))
     })??;
-    let permit = broker.unless_stopping(broker.compiling.acquire()).await?;
-    let _permit = permit.expect("this semaphore is never closed");
-    let description = engine.upload_module(module).await?;
+    let description = caller.call(ops::ModuleUpload { component: module }).await?;
     debug!(digest = %description.digest, "module uploaded");
     Ok(Response::Module(description))
 }
@@ -74,8 +76,7 @@ fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamErro
     while !frames.is_empty() {
         match decoder.feed(&mut frames) {
             Decoded::Frame(Frame::Data(Data { envelope, batch })) => {
-                let checked =
-                    envelope.check_batch(batch).map_err(|error| fault::of_model(&error))?;
+                let checked = envelope.check_batch(batch).map_err(Fault::from)?;
                 batches.push((envelope, checked));
             }
             Decoded::Malformed(error) => return Err(error.into()),
@@ -96,7 +97,7 @@ fn checked(length: u64, max: usize, what: &str, code: ErrorCode) -> Result<usize
 }
 
 fn bad(text: String) -> Fault {
-    Fault::new(ErrorCode::BadRequest, text)
+    Fault::bad_request(text)
 }
 
 /// Reads exactly `length` bytes to the end of the stream. Takes the memory as they arrive.

@@ -9,8 +9,7 @@ use tokio::time::timeout;
 
 use super::Failure;
 use super::client::Visitor;
-use crate::limits;
-use crate::memory_budget::{MemoryBudget, MemoryPermit};
+use logmill_service::{MemoryBudget, MemoryPermit, limits};
 
 /// Receives a body, and takes its memory from the sender's budget as it arrives. Larger ones than `max` are refused.
 ///
@@ -44,12 +43,12 @@ pub(super) async fn receive_signed<T, E: From<Failure>>(
     visitor: &Visitor,
     verify: impl FnOnce(&[u8]) -> Result<T, E>,
 ) -> Result<(T, (Bytes, MemoryPermit)), E> {
-    let budget = visitor.unauthenticated_memory();
-    let received = timeout(limits::AUTHENTICATION_DEADLINE, receive(body, max, &budget)).await;
+    let budget = &visitor.peer.unverified;
+    let received = timeout(limits::AUTHENTICATION_DEADLINE, receive(body, max, budget)).await;
     let (bytes, _unverified) = received.map_err(|_| slow())??;
     let verified = verify(&bytes)?;
-    visitor.stay()?;
-    let mut permit = visitor.memory().permit();
+    visitor.admit()?;
+    let mut permit = visitor.peer.requests.permit();
     permit.grow(bytes.len(), 0).await;
     Ok((verified, (bytes, permit)))
 }

@@ -1,136 +1,67 @@
-//! Who asks: a visitor that nobody has checked, and a client with its rights.
+//! The sender of a request: its connection, its credentials, and redirects to other brokers.
 
-use std::ops::Deref;
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::extract::Request;
 use axum::http::Uri;
 use axum::http::header::{AUTHORIZATION, HeaderMap};
-use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
-use logmill_engine::{BrokerView, Error as EngineError};
-use logmill_model::TopicName;
-use logmill_wire::{ErrorCode, Fault};
+use logmill_model::{Protocol, TopicName};
+use logmill_service::{BrokerView, Caller, ErrorCode, Fault, Owner, Peer, Shard};
 
-use super::connections::Peer;
+use super::connections::Connection;
 use super::{Exposure, Failure, Started};
-use crate::access::Access;
-use crate::broker::Broker;
-use crate::memory_budget::MemoryBudget;
-use crate::process::{Owner, Process};
-use crate::{admission, fault};
 
-/// Who sends a request. Nobody has checked that.
+/// The sender of a request, before authentication.
 #[derive(Clone)]
 pub(crate) struct Visitor {
-    pub(crate) process: Arc<Process>,
-    peer: Arc<Peer>,
+    pub(crate) peer: Peer,
+    connection: Arc<Connection>,
     exposure: Exposure,
-    /// What it asks for.
     uri: Uri,
 }
 
-/// A visitor whose rights are known.
-#[derive(Clone)]
-pub(crate) struct Client {
-    pub(crate) access: Access,
-    visitor: Visitor,
-}
-
-impl Deref for Client {
-    type Target = Visitor;
-
-    fn deref(&self) -> &Visitor {
-        &self.visitor
-    }
-}
-
-/// The layer of all paths that need a token.
-pub(super) async fn authenticate(
-    Extension(visitor): Extension<Visitor>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    match visitor.sign_in(request.headers()).await {
-        Ok(client) => {
-            request.extensions_mut().insert(client);
-            next.run(request).await
-        }
-        Err(failure) => failure.into_response(),
-    }
-}
-
 impl Visitor {
-    pub(super) fn new(started: &Started, peer: Arc<Peer>, uri: Uri) -> Self {
-        let Started { process, exposure, .. } = started;
-        Self { process: Arc::clone(process), peer, exposure: *exposure, uri }
+    pub(super) fn new(started: &Started, connection: Arc<Connection>, uri: Uri) -> Self {
+        Self {
+            peer: connection.peer(&started.service).clone(),
+            connection,
+            exposure: started.exposure,
+            uri,
+        }
     }
 
-    /// Finds the rights of its token, and admits it. Without a token, they are those of `anonymous`.
-    ///
-    /// # Errors
-    /// If the token is not accepted, or as [`admit`](Self::admit).
-    pub(crate) async fn sign_in(&self, headers: &HeaderMap) -> Result<Client, Failure> {
-        let token = match headers.get(AUTHORIZATION).map(|it| it.to_str().unwrap_or_default()) {
-            None => "",
-            Some(value) => match value.split_once(' ') {
-                Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
-                _ => {
-                    let text = "unknown authorization; send `Authorization: Bearer TOKEN`";
-                    return Err(Fault::new(ErrorCode::Unauthenticated, text).into());
-                }
-            },
-        };
-        self.sign_in_as(token).await
+    /// Attributes its requests to a protocol on top of HTTP.
+    pub(crate) fn speaking(mut self, protocol: Protocol) -> Self {
+        self.peer.protocol = protocol;
+        self
     }
 
-    /// The same, with this token.
-    ///
-    /// # Errors
-    /// If the token is not accepted, or as [`admit`](Self::admit).
-    pub(crate) async fn sign_in_as(&self, token: &str) -> Result<Client, Failure> {
-        let access = Access::find(&*self.any_shard().await?, token).await;
-        let access = access.ok_or_else(|| match token {
-            "" => {
-                let text = "this path needs a token; send `Authorization: Bearer TOKEN`, with the one in the broker's connection.json or one of `logmill token create`";
-                Fault::new(ErrorCode::Unauthenticated, text)
+    /// Authenticates with the bearer token, or anonymously without one.
+    pub(crate) async fn sign_in(&self, headers: &HeaderMap) -> Result<Caller, Failure> {
+        let Some(value) = headers.get(AUTHORIZATION) else { return self.sign_in_as("").await };
+        match value.to_str().unwrap_or_default().split_once(' ') {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                self.sign_in_as(token.trim()).await
             }
-            _ => fault::unknown_token(),
-        })?;
-        self.admit(access)
+            _ => {
+                let text = "unknown authorization; send `Authorization: Bearer TOKEN`";
+                Err(Fault::new(ErrorCode::Unauthenticated, text).into())
+            }
+        }
     }
 
-    /// Makes it a client with these rights.
-    ///
-    /// # Errors
-    /// As [`stay`](Self::stay).
-    pub(crate) fn admit(&self, access: Access) -> Result<Client, Failure> {
-        self.stay()?;
-        Ok(Client { access, visitor: self.clone() })
+    /// Authenticates with this token, and admits the connection.
+    pub(crate) async fn sign_in_as(&self, token: &str) -> Result<Caller, Failure> {
+        let caller = self.peer.authenticate(&self.locate(None).await?, None, token).await;
+        let text = "this path needs a token; send `Authorization: Bearer TOKEN`, with the one in the broker's connection.json or one of `logmill token create`";
+        let caller = caller
+            .map_err(|fault| if token.is_empty() { Fault::new(fault.code, text) } else { fault })?;
+        self.admit()?;
+        Ok(caller)
     }
 
-    /// Gives its connection a place among those of clients, so that it isn't ended for new ones.
-    ///
-    /// # Errors
-    /// If there are too many clients.
-    pub(crate) fn stay(&self) -> Result<(), Failure> {
-        self.peer.admit(&self.process)
-    }
-
-    /// The memory for what it sends.
-    pub(crate) fn memory(&self) -> &MemoryBudget {
-        &self.peer.memory(&self.process).0
-    }
-
-    /// The memory for its answers.
-    pub(crate) fn answers(&self) -> &MemoryBudget {
-        &self.peer.memory(&self.process).1
-    }
-
-    /// The memory for a body that must be read before its signature can be verified.
-    pub(super) fn unauthenticated_memory(&self) -> MemoryBudget {
-        self.process.unauthenticated_memory.of_client(admission::host(self.peer.address.ip()))
+    /// Gives its connection a client's slot, so that new connections do not displace it.
+    pub(crate) fn admit(&self) -> Result<(), Failure> {
+        self.connection.admit(&self.peer.service)
     }
 
     /// Whether its requests come through a proxy.
@@ -140,7 +71,7 @@ impl Visitor {
 
     /// Whether it is on this machine.
     pub(super) fn is_local(&self) -> bool {
-        self.peer.arrival.is_loopback && !self.is_behind_proxy()
+        self.connection.arrival.is_loopback && !self.is_behind_proxy()
     }
 
     /// Whether nobody on the way can read what it sends.
@@ -150,45 +81,17 @@ impl Visitor {
 
     /// Whether its connection has TLS.
     pub(super) fn is_tls(&self) -> bool {
-        self.peer.arrival.is_tls
+        self.connection.arrival.is_tls
     }
 
-    /// A shard that is here: each knows all tokens.
-    async fn any_shard(&self) -> Result<Arc<Broker>, Failure> {
-        let shard = self.process.first_shard();
-        if let Some(broker) = self.process.shard(shard).filter(|it| !it.is_stopping()) {
-            return Ok(broker);
-        }
-        match self.process.owner(shard).await {
-            Some(Owner::Here(broker)) if broker.is_stopping() => Err(fault::shutting_down().into()),
-            Some(Owner::Here(broker)) => Ok(broker),
-            Some(Owner::Elsewhere(owner)) => Err(self.elsewhere(&owner, "the log")),
-            None => {
-                let text = "no broker owns the log at the moment; try again";
-                Err(Fault::new(ErrorCode::NotOwner, text).into())
-            }
-        }
-    }
-
-    /// The shard that has a topic.
-    ///
-    /// # Errors
-    /// If it isn't here: then they name the broker that has it.
-    pub(crate) async fn shard_of(&self, topic: &TopicName) -> Result<Arc<Broker>, Failure> {
-        if let Some(broker) = self.process.shard_of(topic) {
-            return Ok(broker);
-        }
-        let any = self.any_shard().await?;
-        match any.engine.located(EngineError::UnknownTopic(topic.clone())) {
-            EngineError::OtherShard { shard, .. } => match self.process.owner(shard).await {
-                Some(Owner::Here(broker)) => Ok(broker),
-                Some(Owner::Elsewhere(owner)) => {
-                    Err(self.elsewhere(&owner, &format!("topic {topic}")))
-                }
-                None => Err(EngineError::NoAnswer(shard).into()),
-            },
-            // It may be created on demand.
-            _ => Ok(any),
+    /// The local shard that has a topic, or any for None. Redirects if another broker has it.
+    pub(crate) async fn locate(&self, topic: Option<&TopicName>) -> Result<Arc<Shard>, Failure> {
+        match self.peer.service.locate(topic).await? {
+            Owner::Here(shard) => Ok(shard),
+            Owner::Elsewhere(owner) => Err(self.elsewhere(
+                &owner,
+                &topic.map_or_else(|| "the log".to_owned(), |topic| format!("topic {topic}")),
+            )),
         }
     }
 
@@ -200,7 +103,7 @@ impl Visitor {
         if self.exposure.is_behind_proxy || address.is_empty() {
             return fault.into();
         }
-        let scheme = if self.peer.arrival.is_tls { "https" } else { "http" };
+        let scheme = if self.connection.arrival.is_tls { "https" } else { "http" };
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         Failure::elsewhere(&format!("{scheme}://{address}{path}"), fault)
     }

@@ -18,6 +18,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use logmill_model::Protocol;
 use logmill_wire::{ErrorCode, Fault};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -30,10 +31,8 @@ use tracing::debug;
 use super::guard::Arrival;
 use super::sending::Sending;
 use super::{Endpoint, Failure};
-use crate::admission::{self, ConnectionPermit};
-use crate::limits;
-use crate::memory_budget::MemoryBudget;
-use crate::process::Process;
+use logmill_service::admission::ConnectionPermit;
+use logmill_service::{Peer, Service, limits};
 
 /// The first byte of a TLS connection. No request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -42,22 +41,22 @@ const TLS_HANDSHAKE: u8 = 0x16;
 type Place = Arc<SetOnce<ConnectionPermit>>;
 
 /// The other end of a connection.
-pub(crate) struct Peer {
+pub(crate) struct Connection {
     pub(super) address: SocketAddr,
     pub(super) arrival: Arrival,
     /// Its place among the clients, once it has one.
     place: Place,
-    /// For what it sends, and for its answers.
-    memory: OnceLock<(MemoryBudget, MemoryBudget)>,
+    /// Its budgets, once the log is open.
+    peer: OnceLock<Peer>,
 }
 
-impl Peer {
+impl Connection {
     /// Makes it a client.
-    pub(super) fn admit(&self, process: &Process) -> Result<(), Failure> {
+    pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
         if self.place.get().is_some() {
             return Ok(());
         }
-        let permit = process.admission.admit(self.address.ip()).ok_or_else(|| {
+        let permit = service.admission.admit(self.address.ip()).ok_or_else(|| {
             let text = "connection limit reached; try again later";
             Fault::new(ErrorCode::Overloaded, text)
         })?;
@@ -66,9 +65,8 @@ impl Peer {
         Ok(())
     }
 
-    /// The memory for what it sends, and for its answers.
-    pub(super) fn memory(&self, process: &Process) -> &(MemoryBudget, MemoryBudget) {
-        self.memory.get_or_init(|| process.memory_of(admission::host(self.address.ip())))
+    pub(super) fn peer(&self, service: &Arc<Service>) -> &Peer {
+        self.peer.get_or_init(|| service.peer(Protocol::Http, self.address))
     }
 }
 
@@ -150,7 +148,7 @@ async fn serve(
     let _ = stream.set_nodelay(true);
     let is_tls = first[0] == TLS_HANDSHAKE;
     let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
-    let peer = Arc::new(Peer { address, arrival, place, memory: OnceLock::new() });
+    let peer = Arc::new(Connection { address, arrival, place, peer: OnceLock::new() });
     if !is_tls {
         return answer(stream, peer, routes, stopped).await;
     }
@@ -167,7 +165,7 @@ async fn serve(
 /// Answers requests until the client disconnects or is idle for too long.
 async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    peer: Arc<Peer>,
+    peer: Arc<Connection>,
     routes: Router,
     mut stopped: watch::Receiver<bool>,
 ) {

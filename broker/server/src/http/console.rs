@@ -24,7 +24,7 @@ use axum::{Extension, Router};
 
 use super::{Endpoint, no_such_path};
 use crate::config::ConsoleMode;
-use crate::limits;
+use logmill_service::limits;
 
 /// Scripts and styles come from the broker alone, and nothing leaves the page for another host.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \

@@ -5,11 +5,9 @@ use axum::http::header::{HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use logmill_console::Refusal;
-use logmill_engine::Error as EngineError;
+use logmill_service::metrics;
 use logmill_wire::{ErrorCode, Fault};
 use serde_json::json;
-
-use crate::{fault, metrics};
 
 /// Why a request failed.
 #[derive(Debug)]
@@ -28,7 +26,7 @@ impl Failure {
 
     /// A request that is wrong.
     pub(crate) fn bad(text: impl Into<String>) -> Self {
-        Fault::new(ErrorCode::BadRequest, text).into()
+        Fault::bad_request(text).into()
     }
 
     /// Its status.
@@ -63,15 +61,9 @@ impl From<Fault> for Failure {
     }
 }
 
-impl From<EngineError> for Failure {
-    fn from(error: EngineError) -> Self {
-        fault::of_engine(&error).into()
-    }
-}
-
 impl From<logmill_model::Error> for Failure {
     fn from(error: logmill_model::Error) -> Self {
-        fault::of_model(&error).into()
+        Fault::from(error).into()
     }
 }
 
@@ -93,15 +85,18 @@ fn status_of(code: ErrorCode) -> StatusCode {
     use ErrorCode as E;
     match code {
         E::Unauthenticated => StatusCode::UNAUTHORIZED,
-        E::Forbidden => StatusCode::FORBIDDEN,
+        E::Forbidden | E::QuotaExceeded => StatusCode::FORBIDDEN,
         E::UnknownTopic
         | E::UnknownPartition
         | E::UnknownDeployment
         | E::UnknownModule
         | E::UnknownGroup => StatusCode::NOT_FOUND,
-        E::TopicExists | E::TopicInUse | E::EndMoved | E::TopicReplaced | E::Duplicate => {
-            StatusCode::CONFLICT
-        }
+        E::TopicExists
+        | E::GroupInUse
+        | E::TopicInUse
+        | E::EndMoved
+        | E::TopicReplaced
+        | E::Duplicate => StatusCode::CONFLICT,
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         E::OffsetOutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
@@ -109,11 +104,25 @@ fn status_of(code: ErrorCode) -> StatusCode {
             StatusCode::UNPROCESSABLE_ENTITY
         }
         E::DiskFull | E::TopicFull => StatusCode::INSUFFICIENT_STORAGE,
-        E::Internal | E::Unknown | E::Corrupt | E::FilterFailed => {
+        E::Internal | E::Unknown | E::Corrupt | E::FilterFailed | E::Unlisted(_) => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
-        code if code.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::BAD_REQUEST,
+        E::Overloaded
+        | E::ShuttingDown
+        | E::RouterNotReady
+        | E::FilterNotReady
+        | E::NotOwner
+        | E::OtherShard => StatusCode::SERVICE_UNAVAILABLE,
+        E::BadRequest
+        | E::UnsupportedVersion
+        | E::BadName
+        | E::MalformedBatch
+        | E::Checksum
+        | E::ReservedHeader
+        | E::Fenced
+        | E::UnknownProducer
+        | E::SequenceGap
+        | E::NotMember => StatusCode::BAD_REQUEST,
     }
 }
 

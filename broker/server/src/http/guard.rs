@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use logmill_wire::{ErrorCode, Fault};
 
 use super::client::Visitor;
-use super::connections::Peer;
+use super::connections::Connection;
 use super::{Endpoint, Failure};
 
 pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -44,7 +44,7 @@ pub(super) async fn check(
         let text = "the log is being recovered; try again";
         return Failure::from(Fault::new(ErrorCode::NotOwner, text)).into_response();
     };
-    let peer = request.extensions().get::<Arc<Peer>>();
+    let peer = request.extensions().get::<Arc<Connection>>();
     let peer = Arc::clone(peer.expect("each connection adds it"));
     if let Err(text) = judge(peer.arrival, started.exposure, request.headers()) {
         return Failure::from(Fault::new(ErrorCode::Forbidden, text)).into_response();

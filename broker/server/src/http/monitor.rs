@@ -10,8 +10,7 @@ use axum::routing::get;
 use logmill_model::DiskLevel;
 
 use super::Endpoint;
-use crate::broker::Phase;
-use crate::metrics;
+use logmill_service::{Phase, metrics};
 
 /// The paths for monitors.
 pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
@@ -28,7 +27,7 @@ fn ready(endpoint: &Endpoint) -> Result<DiskLevel, String> {
         return Err("the broker is shutting down".to_owned());
     }
     let started = endpoint.started.get();
-    started.ok_or_else(|| "the log is being recovered".to_owned())?.process.ready()
+    started.ok_or_else(|| "the log is being recovered".to_owned())?.service.ready()
 }
 
 async fn readyz(State(endpoint): State<Arc<Endpoint>>) -> (StatusCode, String) {
@@ -43,12 +42,12 @@ async fn readyz(State(endpoint): State<Arc<Endpoint>>) -> (StatusCode, String) {
 async fn render(State(endpoint): State<Arc<Endpoint>>) -> String {
     metrics::ready(ready(&endpoint).is_ok());
     let refresh = move || {
-        let Some(started) = endpoint.started.get() else { return };
-        let engines = started.process.engines();
-        metrics::poll(&engines);
-        metrics::poll_lags(&engines);
+        let Some(started) = endpoint.started.get() else { return String::new() };
+        metrics::poll(&started.service);
+        metrics::poll_lags(&started.service);
+        tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&started.service))
     };
     // This may read from the disk. An error: the server is stopping.
-    let _ = tokio::task::spawn_blocking(refresh).await;
-    metrics::registry().render()
+    let groups = tokio::task::spawn_blocking(refresh).await.unwrap_or_default();
+    metrics::registry().render() + &groups
 }

@@ -4,37 +4,28 @@
 //! |---|---|
 //! | produce | `records/produce.rs` |
 //! | which records a request has | `records/posted.rs`, `records/cloud_events.rs` |
-//! | read a range, or wait for new records | `records/read.rs`, `records/scan.rs` |
+//! | read a range, or wait for new records | `records/read.rs` |
 
 mod cloud_events;
 pub mod fuzzing;
 mod posted;
 mod produce;
 mod read;
-mod scan;
 
 use std::borrow::Cow;
 use std::collections::HashSet;
 
 use axum::Router;
-use axum::routing::{get, post};
+use axum::routing::get;
 use logmill_model::TopicName;
 use percent_encoding::percent_decode_str;
 
 use super::Failure;
-pub(super) use produce::append;
-pub(super) use scan::Scan;
 
 const PATH: &str = "/topics/{topic}/records";
 
-/// Reading needs a token.
-pub(super) fn reading() -> Router {
-    Router::new().route(PATH, get(read::read))
-}
-
-/// Producing needs a token, or a signature of the body.
-pub(super) fn producing() -> Router {
-    Router::new().route(PATH, post(produce::produce))
+pub(super) fn routes() -> Router {
+    Router::new().route(PATH, get(read::read).post(produce::produce))
 }
 
 fn topic_of(path: &str) -> Result<TopicName, Failure> {

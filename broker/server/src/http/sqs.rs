@@ -1,4 +1,4 @@
-//! `/sqs`: the API of Amazon SQS. `logmill_sqs` answers the requests; here is who may ask.
+//! `/sqs`: the API of Amazon SQS. `logmill_sqs` handles the requests once they are authenticated.
 
 use std::sync::Arc;
 
@@ -10,16 +10,13 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use bytes::Bytes;
-use logmill_engine::{Engine, Error as EngineError};
-use logmill_model::QueuePoll;
-use logmill_sqs::{Api, Caller, Error, Kind, Signature};
+use logmill_model::Protocol;
+use logmill_service::{Fault, MemoryPermit, Owner, limits, random_token};
+use logmill_sqs::{Api, Client, Error, Kind, Signature};
 
 use super::body::{receive, receive_signed};
-use super::client::{Client, Visitor};
+use super::client::Visitor;
 use super::guard::FORWARDED_HOST;
-use crate::access::Access;
-use crate::memory_budget::MemoryPermit;
-use crate::{limits, metrics, token};
 
 const PATH: &str = "/sqs";
 const JSON: &str = "application/x-amz-json-1.0";
@@ -48,7 +45,7 @@ async fn answer(
         return old_protocol();
     };
     let operation = operation.to_owned();
-    let answered = handle(&api, &visitor, &operation, request).await;
+    let answered = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
     let mut response = match answered {
         Ok(body) => (StatusCode::OK, Bytes::from_owner(body)).into_response(),
         Err(Refused::Error(error)) => refuse(&error),
@@ -56,7 +53,7 @@ async fn answer(
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-    if let Ok(id) = token::random().map(|it| it[..32].to_owned())
+    if let Ok(id) = random_token().map(|it| it[..32].to_owned())
         && let Ok(id) = HeaderValue::from_str(&id)
     {
         headers.insert(REQUEST_ID, id);
@@ -77,8 +74,8 @@ impl From<Error> for Refused {
     }
 }
 
-impl From<EngineError> for Refused {
-    fn from(error: EngineError) -> Self {
+impl From<Fault> for Refused {
+    fn from(error: Fault) -> Self {
         Self::Error(error.into())
     }
 }
@@ -107,67 +104,36 @@ async fn handle(
     operation: &str,
     request: Request,
 ) -> Result<Held, Refused> {
-    let engines = visitor.process.engines();
-    let first = engines.first().cloned();
-    let engine = first.ok_or_else(|| Error::new(Kind::Unavailable, "no log is here; try again"))?;
+    let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
+        return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
+    };
     let (head, body) = request.into_parts();
-    let signature = Signature::read(&head.headers, engine.now())?;
-    // Before the body, so that only those with a key can send a large one.
-    let key = signature.as_ref().map(|it| key_of(&engine, it)).transpose()?;
+    let signature = Signature::read(&head.headers, shard.now())?;
     let max = limits::SQS_REQUEST_BYTES_MAX;
-    let (client, (body, _memory)) = match signature.as_ref().zip(key) {
-        Some((signature, (access, secret))) => {
+    let (caller, (body, _memory)) = match &signature {
+        Some(signature) => {
+            // Before the body, so that only clients with a key can send a large one.
+            let key = visitor.peer.access_key(&shard, &signature.access_key)?;
             let verify = |body: &[u8]| {
-                signature.check(&secret, &head, body)?;
-                Ok::<_, Refused>(visitor.admit(access)?)
+                key.verify(|secret| signature.check(secret, &head, body).map_err(Refused::from))
             };
             receive_signed(body, max, visitor, verify).await?
         }
-        None => {
-            (visitor.sign_in(&head.headers).await?, receive(body, max, visitor.memory()).await?)
-        }
+        None => (
+            visitor.sign_in(&head.headers).await?,
+            receive(body, max, &visitor.peer.requests).await?,
+        ),
     };
-    if operation == "ReceiveMessage" {
-        // Leases nothing while the response would not fit. A long poll holds no memory.
-        client.answers().permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
-    }
-    let region = signature.map_or_else(|| REGION.to_owned(), |it| it.region);
-    let access = client.access.clone();
-    let caller = Caller {
-        engines,
-        allows: Arc::new(move |right, topic| access.allows(right, topic)),
-        url: url_of(&client, &head.headers),
-        region,
-    };
-    let json = tokio::select! {
-        json = api.answer(&caller, operation, &body) => json?,
-        // Those that wait for messages.
-        () = visitor.process.ending(), if operation == "ReceiveMessage" => {
-            return Err(EngineError::ShuttingDown.into());
-        }
-    };
-    engine.confirm().await?;
-    let mut memory = client.answers().permit();
+    let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
+    let client = Client { caller, url: url_of(visitor, &head.headers), region };
+    let json = api.answer(&client, operation, &body).await?;
+    let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
-    metrics::sent(0, json.len());
     Ok(Held { json, _memory: memory })
 }
 
-/// The rights that belong to the key of a signature, and what signs with it.
-fn key_of(
-    engine: &Engine,
-    signature: &Signature,
-) -> Result<(Access, logmill_model::Secret), Refused> {
-    let found = engine.access_key(&signature.access_key)?;
-    let (grant, secret) = found.ok_or_else(|| {
-        let text = "unknown or revoked access key; `logmill token create NAME --aws` creates one";
-        Error::new(Kind::NoKey, text)
-    })?;
-    Ok((Access::Granted(grant), secret))
-}
-
 /// Where the client reaches this API.
-fn url_of(client: &Client, headers: &HeaderMap) -> String {
+fn url_of(client: &Visitor, headers: &HeaderMap) -> String {
     let text = |name| headers.get(name).and_then(|it| it.to_str().ok());
     let forwarded = text(FORWARDED_HOST).filter(|_| client.is_behind_proxy());
     let host = forwarded.or_else(|| text(HOST)).unwrap_or("localhost");

@@ -7,17 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use logmill_engine::{Engine, Polled, Produce};
 use logmill_model::{
-    Answer, DeadLetter, DeadLettersMarked, DeploymentName, Idempotency, LeaseId, QueuePoll,
-    RecordBatch, Right, Timestamp, TopicName,
+    Answer, DeadLetter, DeadLettersMarked, DeploymentName, Idempotency, QueuePoll, Right, Timestamp,
 };
+use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
 use serde::{Deserialize, Serialize};
 
-use super::queues::Counts;
-use crate::api::Caller;
+use crate::api::Client;
 use crate::messages::as_uuid;
-use crate::settings::{Queue, name_of};
+use crate::settings::Queue;
 use crate::{Error, Kind};
 
 /// How many ended tasks are remembered.
@@ -91,26 +89,30 @@ struct Shown {
     started_timestamp: u64,
 }
 
-pub(crate) fn start(
+pub(crate) async fn start(
     moves: &Arc<Moves>,
-    caller: &Caller,
+    client: &Client,
     request: Request,
 ) -> Result<Started, Error> {
-    let (engine, queue) = source(caller, &request.source_arn)?;
+    let (handle, queue) = source(client, &request.source_arn)?;
     let target = match &request.destination_arn {
         Some(arn) => {
-            let (_, target) = caller.queue(arn, Right::Produce)?;
-            Some(target.topic()?.clone())
+            let (_, target) = client.queue(arn, Right::Produce)?;
+            Some(client.caller.writer(target.topic()?)?)
         }
         None => {
             let topic = queue.topic()?;
-            let sources: Vec<Queue> = caller.queues().into_iter().map(|(_, it)| it).collect();
+            let sources = client.caller.queues();
             let mut sources = sources.iter().filter(|it| it.settings.dlq == *topic).peekable();
             if sources.peek().is_none() {
                 let todo = "it gets the dead letters of no queue; name a DestinationArn";
                 return Err(Error::parameter("SourceArn", &request.source_arn, todo));
             }
-            sources.try_for_each(|it| caller.require(Right::Produce, &it.settings.on))?;
+            sources.try_for_each(|source| {
+                client
+                    .caller
+                    .authorize("dlq.redrive", &Permission::Queue(Right::Produce, &source.name))
+            })?;
             None
         }
     };
@@ -119,7 +121,7 @@ pub(crate) fn start(
         let todo = format!("use 1 to {RATE_MAX}");
         return Err(Error::parameter("MaxNumberOfMessagesPerSecond", rate, &todo));
     }
-    let started = engine.now();
+    let started = client.now();
     let seed = format!("{}/{}", queue.name, started.0);
     let task = Arc::new(Task {
         handle: as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref()),
@@ -128,52 +130,48 @@ pub(crate) fn start(
         target_arn: request.destination_arn,
         per_second: rate,
         started,
-        total: Counts::of(&engine.describe_deployment(&queue.name)?).visible,
+        total: handle.stats().await?.available,
         moved: AtomicU64::new(0),
         is_canceled: AtomicBool::new(false),
         end: Mutex::default(),
     });
     moves.add(Arc::clone(&task))?;
-    let (engine, task_handle) = (engine.clone(), task.handle.clone());
+    let task_handle = task.handle.clone();
     tokio::spawn(async move {
-        let end = task.run(&engine, target).await.map_err(|error| error.text);
+        let end = task.run(&handle, target).await.map_err(|error| error.text);
         *task.end.lock().unwrap_or_else(PoisonError::into_inner) = Some(end);
     });
     Ok(Started { task_handle })
 }
 
-pub(crate) fn list(moves: &Moves, caller: &Caller, request: Request) -> Result<Tasks, Error> {
-    let (_, queue) = source(caller, &request.source_arn)?;
+pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
+    let (_, queue) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
     let tasks = moves.0.lock().unwrap_or_else(PoisonError::into_inner);
     let tasks = tasks.iter().rev().filter(|it| it.source == queue.name).take(max);
     Ok(Tasks { results: tasks.map(|it| it.show()).collect() })
 }
 
-pub(crate) fn cancel(moves: &Moves, caller: &Caller, request: Request) -> Result<Canceled, Error> {
+pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result<Canceled, Error> {
     let tasks = moves.0.lock().unwrap_or_else(PoisonError::into_inner);
     let running = tasks.iter().find(|it| it.handle == request.task_handle && it.end().is_none());
     let Some(task) = running else {
         let text = "no such task is running; ListMessageMoveTasks lists them";
         return Err(Error::new(Kind::NoTask, text));
     };
-    source(caller, &task.source_arn)?;
+    source(client, &task.source_arn)?;
     task.is_canceled.store(true, Ordering::Relaxed);
     let approximate_number_of_messages_moved = task.moved.load(Ordering::Relaxed);
     Ok(Canceled { approximate_number_of_messages_moved })
 }
 
-fn source<'a>(caller: &'a Caller, arn: &str) -> Result<(&'a Engine, Queue), Error> {
+fn source(client: &Client, arn: &str) -> Result<(Handle, Queue), Error> {
     if arn.is_empty() {
         return Err(Error::new(Kind::NoParameter, "the request needs a SourceArn"));
     }
-    match caller.find(name_of(arn)?) {
-        Ok((engine, queue)) => {
-            caller.require(Right::Consume, &queue.settings.on)?;
-            Ok((engine, queue))
-        }
+    match client.queue(arn, Right::Consume) {
         Err(Error { kind: Kind::NoQueue, text }) => Err(Error::new(Kind::NoTask, text)),
-        Err(error) => Err(error),
+        found => found,
     }
 }
 
@@ -225,23 +223,22 @@ impl Task {
     }
 
     /// Moves messages until the queue has none.
-    async fn run(&self, engine: &Engine, target: Option<TopicName>) -> Result<(), Error> {
+    async fn run(&self, source: &Handle, target: Option<TopicWriter>) -> Result<(), Error> {
         let max = self.per_second.unwrap_or(RATE_MAX).min(u64::from(QueuePoll::RECORDS_MAX));
         while !self.is_canceled.load(Ordering::Relaxed) {
             let max = u32::try_from(max).unwrap_or(1);
-            let poll = QueuePoll { max, ..QueuePoll::new(self.source.clone()) };
-            let polled = engine.poll_queue(poll).await?;
+            let polled = source.receive(max, 0, None).await?;
             let count = polled.records.len() as u64;
             if count == 0 {
                 return Ok(());
             }
             let moved = match &target {
-                Some(topic) => send(engine, topic, &polled).await,
-                None => redrive(engine, &polled).await,
+                Some(writer) => send(writer, &polled).await,
+                None => redrive(source, &polled).await,
             };
             let answer = if moved.is_ok() { Answer::Ack } else { Answer::Release };
             let answers = polled.records.iter().map(|(id, _)| (*id, answer.clone()));
-            self.answer(engine, answers.collect()).await?;
+            source.settle(answers.collect()).await?;
             moved?;
             self.moved.fetch_add(count, Ordering::Relaxed);
             if let Some(rate) = self.per_second {
@@ -254,16 +251,10 @@ impl Task {
         }
         Ok(())
     }
-
-    async fn answer(&self, engine: &Engine, answers: Vec<(LeaseId, Answer)>) -> Result<(), Error> {
-        let poll = QueuePoll { answers, max: 0, ..QueuePoll::new(self.source.clone()) };
-        engine.poll_queue(poll).await?;
-        Ok(())
-    }
 }
 
 /// Sends dead letters back to the deployments that they came from.
-async fn redrive(engine: &Engine, polled: &Polled) -> Result<(), Error> {
+async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
     let mut left: Vec<_> = polled.records.iter().map(|(_, it)| it).collect();
     while let Some(first) = left.first() {
         let failed = |why: &str| {
@@ -276,7 +267,7 @@ async fn redrive(engine: &Engine, polled: &Polled) -> Result<(), Error> {
             left.into_iter().partition(|it| of(&it.record).as_ref() == Some(&deployment));
         let offsets: Vec<_> = same.iter().map(|it| it.offset).collect();
         let name: DeploymentName = deployment.parse()?;
-        let marked = engine.redrive(&name, polled.partition, &offsets, false).await?;
+        let marked = source.redrive(name, polled.partition, offsets).await?;
         let DeadLettersMarked { skipped, no_room, busy, .. } = marked;
         if let Some(left) = skipped.into_iter().chain(no_room).chain(busy).next() {
             return Err(Error::new(Kind::Internal, left.why));
@@ -287,20 +278,16 @@ async fn redrive(engine: &Engine, polled: &Polled) -> Result<(), Error> {
 }
 
 /// Sends messages to another queue, as they were before they failed.
-async fn send(engine: &Engine, topic: &TopicName, polled: &Polled) -> Result<(), Error> {
+async fn send(writer: &TopicWriter, polled: &Polled) -> Result<(), Error> {
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The other queue may have had the message before it failed: it is no duplicate.
-        record.headers.retain(|it| !it.is_control(Idempotency::HEADER));
+        record.headers.retain(|header| {
+            !header.is_control(Idempotency::HEADER) && header.check_produced().is_ok()
+        });
         record
     };
     let records: Vec<_> = polled.records.iter().map(|(_, it)| original(&it.record)).collect();
-    let partitions = engine.partition_count(topic).await?;
-    for record in records {
-        let partition =
-            record.key.as_ref().map_or(0, |key| logmill_model::partition_of_key(key, partitions));
-        let batch = RecordBatch::of([&record])?;
-        engine.produce_all(topic, vec![Produce::new(partition, batch)]).await?.await?;
-    }
+    writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
     Ok(())
 }

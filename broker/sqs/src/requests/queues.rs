@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_engine::{Engine, Error as EngineError, Principal};
 use logmill_model::{
-    Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName, ModuleDigest,
-    PolicyChange, ResetRequest, Right, StartPosition, TopicName, TopicPolicy, World,
+    Backoff, BuiltIn, DeployRequest, DeploymentName, ModuleDigest, PolicyChange, Right, TopicName,
+    TopicPolicy, World,
 };
+use logmill_service::{ErrorCode, Fault, Queue as Handle, ops};
 use serde::{Deserialize, Serialize};
 
-use super::{OfQueue, delay};
-use crate::api::Caller;
+use super::OfQueue;
+use crate::api::Client;
 use crate::settings::{Attributes, Queue, REDRIVE, RETENTION, arn, is_fifo, name_of, order_of};
 use crate::{Error, Kind};
 
@@ -43,13 +43,12 @@ pub(crate) struct Address {
 }
 
 /// Creates a queue. One that exists stays as it is, if it has these attributes.
-pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, Error> {
+pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: asked, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
-    caller.require(Right::Admin, [&topic])?;
-    let address = Address { queue_url: caller.url_of(&name) };
-    match caller.find(name.clone()) {
+    let address = Address { queue_url: client.url_of(&name) };
+    match client.find(name.clone(), None) {
         Ok((_, queue)) => return check_same(&queue, &asked).map(|()| address),
         Err(Error { kind: Kind::NoQueue, .. }) => {}
         Err(error) => return Err(error),
@@ -64,13 +63,17 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
     }
     attributes.set_tags(tags)?;
     // Bad attributes are refused before there is a topic.
-    caller.require(Right::Produce, &request_of(caller, &name, &attributes)?.dlq)?;
-    let engine = caller.engine_for(&topic)?;
-    match engine.create_topic(&topic, 1, attributes.policy(&name)).await {
+    request_of(client, &name, &attributes)?;
+    let caller = &client.caller;
+    let policy = attributes.policy(&name);
+    match caller
+        .call(ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None })
+        .await
+    {
         Ok(_) => attributes.own_topic(),
         // Its records are the first messages.
-        Err(EngineError::TopicExists(_)) => {
-            let policy = engine.topic(&topic)?.policy;
+        Err(fault) if fault.code == ErrorCode::TopicExists => {
+            let policy = client.caller.topic(&topic)?.policy;
             if asked.contains_key(RETENTION) {
                 check_retention(&topic, &policy, &attributes.policy(&name))?;
             }
@@ -84,11 +87,13 @@ pub(crate) async fn create(caller: &Caller, request: Named) -> Result<Address, E
         Err(error) => return Err(error.into()),
     }
     let on = Some(vec![topic.clone()]);
-    let request = DeployRequest { on, ..request_of(caller, &name, &attributes)? };
-    if let Err(error) = engine.deploy(&Principal::Operator, request).await {
-        if attributes.has_own_topic() {
-            // Else, a later queue of this name would begin with what is left in it.
-            let _ = engine.delete_topic(&topic).await;
+    let request = DeployRequest { on, ..request_of(client, &name, &attributes)? };
+    if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
+        // Otherwise a later queue of this name would not own the topic.
+        if attributes.has_own_topic()
+            && let Err(fault) = caller.call(ops::TopicDelete { topic }).await
+        {
+            tracing::warn!(%name, error = fault.text, "can't delete the topic of a rejected queue");
         }
         return Err(error.into());
     }
@@ -134,12 +139,12 @@ fn check_same(queue: &Queue, asked: &BTreeMap<String, String>) -> Result<(), Err
 
 /// The deployment of a queue with these attributes.
 fn request_of(
-    caller: &Caller,
+    client: &Client,
     name: &DeploymentName,
     attributes: &Attributes,
 ) -> Result<DeployRequest, Error> {
     let dlq = match attributes.redrive_policy() {
-        Some(policy) => dead_letter_topic(caller, name, &policy.target)?,
+        Some(policy) => dead_letter_topic(client, name, &policy.target)?,
         None => name.dead_letter_topic(),
     };
     Ok(DeployRequest {
@@ -156,15 +161,15 @@ fn request_of(
 
 /// The topic of the queue that gets the dead letters of another.
 fn dead_letter_topic(
-    caller: &Caller,
+    client: &Client,
     source: &DeploymentName,
     target: &str,
 ) -> Result<TopicName, Error> {
     let bad = |why: &str| {
         Error::new(Kind::BadParameter, format!("bad deadLetterTargetArn {target}: {why}"))
     };
-    let (_, queue) = caller
-        .find(name_of(target)?)
+    let (_, queue) = client
+        .find(name_of(target)?, None)
         .map_err(|_| bad("there is no such queue; create it first"))?;
     if queue.name == *source {
         return Err(bad("a queue can't get its own dead letters"));
@@ -177,31 +182,23 @@ fn dead_letter_topic(
     if !queue.attributes.allows_dead_letters_of(source) {
         return Err(bad("its RedriveAllowPolicy does not allow this queue"));
     }
-    let topic = queue.topic()?;
-    caller.require(Right::Produce, [topic])?;
-    Ok(topic.clone())
+    Ok(queue.topic()?.clone())
 }
 
 /// Applies the attributes of an existing queue. Settings from `logmill queue create` stay, unless the
 /// request `sets_redrive` policy.
-pub(super) async fn deploy(
-    caller: &Caller,
-    engine: &Engine,
-    queue: Queue,
-    sets_redrive: bool,
-) -> Result<(), Error> {
-    let mut request = request_of(caller, &queue.name, &queue.attributes)?;
+pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
+    let mut request = request_of(client, &queue.name, &queue.attributes)?;
     (request.backoff, request.order) = (None, None);
     if !sets_redrive {
         (request.max_attempts, request.dlq) = (None, None);
     }
-    caller.require(Right::Produce, request.dlq.iter().filter(|dlq| **dlq != queue.settings.dlq))?;
-    engine.deploy(&Principal::Operator, request).await?;
+    client.caller.call(ops::ModuleDeploy(request.into())).await?;
     Ok(())
 }
 
-pub(crate) async fn set_attributes(caller: &Caller, request: OfQueue) -> Result<(), Error> {
-    let (engine, mut queue) = caller.queue(&request.queue_url, Right::Admin)?;
+pub(crate) async fn set_attributes(client: &Client, request: OfQueue) -> Result<(), Error> {
+    let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
             let text = "a queue can't become a FIFO queue, or stop to be one; create another";
@@ -212,35 +209,44 @@ pub(crate) async fn set_attributes(caller: &Caller, request: OfQueue) -> Result<
     let (topic, policy) = (queue.topic()?.clone(), queue.attributes.policy(&queue.name));
     let sets_retention = request.attributes.contains_key(RETENTION);
     if sets_retention && !queue.attributes.has_own_topic() {
-        check_retention(&topic, &engine.topic(&topic)?.policy, &policy)?;
+        check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
     }
     // First, since it may be refused.
-    deploy(caller, engine, queue, request.attributes.contains_key(REDRIVE)).await?;
+    deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
     if sets_retention {
         let retention_time_ms = policy.as_change().retention_time_ms;
-        engine
-            .alter_topic(&topic, &PolicyChange { retention_time_ms, ..PolicyChange::default() })
-            .await?;
+        let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+        // The protocol has no way to confirm.
+        let alter = ops::TopicAlter {
+            topic,
+            change,
+            partitions: None,
+            accepts_moved_keys: false,
+            confirmed: true,
+        };
+        client.caller.call(alter).await?;
     }
     Ok(())
 }
 
 /// Deletes a queue, and the topics that were created with it unless others use them.
-pub(crate) async fn delete(caller: &Caller, request: OfQueue) -> Result<(), Error> {
-    let (engine, queue) = caller.queue(&request.queue_url, Right::Admin)?;
-    engine.delete_deployment(&queue.name).await?;
+pub(crate) async fn delete(client: &Client, request: OfQueue) -> Result<(), Error> {
+    let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let caller = &client.caller;
+    caller.call(ops::ModuleDelete { name: queue.name.clone() }).await?;
     if !queue.attributes.has_own_topic() {
         return Ok(());
     }
     let dlq = queue.name.dead_letter_topic();
-    let is_empty = |topic: &TopicName| {
-        engine.topic(topic).is_ok_and(|it| it.partitions.iter().all(|it| it.end.0 == 0))
-    };
-    let is_own = queue.settings.dlq == dlq && (caller.allows)(Right::Admin, &dlq);
-    let own_dlq = (is_own && is_empty(&dlq)).then_some(&dlq);
-    for topic in own_dlq.into_iter().chain([queue.topic()?]) {
-        match engine.delete_topic(topic).await {
-            Ok(()) | Err(EngineError::TopicInUse { .. } | EngineError::UnknownTopic(_)) => {}
+    let is_unused = queue.settings.dlq == dlq
+        && caller.principal().allows(Right::Admin, &dlq)
+        && caller
+            .call(ops::TopicDescribe { topic: dlq.clone() })
+            .await
+            .is_ok_and(|topic| topic.partitions.iter().all(|partition| partition.end.0 == 0));
+    for topic in is_unused.then_some(dlq).into_iter().chain([queue.topic()?.clone()]) {
+        match caller.call(ops::TopicDelete { topic }).await {
+            Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -248,25 +254,14 @@ pub(crate) async fn delete(caller: &Caller, request: OfQueue) -> Result<(), Erro
 }
 
 /// Skips all messages, also those that clients have.
-pub(crate) async fn purge(caller: &Caller, request: OfQueue) -> Result<(), Error> {
-    let (engine, queue) = caller.queue(&request.queue_url, Right::Admin)?;
-    // Delayed records belong to the topic, so other readers would lose them too.
-    let topic = queue.topic()?;
-    let deployments = engine.describe_deployments();
-    if !deployments.iter().any(|other| other.name != queue.name && other.sources.contains(topic)) {
-        delay::cancel_all(engine, topic).await?;
-    }
-    let (topic, partition, forget_claims, forget_state, confirmed) = Default::default();
-    let (name, to) = (queue.name, StartPosition::Latest);
-    engine
-        .reset(ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed })
-        .await?;
-    Ok(())
+pub(crate) async fn purge(client: &Client, request: OfQueue) -> Result<(), Error> {
+    let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
+    Ok(client.caller.call(ops::QueuePurge { name: queue.name }).await?)
 }
 
-pub(crate) fn url(caller: &Caller, request: Named) -> Result<Address, Error> {
-    let (_, queue) = caller.find(parse_name(&request.queue_name)?)?;
-    Ok(Address { queue_url: caller.url_of(&queue.name) })
+pub(crate) fn url(client: &Client, request: Named) -> Result<Address, Error> {
+    let (_, queue) = client.find(parse_name(&request.queue_name)?, None)?;
+    Ok(Address { queue_url: client.url_of(&queue.name) })
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -282,26 +277,22 @@ impl List {
     /// The names of a page, and the last of them if there are more.
     fn page(
         &self,
-        caller: &Caller,
-        wants: impl Fn(&Queue) -> bool,
+        client: &Client,
+        wants: impl Fn(&Handle) -> bool,
     ) -> (Vec<String>, Option<String>) {
-        let sees = |queue: &Queue| {
-            let mut topics = queue.settings.on.iter();
-            topics.any(|topic| Right::ALL.into_iter().any(|right| (caller.allows)(right, topic)))
-        };
-        let queues = caller.queues().into_iter().map(|(_, queue)| queue);
+        let queues = client.caller.queues().into_iter();
         let mut found: Vec<DeploymentName> = queues
             .filter(|it| {
                 self.next_token.as_ref().is_none_or(|last| it.name.as_str() > last.as_str())
             })
-            .filter(|it| sees(it) && wants(it))
+            .filter(wants)
             .map(|it| it.name)
             .collect();
         let max = self.max_results.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
         let has_more = found.len() > max;
         found.truncate(max);
         let next = found.last().filter(|_| has_more && self.max_results.is_some());
-        (found.iter().map(|name| caller.url_of(name)).collect(), next.map(ToString::to_string))
+        (found.iter().map(|name| client.url_of(name)).collect(), next.map(ToString::to_string))
     }
 }
 
@@ -313,10 +304,10 @@ pub(crate) struct Listed {
     next_token: Option<String>,
 }
 
-pub(crate) fn list(caller: &Caller, request: List) -> Result<Listed, Error> {
+pub(crate) fn list(client: &Client, request: List) -> Result<Listed, Error> {
     let prefix = &request.queue_name_prefix;
     let (queue_urls, next_token) =
-        request.page(caller, |it| it.name.as_str().starts_with(prefix.as_str()));
+        request.page(client, |it| it.name.as_str().starts_with(prefix.as_str()));
     Ok(Listed { queue_urls, next_token })
 }
 
@@ -330,10 +321,10 @@ pub(crate) struct Sources {
 }
 
 /// The queues whose dead letters a queue gets.
-pub(crate) fn list_sources(caller: &Caller, request: List) -> Result<Sources, Error> {
-    let (_, target) = caller.queue(&request.queue_url, Right::Consume)?;
+pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
+    let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
-    let (queue_urls, next_token) = request.page(caller, |it| it.settings.dlq == *topic);
+    let (queue_urls, next_token) = request.page(client, |it| it.settings.dlq == *topic);
     Ok(Sources { queue_urls, next_token })
 }
 
@@ -343,22 +334,21 @@ pub(crate) struct Shown {
     attributes: BTreeMap<String, String>,
 }
 
-pub(crate) fn attributes(caller: &Caller, request: OfQueue) -> Result<Shown, Error> {
-    let (engine, queue) = caller.queue(&request.queue_url, Right::Consume)?;
+pub(crate) async fn attributes(client: &Client, request: OfQueue) -> Result<Shown, Error> {
+    let (handle, queue) = client.queue(&request.queue_url, Right::Consume)?;
     let wanted: BTreeSet<&str> = request.attribute_names.iter().map(String::as_str).collect();
     let mut attributes = queue.attributes.shown(&queue.name);
     if wanted.contains("All") || READ_ONLY.iter().any(|name| wanted.contains(name)) {
-        let counts = Counts::of(&engine.describe_deployment(&queue.name)?);
-        let created_ts = engine.topic(queue.topic()?)?.created_ts;
-        let changed_ts =
-            engine.versions(&queue.name)?.first().map_or(created_ts, |it| it.created_ts);
+        let stats = handle.stats().await?;
+        let topic =
+            client.caller.call(ops::TopicDescribe { topic: queue.topic()?.clone() }).await?;
         let values = [
-            counts.visible.to_string(),
-            counts.leased.to_string(),
-            delay::count(engine, queue.topic()?).to_string(),
-            (created_ts.0 / 1000).to_string(),
-            (changed_ts.0 / 1000).to_string(),
-            arn(&caller.region, queue.name.as_str()),
+            stats.available.to_string(),
+            stats.leased.to_string(),
+            stats.delayed.to_string(),
+            (topic.created_ts.0 / 1000).to_string(),
+            (stats.modified_ts.0 / 1000).to_string(),
+            arn(&client.region, queue.name.as_str()),
         ];
         attributes.extend(READ_ONLY.map(str::to_owned).into_iter().zip(values));
     }
@@ -366,19 +356,4 @@ pub(crate) fn attributes(caller: &Caller, request: OfQueue) -> Result<Shown, Err
         attributes.retain(|name, _| wanted.contains(name.as_str()));
     }
     Ok(Shown { attributes })
-}
-
-/// How many messages a queue has.
-pub(super) struct Counts {
-    pub(super) visible: u64,
-    /// Those that clients have.
-    leased: u64,
-}
-
-impl Counts {
-    pub(super) fn of(queue: &DeploymentDescription) -> Self {
-        let leased = queue.lanes.iter().map(|it| it.in_flight).sum();
-        let all: u64 = queue.lanes.iter().map(|it| it.lag).sum();
-        Self { visible: all.saturating_sub(leased), leased }
-    }
 }

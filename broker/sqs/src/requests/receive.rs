@@ -1,12 +1,11 @@
 //! `ReceiveMessage`.
 
-use logmill_model::{Answer, AnswerOutcome, DeploymentStatus, QueuePoll, Right};
+use logmill_model::{Answer, AnswerOutcome, Right};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::send::identity;
 use crate::Error;
-use crate::api::{Caller, json};
+use crate::api::{Client, json};
 use crate::attempts::{Attempt, Attempts};
 use crate::messages::{Message, MessageIds, Received, Wanted};
 
@@ -32,7 +31,7 @@ struct Messages {
 /// Returns the encoded response.
 pub(crate) async fn receive(
     attempts: &Mutex<Attempts>,
-    caller: &Caller,
+    client: &Client,
     request: Receive,
 ) -> Result<Vec<u8>, Error> {
     let Receive {
@@ -43,7 +42,7 @@ pub(crate) async fn receive(
         receive_request_attempt_id,
         wanted,
     } = request;
-    let (engine, queue) = caller.queue(&queue_url, Right::Consume)?;
+    let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
     let max = number("MaxNumberOfMessages", max_number_of_messages.unwrap_or(1), 1, 10)?;
     let default = |name| queue.attributes.number(name).cast_signed();
     let wait = wait_time_seconds.unwrap_or_else(|| default("ReceiveMessageWaitTimeSeconds"));
@@ -56,59 +55,44 @@ pub(crate) async fn receive(
         return Err(Error::parameter("ReceiveRequestAttemptId", id, "use 1 to 128 characters"));
     }
     let key = attempt_id.filter(|_| visibility > 0).map(|id| (queue.name.clone(), id));
-    if let Some(earlier) = key.as_ref().and_then(|key| attempts.lock().get(key, engine.now())) {
+    if let Some(earlier) = key.as_ref().and_then(|key| attempts.lock().get(key, client.now())) {
         let extend = |lease| (lease, Answer::Extend { lease_ms: visibility * 1000 });
         let answers = earlier.leases.into_iter().map(extend).collect();
-        let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue.name.clone()) };
-        if engine
-            .poll_queue(poll)
-            .await?
-            .outcomes
-            .iter()
-            .all(|outcome| *outcome == AnswerOutcome::Done)
-        {
+        if handle.settle(answers).await?.iter().all(|outcome| *outcome == AnswerOutcome::Done) {
             return Ok(earlier.response);
         }
     }
-    let is_paused = || {
-        let described = engine.describe_deployment(&queue.name);
-        described.is_ok_and(|it| it.state == DeploymentStatus::Paused)
-    };
     // SQS drops messages after MessageRetentionPeriod. On other topics, an operator must accept the loss.
-    if queue.attributes.has_own_topic() && engine.has_lost_lanes(&queue.name) && !is_paused() {
-        engine.resume_skipping_lost(&queue.name).await?;
+    if queue.attributes.has_own_topic() {
+        handle.skip_expired().await?;
     }
-    let poll = QueuePoll {
-        max: u32::try_from(max).unwrap_or(1),
-        wait_ms: wait * 1000,
-        lease_ms: (visibility > 0).then_some(visibility * 1000),
-        ..QueuePoll::new(queue.name.clone())
-    };
-    let polled = engine.poll_queue(poll).await?;
+    let lease_ms = (visibility > 0).then_some(visibility * 1000);
+    let polled = handle.receive(u32::try_from(max).unwrap_or(1), wait * 1000, lease_ms).await?;
     let received = Received {
         queue: &queue,
-        region: &caller.region,
+        region: &client.region,
         partition: polled.partition,
-        now: engine.now(),
-        ids: MessageIds { upgrade_ts: engine.upgrade_time() },
+        now: client.now(),
+        ids: MessageIds { upgrade_ts: handle.upgrade_time() },
     };
     let messages = polled.records.iter().map(|(lease, record)| {
-        received
-            .message(&polled.topic, (lease.to_string(), record), &wanted, |it| identity(engine, it))
+        received.message(&polled.topic, (lease.to_string(), record), &wanted, |topic| {
+            handle.topic_id(topic)
+        })
     });
     let response = json(&Messages { messages: messages.collect() })?;
     if let Some(key) = key.filter(|_| !polled.records.is_empty()) {
         let leases = polled.records.iter().map(|(lease, _)| *lease).collect();
         attempts
             .lock()
-            .insert(key, Attempt { received_ts: engine.now(), leases, response: response.clone() });
+            .insert(key, Attempt { received_ts: client.now(), leases, response: response.clone() });
     }
     if visibility == 0 && !polled.records.is_empty() {
         // Others may have them at once.
         let retry =
             Answer::Retry { after_ms: Some(0), reason: "its visibility timeout was 0".to_owned() };
         let answers = polled.records.iter().map(|(lease, _)| (*lease, retry.clone())).collect();
-        engine.poll_queue(QueuePoll { max: 0, answers, ..QueuePoll::new(queue.name) }).await?;
+        handle.settle(answers).await?;
     }
     Ok(response)
 }

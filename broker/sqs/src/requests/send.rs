@@ -1,14 +1,10 @@
 //! `SendMessage` and `SendMessageBatch`. All messages of a batch are one commit.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
-
-use logmill_engine::{Ack, Engine, Error as EngineError, Produce};
-use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{BatchBuilder, Offset, Record, Right, Timestamp, TopicName, partition_of_key};
+use logmill_model::{Record, Right};
+use logmill_service::{Batches, Queue as Handle};
 
 use super::batch::{self, Batch, Results};
-use crate::api::Caller;
+use crate::api::Client;
 use crate::messages::{MessageIds, NewMessage, Sent, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};
@@ -16,25 +12,22 @@ use crate::{Error, Kind};
 /// The messages of a batch may have as much as one.
 const BATCH_BYTES_MAX: usize = 1_048_576;
 
-/// Spreads the messages without a group.
-static NEXT: AtomicU32 = AtomicU32::new(0);
-
-pub(crate) async fn one(caller: &Caller, message: NewMessage) -> Result<Sent, Error> {
-    let (engine, queue) = caller.queue(&message.queue_url, Right::Produce)?;
+pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Error> {
+    let (handle, queue) = client.queue(&message.queue_url, Right::Produce)?;
     let delay = delay_of(&queue, &message)?;
-    let new = message.into_record(&queue, engine.now())?;
+    let new = message.into_record(&queue, client.now())?;
     if delay > 0 {
-        return super::delay::delay(engine, &queue, new, delay).await;
+        return super::delay::delay(client, &queue, new, delay).await;
     }
-    let mut sent = produce(engine, &queue, vec![new]).await?;
+    let mut sent = produce(client, &handle, &queue, vec![new]).await?;
     sent.pop().ok_or_else(|| Error::new(Kind::Internal, "the message has no answer; send it again"))
 }
 
 pub(crate) async fn batch(
-    caller: &Caller,
+    client: &Client,
     Batch { queue_url, entries }: Batch<NewMessage>,
 ) -> Result<Results<Sent>, Error> {
-    let (engine, queue) = caller.queue(&queue_url, Right::Produce)?;
+    let (handle, queue) = client.queue(&queue_url, Right::Produce)?;
     batch::check(entries.iter().map(|it| it.id.as_str()))?;
     if entries.iter().map(|it| it.message_body.len()).sum::<usize>() > BATCH_BYTES_MAX {
         let text = format!("the batch is too large; its messages may have {BATCH_BYTES_MAX} bytes");
@@ -43,7 +36,7 @@ pub(crate) async fn batch(
     let (mut results, mut messages, mut later) = (Results::new(), Vec::new(), Vec::new());
     for entry in entries {
         let (id, delay) = (entry.id.clone(), delay_of(&queue, &entry));
-        match delay.and_then(|it| Ok((it, entry.into_record(&queue, engine.now())?))) {
+        match delay.and_then(|it| Ok((it, entry.into_record(&queue, client.now())?))) {
             Ok((0, new)) => messages.push(new),
             Ok(new) => later.push(new),
             Err(error) => results.add(id, Err(error)),
@@ -51,14 +44,14 @@ pub(crate) async fn batch(
     }
     let ids: Vec<String> = messages.iter().map(|(_, sent)| sent.id.clone()).collect();
     if !messages.is_empty() {
-        match produce(engine, &queue, messages).await {
+        match produce(client, &handle, &queue, messages).await {
             Ok(sent) => results.successful.extend(sent),
             Err(error) => ids.into_iter().for_each(|id| results.add(id, Err(error.clone()))),
         }
     }
     for (delay, new) in later {
         let id = new.1.id.clone();
-        results.add(id, super::delay::delay(engine, &queue, new, delay).await);
+        results.add(id, super::delay::delay(client, &queue, new, delay).await);
     }
     Ok(results)
 }
@@ -81,74 +74,22 @@ fn delay_of(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
 
 /// Appends messages in one commit, and completes the answers.
 async fn produce(
-    engine: &Engine,
+    client: &Client,
+    handle: &Handle,
     queue: &Queue,
     messages: Vec<(Record, Sent)>,
 ) -> Result<Vec<Sent>, Error> {
     let topic = queue.topic()?;
-    let partitions = engine.partition_count(topic).await?;
-    let spread = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
-    let mut by_partition: BTreeMap<u32, (BatchBuilder, Vec<Sent>)> = BTreeMap::new();
-    for (record, sent) in messages {
-        let partition = record.key.as_ref().map_or(spread, |key| partition_of_key(key, partitions));
-        let (batch, answers) = by_partition.entry(partition).or_default();
-        batch.push(&record)?;
-        answers.push(sent);
+    let writer = client.caller.writer(topic)?;
+    let (records, mut responses): (Vec<_>, Vec<_>) = messages.into_iter().unzip();
+    let published =
+        writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
+    let topic_id = handle.topic_id(topic.as_str());
+    let ids = MessageIds { upgrade_ts: handle.upgrade_time() };
+    for (sent, record) in responses.iter_mut().zip(published) {
+        sent.message_id =
+            ids.id(topic_id, record.partition, record.offset, writer.append_time(record).await?);
+        sent.sequence_number = queue.is_fifo().then(|| sequence_number(record.offset));
     }
-    let (mut batches, mut answers) = (Vec::new(), Vec::new());
-    for (partition, (batch, sent)) in by_partition {
-        let batch = batch.seal();
-        let records = batch.plain();
-        records.map_or(Ok(()), |records| records.check_produced(RECORD_BYTES_MAX))?;
-        batches.push(Produce::new(partition, batch));
-        answers.push((partition, sent));
-    }
-    let acks = engine.produce_all(topic, batches).await?.await?;
-    let identity = engine.topic_id(topic)?;
-    let ids = MessageIds { upgrade_ts: engine.upgrade_time() };
-    let mut all = Vec::new();
-    for (ack, (partition, mut sent)) in acks.iter().zip(answers) {
-        for (answer, (partition, offset)) in sent.iter_mut().zip(places(ack, partition)) {
-            let append_ts = match ack.duplicates.is_empty() {
-                true => Some(ack.append_ts),
-                false => append_time(engine, topic, partition, offset).await?,
-            };
-            answer.message_id = ids.id(identity, partition, offset, append_ts);
-            answer.sequence_number = queue.is_fifo().then(|| sequence_number(offset));
-        }
-        all.append(&mut sent);
-    }
-    Ok(all)
-}
-
-/// When a record was appended; None if retention has removed it.
-async fn append_time(
-    engine: &Engine,
-    topic: &TopicName,
-    partition: u32,
-    offset: Offset,
-) -> Result<Option<Timestamp>, Error> {
-    match engine.read_partition(topic, partition, offset, 1).await {
-        Err(EngineError::OffsetOutOfRange { .. }) => Ok(None),
-        chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
-    }
-}
-
-/// Where each record of a batch is. A duplicate is where the first one is.
-fn places(ack: &Ack, partition: u32) -> impl Iterator<Item = (u32, Offset)> + '_ {
-    let mut next = ack.base_offset;
-    (0..).map(move |index| match ack.duplicates.iter().find(|it| it.index == index) {
-        Some(first) => (first.partition, first.offset),
-        None => {
-            let offset = next;
-            next = Offset(next.0 + 1);
-            (partition, offset)
-        }
-    })
-}
-
-/// The identity of a topic; 0 if it no longer exists.
-pub(super) fn identity(engine: &Engine, topic: &str) -> u64 {
-    let topic = topic.parse::<TopicName>().ok();
-    topic.and_then(|topic| engine.topic_id(&topic).ok()).unwrap_or_default()
+    Ok(responses)
 }

@@ -1,12 +1,12 @@
 //! `DeleteMessage`, `ChangeMessageVisibility` and their batches: a client's answers for messages that it has.
 
-use logmill_engine::Engine;
-use logmill_model::{Answer, AnswerOutcome, LeaseId, QueuePoll, Right};
+use logmill_model::{Answer, AnswerOutcome, LeaseId, Right};
+use logmill_service::Queue as Handle;
 use serde::{Deserialize, Serialize};
 
 use super::batch::{self, Batch, Results};
 use super::receive::number;
-use crate::api::Caller;
+use crate::api::Client;
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
@@ -33,45 +33,45 @@ enum Verb {
     Change,
 }
 
-pub(crate) async fn delete(caller: &Caller, message: OfMessage) -> Result<(), Error> {
-    one(caller, message, Verb::Delete).await
+pub(crate) async fn delete(client: &Client, message: OfMessage) -> Result<(), Error> {
+    one(client, message, Verb::Delete).await
 }
 
-pub(crate) async fn change(caller: &Caller, message: OfMessage) -> Result<(), Error> {
-    one(caller, message, Verb::Change).await
+pub(crate) async fn change(client: &Client, message: OfMessage) -> Result<(), Error> {
+    one(client, message, Verb::Change).await
 }
 
 pub(crate) async fn delete_batch(
-    caller: &Caller,
+    client: &Client,
     batch: Batch<OfMessage>,
 ) -> Result<Results<Settled>, Error> {
-    all(caller, batch, Verb::Delete).await
+    all(client, batch, Verb::Delete).await
 }
 
 pub(crate) async fn change_batch(
-    caller: &Caller,
+    client: &Client,
     batch: Batch<OfMessage>,
 ) -> Result<Results<Settled>, Error> {
-    all(caller, batch, Verb::Change).await
+    all(client, batch, Verb::Change).await
 }
 
-async fn one(caller: &Caller, message: OfMessage, verb: Verb) -> Result<(), Error> {
-    let (engine, queue) = caller.queue(&message.queue_url, Right::Consume)?;
-    let answer = verb.answer(engine, &queue, &message)?;
-    let outcomes = settle(engine, &queue, vec![answer]).await?;
+async fn one(client: &Client, message: OfMessage, verb: Verb) -> Result<(), Error> {
+    let (handle, queue) = client.queue(&message.queue_url, Right::Consume)?;
+    let answer = verb.answer(&handle, &message)?;
+    let outcomes = handle.settle(vec![answer]).await?;
     outcomes.into_iter().try_for_each(|outcome| verb.result(&queue, outcome))
 }
 
 async fn all(
-    caller: &Caller,
+    client: &Client,
     Batch { queue_url, entries }: Batch<OfMessage>,
     verb: Verb,
 ) -> Result<Results<Settled>, Error> {
-    let (engine, queue) = caller.queue(&queue_url, Right::Consume)?;
+    let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
     batch::check(entries.iter().map(|it| it.id.as_str()))?;
     let (mut results, mut ids, mut answers) = (Results::new(), Vec::new(), Vec::new());
     for entry in entries {
-        match verb.answer(engine, &queue, &entry) {
+        match verb.answer(&handle, &entry) {
             Ok(answer) => {
                 ids.push(entry.id);
                 answers.push(answer);
@@ -80,7 +80,7 @@ async fn all(
         }
     }
     if !answers.is_empty() {
-        for (id, outcome) in ids.into_iter().zip(settle(engine, &queue, answers).await?) {
+        for (id, outcome) in ids.into_iter().zip(handle.settle(answers).await?) {
             let result = verb.result(&queue, outcome).map(|()| Settled { id: id.clone() });
             results.add(id, result);
         }
@@ -88,24 +88,10 @@ async fn all(
     Ok(results)
 }
 
-async fn settle(
-    engine: &Engine,
-    queue: &Queue,
-    answers: Vec<(LeaseId, Answer)>,
-) -> Result<Vec<AnswerOutcome>, Error> {
-    let poll = QueuePoll { max: 0, answers, ..QueuePoll::new(queue.name.clone()) };
-    Ok(engine.poll_queue(poll).await?.outcomes)
-}
-
 impl Verb {
-    fn answer(
-        self,
-        engine: &Engine,
-        queue: &Queue,
-        message: &OfMessage,
-    ) -> Result<(LeaseId, Answer), Error> {
+    fn answer(self, handle: &Handle, message: &OfMessage) -> Result<(LeaseId, Answer), Error> {
         let lease = message.receipt_handle.parse::<LeaseId>().ok();
-        let lease = lease.filter(|it| engine.has_issued(&queue.name, it)).ok_or_else(|| {
+        let lease = lease.filter(|lease| handle.has_issued(lease)).ok_or_else(|| {
             let text = "the receipt handle is none of this queue; use that of ReceiveMessage";
             Error::new(Kind::BadHandle, text)
         })?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{OfQueue, queues};
 use crate::Error;
-use crate::api::Caller;
+use crate::api::Client;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -15,20 +15,20 @@ pub(crate) struct Tags {
     tags: BTreeMap<String, String>,
 }
 
-pub(crate) fn list(caller: &Caller, request: OfQueue) -> Result<Tags, Error> {
-    let (_, queue) = caller.queue(&request.queue_url, Right::Consume)?;
+pub(crate) fn list(client: &Client, request: OfQueue) -> Result<Tags, Error> {
+    let (_, queue) = client.queue(&request.queue_url, Right::Consume)?;
     let tags = queue.attributes.tags().into_iter();
     Ok(Tags { tags: tags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect() })
 }
 
-pub(crate) async fn add(caller: &Caller, request: OfQueue) -> Result<(), Error> {
-    let (engine, mut queue) = caller.queue(&request.queue_url, Right::Admin)?;
+pub(crate) async fn add(client: &Client, request: OfQueue) -> Result<(), Error> {
+    let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     queue.attributes.set_tags(request.tags)?;
-    queues::deploy(caller, engine, queue, false).await
+    queues::deploy(client, queue, false).await
 }
 
-pub(crate) async fn remove(caller: &Caller, request: OfQueue) -> Result<(), Error> {
-    let (engine, mut queue) = caller.queue(&request.queue_url, Right::Admin)?;
+pub(crate) async fn remove(client: &Client, request: OfQueue) -> Result<(), Error> {
+    let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     queue.attributes.remove_tags(&request.tag_keys);
-    queues::deploy(caller, engine, queue, false).await
+    queues::deploy(client, queue, false).await
 }

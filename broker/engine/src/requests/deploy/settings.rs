@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use logmill_model::{
     Backoff, BuiltIn, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
     HttpGrants, Idempotency, LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant,
-    RecordConditions, Right, StartOffset, StartPosition, TopicName, Unrouted, World,
+    RecordConditions, StartOffset, StartPosition, TopicName, Unrouted, World,
 };
 use logmill_wasm::Module;
 
@@ -84,6 +84,7 @@ impl ResolvedSettings {
                 limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() }
             }
         }
+        principal.check_quotas(catalog, &request.name, limits.memory_bytes)?;
         let asked = match request.paused {
             true => DesiredState::Paused { reason: BY_HAND.to_owned() },
             false => DesiredState::Running,
@@ -154,8 +155,7 @@ fn approve_hosts(
     grants: &mut HttpGrants,
     active: Option<&DeploymentSettings>,
 ) -> Result<(), Error> {
-    let is_named_by_admin =
-        request.allow_http.is_some() && principal.allows_everywhere(Right::Admin);
+    let is_named_by_admin = request.allow_http.is_some() && principal.is_administrator();
     if is_named_by_admin || grants.hosts.is_empty() {
         grants.has_unapproved_hosts = false;
     } else if active.is_none_or(|active| HttpAccess::adds_hosts(grants, &active.http)) {

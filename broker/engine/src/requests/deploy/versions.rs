@@ -227,17 +227,21 @@ impl Engine {
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`].
     pub async fn set_limits(
         &self,
+        principal: &Principal,
         name: &DeploymentName,
         requested: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
         let (engine, name) = (self.clone(), name.clone());
+        let principal = principal.clone();
         let change = async move {
+            let _quota = engine.lock_quota(&principal).await;
             engine.try_limits(&name, requested).await?;
             let _control = engine.deployments().control.lock(&name).await;
             let plan = |catalog: &CatalogCopy| {
                 let (record, mut change) = (catalog.existing(&name)?, CatalogChange::default());
                 let limits = record.limits.changed(requested);
                 check_limits(&limits, record.world, &name, catalog)?;
+                principal.check_quotas(catalog, &name, limits.memory_bytes)?;
                 let is_changed = limits != record.limits;
                 if is_changed {
                     let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = requested;

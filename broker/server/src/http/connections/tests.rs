@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::admission::Admission;
+use logmill_service::admission::Admission;
 
 async fn ask(address: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -16,7 +16,7 @@ async fn ask(address: SocketAddr, path: &str) -> String {
 
 #[tokio::test]
 async fn only_monitors_are_served_before_the_log_is_open() {
-    let (_phase, phase) = watch::channel(crate::broker::Phase::Serving);
+    let (_phase, phase) = watch::channel(logmill_service::Phase::Serving);
     let server = super::super::HttpServer::open("127.0.0.1:0".parse().unwrap(), phase);
     let server = server.await.unwrap();
     assert!(ask(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));

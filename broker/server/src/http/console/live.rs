@@ -67,7 +67,7 @@ impl Follower {
         while self.first.is_none() {
             tokio::select! {
                 () = tokio::time::sleep(INTERVAL) => {}
-                () = self.endpoint.started().process.ending() => return None,
+                () = self.endpoint.started().service.ending() => return None,
             }
             let content = content(&self.next, &self.head).await?;
             self.first = (content != self.last).then_some(content);

@@ -11,14 +11,14 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::{Extension, Form};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use logmill_console::{Broker as Pages, Notice, Visitor as Person, sign_in_page};
-use logmill_engine::{SecretsKey, clock};
-use logmill_model::{SealedSecret, Secret, Timestamp};
+use logmill_model::{Protocol, SealedSecret, Secret, Timestamp};
+use logmill_service::{SecretsKey, clock};
 use logmill_wire::{ErrorCode, Fault};
 use serde::Deserialize;
 
 use super::broker::ConsoleBroker;
 use crate::config::ConsoleMode;
-use crate::http::client::{Client, Visitor};
+use crate::http::client::Visitor;
 use crate::http::{Endpoint, Failure, Started};
 
 const PURPOSE: &str = "console session";
@@ -34,6 +34,7 @@ pub(super) async fn require(
     next: Next,
 ) -> Response {
     let started = endpoint.started();
+    let visitor = visitor.speaking(Protocol::Console);
     let headers = request.headers();
     let token = token_of(&started.session_key, headers, clock::now());
     let client = match &token {
@@ -54,9 +55,10 @@ pub(super) async fn require(
         Err(_) => return Redirect::to("/sign-in").into_response(),
     };
     let person = Person {
-        name: client.access.name().to_owned(),
-        is_read_only: is_read_only(started, &client),
+        name: client.principal().name().to_owned(),
+        is_read_only: is_read_only(started, &visitor),
         has_session: token.is_some(),
+        is_administrator: client.principal().is_administrator(),
         notice: Notice::of(headers),
     };
     let has_notice = person.notice.is_some();
@@ -71,10 +73,10 @@ pub(super) async fn require(
 }
 
 /// Other machines may only look, unless the operator says otherwise.
-fn is_read_only(started: &Started, client: &Client) -> bool {
+fn is_read_only(started: &Started, visitor: &Visitor) -> bool {
     match started.console {
         Some(mode) => mode == ConsoleMode::ReadOnly,
-        None => !client.is_local(),
+        None => !visitor.is_local(),
     }
 }
 
@@ -102,6 +104,7 @@ pub(super) async fn sign_in(
     Form(SignIn { to, token }): Form<SignIn>,
 ) -> Result<Response, Failure> {
     let started = endpoint.started();
+    let visitor = visitor.speaking(Protocol::Console);
     let token = token.trim();
     let signed_in = match token {
         "" => None,

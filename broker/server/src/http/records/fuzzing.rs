@@ -2,14 +2,16 @@
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use logmill_engine::Produce;
-use logmill_model::Timestamp;
+use logmill_model::{RecordBatch, Timestamp};
 
-use super::produce::Batches;
+use super::produce::Decoded;
 
 /// Decodes a `POST /topics/T/records` for a topic with three partitions. Returns `None` if the
 /// request is invalid.
 #[must_use]
-pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<Produce>> {
-    Batches::of(head, body, Vec::new(), 3, Timestamp(1)).ok().map(|decoded| decoded.batches)
+pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<RecordBatch>> {
+    match Decoded::new(head, body, Vec::new(), 3, Timestamp(1)).ok()? {
+        Decoded::Records { batches, .. } => Some(batches.iter().cloned().collect()),
+        Decoded::Delayed { record, .. } => Some(vec![RecordBatch::of([&record]).ok()?]),
+    }
 }

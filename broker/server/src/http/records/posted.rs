@@ -15,7 +15,7 @@ use logmill_model::{
 
 use super::{cloud_events, number, parameters};
 use crate::http::Failure;
-use crate::limits::HTTP_RECORDS_BYTES_MAX;
+use logmill_service::limits::HTTP_RECORDS_BYTES_MAX;
 
 /// The name of the header that makes a record unique, in requests and records.
 pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;

@@ -7,20 +7,18 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::{Path, RawQuery};
 use axum::http::HeaderName;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, HeaderMap};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use logmill_model::{Offset, Record, RecordJson, Right, StartPosition, parse_duration};
+use logmill_service::{MemoryPermit, Permission, Scan};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::time::{Instant, timeout_at};
 
-use super::scan::Scan;
 use super::{number, parameters, topic_of};
 use crate::http::Failure;
-use crate::http::client::Client;
-use crate::limits::{HTTP_ANSWER_RECORDS, HTTP_WAIT_MAX};
-use crate::memory_budget::MemoryPermit;
-use crate::{fault, metrics};
+use crate::http::client::Visitor;
+use logmill_service::limits::{HTTP_ANSWER_RECORDS, HTTP_WAIT_MAX};
 
 const NEXT: HeaderName = HeaderName::from_static("logmill-next-offset");
 const END: HeaderName = HeaderName::from_static("logmill-end-offset");
@@ -64,15 +62,18 @@ impl Wanted {
 }
 
 pub(super) async fn read(
-    Extension(client): Extension<Client>,
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
     Path(topic): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, Failure> {
+    let caller = visitor.sign_in(&headers).await?;
     let (topic, wanted) = (topic_of(&topic)?, Wanted::read(query.as_deref())?);
-    client.access.require(Right::Consume, &topic)?;
-    let broker = client.shard_of(&topic).await?;
-    let engine = &broker.engine;
-    let partitions = engine.partition_count(&topic).await.map_err(|it| engine.located(it))?;
+    // Before a redirect reveals where the topic is.
+    caller.authorize("fetch", &Permission::Topic(Right::Consume, &topic))?;
+    visitor.locate(Some(&topic)).await?;
+    let reader = caller.reader(&topic)?;
+    let partitions = reader.partitions().await?;
     let partition = match wanted.partition {
         Some(partition) => partition,
         None if partitions == 1 => 0,
@@ -82,13 +83,13 @@ pub(super) async fn read(
             return Err(Failure::bad(text));
         }
     };
-    let from = engine.offset_of(&topic, partition, wanted.from).await?;
+    let from = reader.offset(partition, wanted.from).await?;
     let deadline = Instant::now() + wanted.wait;
     let (mut scan, mut text) = (Scan::new(from, wanted.records_max), Vec::new());
-    let mut memory = client.answers().permit();
+    let mut memory = visitor.peer.responses.permit();
     loop {
         // Before the end is read, so that no change is missed.
-        let mut end = engine.watch_end(&topic, partition)?;
+        let mut end = reader.watch_end(partition)?;
         end.borrow_and_update();
         let take = |offset, append_ts, record: Record| {
             let before = text.len();
@@ -98,22 +99,16 @@ pub(super) async fn read(
             text.push(b'\n');
             Ok(text.len() - before)
         };
-        scan.read(engine, (&topic, partition), &mut memory, take).await?;
+        scan.read(&reader, partition, &mut memory, take).await?;
         if scan.records > 0 || wanted.records_max == 0 || Instant::now() >= deadline {
             break;
         }
-        // Who waits takes no memory.
+        // A long poll holds no memory.
         memory.shrink(0);
-        tokio::select! {
-            // An error: the topic was deleted, which the next turn reports.
-            _ = timeout_at(deadline, end.changed()) => {}
-            () = broker.stopping() => return Err(fault::shutting_down().into()),
-            () = client.access.ended(&broker) => return Err(fault::token_removed().into()),
-        }
+        // The next read reports a deleted topic, and the loop a timeout.
+        let _ = reader.wait(timeout_at(deadline, end.changed())).await?;
     }
     memory.shrink(text.len());
-    engine.confirm().await?;
-    metrics::sent(u32::try_from(scan.records).unwrap_or(u32::MAX), text.len());
     let offset = |offset: Offset| offset.0.to_string();
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),

@@ -11,7 +11,7 @@ use logmill_model::{Error, RecordBatch};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::Semaphore;
 
-use crate::{fault, limits};
+use crate::limits;
 
 /// Validates the batches of all clients.
 #[derive(Debug)]
@@ -29,12 +29,12 @@ impl Default for BatchValidator {
 impl BatchValidator {
     /// Checks checksum, layout, and what a client may send.
     pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<RecordBatch, Fault> {
-        let batch = RecordBatch::check(bytes, crc).map_err(|error| fault::of_model(&error))?;
+        let batch = RecordBatch::check(bytes, crc)?;
         let checked = match batch.plain() {
             Some(records) => records.check_produced(RECORD_BYTES_MAX),
             None => self.check_compressed(&batch).await?,
         };
-        checked.map(|()| batch).map_err(|error| fault::of_model(&error))
+        checked.map(|()| batch).map_err(Fault::from)
     }
 
     async fn check_compressed(&self, batch: &RecordBatch) -> Result<Result<(), Error>, Fault> {
@@ -54,7 +54,7 @@ impl BatchValidator {
             return Ok(check());
         }
         tokio::task::spawn_blocking(check).await.map_err(|error| match error.is_cancelled() {
-            true => fault::shutting_down(),
+            true => Fault::shutting_down(),
             false => Fault::new(ErrorCode::Internal, "a batch could not be decompressed"),
         })
     }

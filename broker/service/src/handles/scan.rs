@@ -1,30 +1,30 @@
-//! Takes records of a partition for an answer: as many as it may have.
+//! Takes records of a partition for a response: as many as it may have.
 
-use logmill_engine::Engine;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, Record, RecordBatch, Timestamp, TopicName};
+use logmill_model::{Offset, Record, RecordBatch, Timestamp};
+use logmill_wire::Fault;
 
-use crate::http::Failure;
+use crate::handles::reader::TopicReader;
 use crate::limits::{CHUNK_BYTES_MIN, HTTP_ANSWER_BYTES_MAX};
-use crate::memory_budget::MemoryPermit;
+use crate::memory::MemoryPermit;
 
-/// How far an answer is.
+/// The progress of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(in crate::http) struct Scan {
+pub struct Scan {
     /// The offset after the last record that was looked at.
-    pub(in crate::http) next: Offset,
+    pub next: Offset,
     /// The first existing offset.
-    pub(in crate::http) start: Offset,
+    pub start: Offset,
     /// The durable end.
-    pub(in crate::http) end: Offset,
-    pub(in crate::http) records: usize,
-    pub(in crate::http) records_max: usize,
-    /// The size of the answer.
-    pub(in crate::http) bytes: usize,
+    pub end: Offset,
+    pub records: usize,
+    pub records_max: usize,
+    /// The size of the response.
+    pub bytes: usize,
 }
 
 impl Scan {
-    pub(in crate::http) fn new(next: Offset, records_max: usize) -> Self {
+    pub fn new(next: Offset, records_max: usize) -> Self {
         Self { next, records_max, ..Self::default() }
     }
 
@@ -32,22 +32,26 @@ impl Scan {
         self.records >= self.records_max || self.bytes >= HTTP_ANSWER_BYTES_MAX
     }
 
-    /// Gives the next records to `take`, until there are no more or the answer is full. `take` returns how many bytes a record
-    /// has in the answer.
-    pub(in crate::http) async fn read(
+    /// Passes records to `take` until there are no more or the response is full. `take` returns a record's
+    /// size in the response.
+    ///
+    /// # Errors
+    /// Those of [`TopicReader::read`] and of `take`.
+    pub async fn read(
         &mut self,
-        engine: &Engine,
-        (topic, partition): (&TopicName, u32),
+        reader: &TopicReader,
+        partition: u32,
         memory: &mut MemoryPermit,
-        mut take: impl FnMut(Offset, Timestamp, Record) -> Result<usize, Failure>,
-    ) -> Result<(), Failure> {
+        mut take: impl FnMut(Offset, Timestamp, Record) -> Result<usize, Fault>,
+    ) -> Result<(), Fault> {
+        reader.wait(reader.caller().ready_to_read()).await?;
         loop {
             let left = HTTP_ANSWER_BYTES_MAX.saturating_sub(self.bytes);
             // Few records need no large read.
             let few = self.records_max.saturating_sub(self.records).saturating_mul(1024);
             let bytes = left.min(few.max(CHUNK_BYTES_MIN));
             memory.grow(self.bytes + bytes, 0).await;
-            let chunk = engine.read_partition(topic, partition, self.next, bytes).await?;
+            let chunk = reader.read(partition, self.next, bytes).await?;
             (self.start, self.end) = (chunk.start, chunk.end);
             if chunk.batches.is_empty() {
                 return Ok(());
@@ -55,7 +59,11 @@ impl Scan {
             for stored in chunk.batches {
                 memory.grow(self.bytes + 2 * stored.batch.records_bytes(), 0).await;
                 let place = (stored.envelope.base_offset, stored.envelope.append_ts);
+                let before = *self;
                 self.take(place, &stored.batch, &mut take)?;
+                reader
+                    .caller()
+                    .record_sent(self.records - before.records, self.bytes - before.bytes);
                 if self.is_full() {
                     return Ok(());
                 }
@@ -69,8 +77,8 @@ impl Scan {
         &mut self,
         (base, append_ts): (Offset, Timestamp),
         batch: &RecordBatch,
-        take: &mut impl FnMut(Offset, Timestamp, Record) -> Result<usize, Failure>,
-    ) -> Result<(), Failure> {
+        take: &mut impl FnMut(Offset, Timestamp, Record) -> Result<usize, Fault>,
+    ) -> Result<(), Fault> {
         let records = batch.decompressed(BATCH_BYTES_MAX)?;
         for record in &records {
             let offset = RecordBatch::offset_at(base, record.offset_delta);

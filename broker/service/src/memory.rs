@@ -26,11 +26,11 @@ const ADDRESS_WEIGHT: usize = 4;
 
 /// The memory of all clients.
 #[derive(Debug, Clone)]
-pub(crate) struct Memory(Arc<Shared>);
+pub struct Memory(Arc<Shared>);
 
 /// The memory of one client, within that of all.
 #[derive(Debug, Clone)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     memory: Memory,
     client: ClientId,
 }
@@ -40,7 +40,7 @@ type ClientId = (u64, IpAddr);
 
 /// Memory that is freed when this is dropped.
 #[derive(Debug)]
-pub(crate) struct MemoryPermit {
+pub struct MemoryPermit {
     budget: MemoryBudget,
     bytes: usize,
     /// The frame's number, while it is incomplete or waits.
@@ -84,7 +84,7 @@ struct Incoming {
 
 impl Memory {
     /// This many bytes, and as many at most for one client.
-    pub(crate) fn new(total: usize, client_max: usize) -> Self {
+    pub fn new(total: usize, client_max: usize) -> Self {
         let ledger = Ledger {
             total,
             used: 0,
@@ -99,7 +99,7 @@ impl Memory {
     }
 
     /// The budget of one more client at this address.
-    pub(crate) fn of_client(&self, address: IpAddr) -> MemoryBudget {
+    pub fn of_client(&self, address: IpAddr) -> MemoryBudget {
         MemoryBudget { memory: self.clone(), client: (self.ledger().next_number(), address) }
     }
 
@@ -110,14 +110,14 @@ impl Memory {
 
 impl MemoryBudget {
     /// Reports a stalled client. Resolves when it must be disconnected because others wait for memory.
-    pub(crate) async fn stalled(&self) {
+    pub async fn stalled(&self) {
         let mut permit = self.permit();
         permit.grow(0, 1).await;
         permit.given_up().await;
     }
 
     /// A permit for nothing yet.
-    pub(crate) fn permit(&self) -> MemoryPermit {
+    pub fn permit(&self) -> MemoryPermit {
         MemoryPermit {
             budget: self.clone(),
             bytes: 0,
@@ -131,7 +131,7 @@ impl MemoryBudget {
 impl MemoryPermit {
     /// Takes memory for what has arrived of a frame, now this many bytes, of which `missing` are still to come.
     /// Waits until it is free; returns whether it had to.
-    pub(crate) async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
+    pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
         let mut has_waited = false;
         // Not restarted when memory is freed: under load, some always is.
         let mut deadline = None;
@@ -153,7 +153,7 @@ impl MemoryPermit {
     }
 
     /// As [`grow`](Self::grow), without waiting; returns whether it was free.
-    pub(crate) fn try_grow(&mut self, bytes: usize, missing: usize) -> bool {
+    pub fn try_grow(&mut self, bytes: usize, missing: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let client = self.budget.client;
         let mut ledger = self.budget.memory.ledger();
@@ -178,7 +178,7 @@ impl MemoryPermit {
     }
 
     /// Frees what is more than this.
-    pub(crate) fn shrink(&mut self, bytes: usize) {
+    pub fn shrink(&mut self, bytes: usize) {
         let less = self.bytes.saturating_sub(bytes);
         if less > 0 {
             self.bytes -= less;
@@ -188,7 +188,7 @@ impl MemoryPermit {
     }
 
     /// Waits until the frame has to be given up, so that others get its memory.
-    pub(crate) async fn given_up(&self) {
+    pub async fn given_up(&self) {
         self.given_up.notified().await;
     }
 }

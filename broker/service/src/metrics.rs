@@ -1,22 +1,23 @@
-//! The server's metrics, named after the steps of a record: *received* from a producer, *acked*
+//! The broker's metrics, named after the steps of a record: *received* from a producer, *acked*
 //! when durable (or *refused*), and *sent* to subscribers. Engine and log record theirs in the same
 //! registry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use logmill_engine::Engine;
-use logmill_model::DeploymentName;
+use logmill_model::{DeploymentName, Protocol, ShardId};
 use logmill_wire::{ErrorCode, StreamKind};
 use metrics::{
-    Counter, Histogram, SharedString, Unit, counter, describe_counter, describe_gauge,
-    describe_histogram, gauge, histogram,
+    Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
+    histogram,
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::runtime::Handle;
 
 use crate::limits;
+use crate::service::Service;
 
 const READY: &str = "logmill_ready";
 const CONNECTIONS: &str = "logmill_connections";
@@ -62,7 +63,7 @@ const SECONDS_BUCKETS: [f64; 18] = [
 
 /// The process's registry, installed by the first call. All servers of a process share it, since
 /// `metrics` has only one.
-pub(crate) fn registry() -> PrometheusHandle {
+pub fn registry() -> PrometheusHandle {
     static REGISTRY: OnceLock<PrometheusHandle> = OnceLock::new();
     REGISTRY.get_or_init(install).clone()
 }
@@ -94,7 +95,7 @@ fn describe() {
     describe_counter!(SENT_FRAMES, "Batches sent to subscribers.");
     describe_counter!(SENT_RECORDS, "Records sent to subscribers.");
     describe_counter!(SENT_BYTES, Unit::Bytes, "Bytes of batches sent to subscribers.");
-    describe_counter!(REQUESTS, "Control requests, by operation.");
+    describe_counter!(REQUESTS, "Requests, by operation, protocol and result.");
     describe_counter!(
         "logmill_dropped_spans_total",
         "Spans that the collector of traces did not take."
@@ -151,7 +152,8 @@ fn describe_lanes() {
 }
 
 /// Updates the lag of deployments. Waits for the disk, so it runs on a blocking thread.
-pub(crate) fn poll_lags(engines: &[Engine]) {
+pub fn poll_lags(service: &Service) {
+    let engines = service.engines();
     static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
     let lags = engines.iter().flat_map(|engine| Handle::current().block_on(engine.lags()));
     let lags: Vec<_> = lags.collect();
@@ -178,7 +180,7 @@ pub(crate) fn poll_lags(engines: &[Engine]) {
 
 /// Aggregates histograms regularly, so that they don't grow if nobody reads the metrics. Never
 /// returns.
-pub(crate) async fn keep_up() {
+pub async fn keep_up() {
     let registry = registry();
     let mut ticks = tokio::time::interval(limits::METRICS_UPKEEP);
     loop {
@@ -188,12 +190,13 @@ pub(crate) async fn keep_up() {
 }
 
 /// Says whether the broker is in service.
-pub(crate) fn ready(is_ready: bool) {
+pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
 }
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.
-pub(crate) fn poll(engines: &[Engine]) {
+pub fn poll(service: &Service) {
+    let engines = service.engines();
     let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
     let cleaners: Vec<_> = engines.iter().map(|it| *it.watch_cleaner().borrow()).collect();
     counter!(SYNCS).absolute(stats.iter().map(|it| it.syncs).sum());
@@ -220,7 +223,7 @@ pub(crate) fn poll(engines: &[Engine]) {
 }
 
 /// Increments a gauge while it lives.
-pub(crate) struct Open {
+pub struct Open {
     gauge: metrics::Gauge,
 }
 
@@ -231,13 +234,13 @@ impl Open {
     }
 
     /// A client whose hello was accepted.
-    pub(crate) fn connection() -> Self {
+    pub fn connection() -> Self {
         counter!(CONNECTIONS_TOTAL).increment(1);
         Self::new(gauge!(CONNECTIONS))
     }
 
     /// A stream of a client.
-    pub(crate) fn stream(kind: StreamKind) -> Self {
+    pub fn stream(kind: StreamKind) -> Self {
         let kind = match kind {
             StreamKind::Hello => "hello",
             StreamKind::Control => "control",
@@ -256,12 +259,12 @@ impl Drop for Open {
 }
 
 /// Counts a refused connection attempt.
-pub(crate) fn connection_refused(reason: &'static str) {
+pub fn connection_refused(reason: &'static str) {
     counter!(CONNECTIONS_REFUSED, "reason" => reason).increment(1);
 }
 
 /// The metrics of each batch, looked up once: that takes longer than counting.
-struct OfBatches {
+struct BatchMetrics {
     received_frames: Counter,
     received_bytes: Counter,
     received_records: Counter,
@@ -272,50 +275,82 @@ struct OfBatches {
     sent_bytes: Counter,
 }
 
-static OF_BATCHES: LazyLock<OfBatches> = LazyLock::new(|| {
-    registry();
-    OfBatches {
-        received_frames: counter!(RECEIVED_FRAMES),
-        received_bytes: counter!(RECEIVED_BYTES),
-        received_records: counter!(RECEIVED_RECORDS),
-        acked_frames: counter!(ACKED_FRAMES),
-        ack_seconds: histogram!(ACK_SECONDS),
-        sent_frames: counter!(SENT_FRAMES),
-        sent_records: counter!(SENT_RECORDS),
-        sent_bytes: counter!(SENT_BYTES),
-    }
-});
-
-/// Counts a received batch.
-pub(crate) fn received(bytes: usize) {
-    OF_BATCHES.received_frames.increment(1);
-    OF_BATCHES.received_bytes.increment(bytes as u64);
+fn batch_metrics(protocol: Protocol) -> &'static BatchMetrics {
+    static ALL: LazyLock<[BatchMetrics; Protocol::ALL.len()]> = LazyLock::new(|| {
+        registry();
+        Protocol::ALL.map(|protocol| {
+            let counter = |name: &'static str| counter!(name, "protocol" => protocol.as_str());
+            BatchMetrics {
+                received_frames: counter(RECEIVED_FRAMES),
+                received_bytes: counter(RECEIVED_BYTES),
+                received_records: counter(RECEIVED_RECORDS),
+                acked_frames: counter(ACKED_FRAMES),
+                ack_seconds: histogram!(ACK_SECONDS, "protocol" => protocol.as_str()),
+                sent_frames: counter(SENT_FRAMES),
+                sent_records: counter(SENT_RECORDS),
+                sent_bytes: counter(SENT_BYTES),
+            }
+        })
+    });
+    &ALL[protocol as usize]
 }
 
-/// Counts the records of a valid batch.
-pub(crate) fn received_records(records: u32) {
-    OF_BATCHES.received_records.increment(records.into());
+/// Counts a valid batch.
+pub(crate) fn received(protocol: Protocol, records: u32, bytes: usize) {
+    let metrics = batch_metrics(protocol);
+    metrics.received_frames.increment(1);
+    metrics.received_records.increment(records.into());
+    metrics.received_bytes.increment(bytes as u64);
 }
 
-/// Counts a durable batch, this long after it was received.
-pub(crate) fn acked(after: Duration) {
-    OF_BATCHES.acked_frames.increment(1);
-    OF_BATCHES.ack_seconds.record(after);
+/// Counts the batches of a durable commit.
+pub(crate) fn acked(protocol: Protocol, batches: usize, latency: Duration) {
+    let metrics = batch_metrics(protocol);
+    metrics.acked_frames.increment(batches as u64);
+    metrics.ack_seconds.record(latency);
 }
 
-/// Counts a batch sent to a subscriber.
-pub(crate) fn sent(records: u32, bytes: usize) {
-    OF_BATCHES.sent_frames.increment(1);
-    OF_BATCHES.sent_records.increment(records.into());
-    OF_BATCHES.sent_bytes.increment(bytes as u64);
+/// Counts records sent to a consumer.
+pub(crate) fn sent(protocol: Protocol, records: usize, bytes: usize) {
+    let metrics = batch_metrics(protocol);
+    metrics.sent_frames.increment((records > 0).into());
+    metrics.sent_records.increment(records as u64);
+    metrics.sent_bytes.increment(bytes as u64);
 }
 
-/// Counts a control request.
-pub(crate) fn request(operation: impl Into<SharedString>) {
-    counter!(REQUESTS, "op" => operation.into()).increment(1);
+/// Counts a request. `result` is `ok` or the name of an error code.
+pub(crate) fn request(operation: &'static str, protocol: Protocol, result: &'static str) {
+    counter!(REQUESTS, "op" => operation, "protocol" => protocol.as_str(), "result" => result)
+        .increment(1);
 }
 
 /// Counts an error sent to a client.
-pub(crate) fn fault(code: ErrorCode) {
+pub fn fault(code: ErrorCode) {
     counter!(FAULTS, "code" => code.name()).increment(1);
+}
+
+/// Renders the lag of consumer groups in Prometheus's text format. It bypasses the registry, which would
+/// keep the series of deleted groups forever. Partitions of other shards are left out.
+pub async fn render_group_lags(service: &Service) -> String {
+    const NAME: &str = "logmill_group_lag_records";
+    let mut text = format!(
+        "# HELP {NAME} Records after a group's committed offsets, by topic.\n# TYPE {NAME} gauge\n"
+    );
+    let Some(coordinator) = service.shard(ShardId::FIRST) else { return text };
+    for name in coordinator.engine.group_names() {
+        // An error: it was deleted meanwhile.
+        let Ok(group) = coordinator.engine.group(&name).await else { continue };
+        let mut lags = BTreeMap::<_, u64>::new();
+        for partition in group.partitions.into_iter().filter(|partition| partition.shard.is_none())
+        {
+            *lags.entry(partition.topic).or_default() += partition.lag;
+        }
+        let group = name.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        text.extend(
+            lags.iter().map(|(topic, lag)| {
+                format!("{NAME}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
+            }),
+        );
+    }
+    text
 }

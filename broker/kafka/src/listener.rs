@@ -1,4 +1,4 @@
-//! The Kafka listener: connections, their limits, and frames. `logmill_kafka` answers the requests.
+//! The Kafka listener: connections, their limits, and frames.
 //!
 //! A client may begin with TLS or without; beyond loopback it must. Until it has authenticated, it has a
 //! deadline, may send only small requests, and can be displaced by newer connections. Afterwards it shares connection slots
@@ -9,11 +9,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::serve::Listener;
 use bytes::{Bytes, BytesMut};
-use logmill_engine::{BrokerView, Contents, Engine, Principal};
-use logmill_kafka::{Answer, Later, Node, Reserved, Session};
-use logmill_model::ShardId;
+use logmill_model::Protocol;
+use logmill_service::admission::{self, ConnectionPermit, Handshake, Handshakes};
+use logmill_service::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
+use logmill_service::{
+    BrokerView, Caller, Fault, MemoryBudget, MemoryPermit, Owner, Peer, Service,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, watch};
@@ -22,14 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
-use crate::access::Access;
-use crate::admission::{self, ConnectionPermit, Handshake, Handshakes};
-use crate::broker::Broker;
-use crate::config::split_host;
-use crate::connection_file::reachable;
-use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
-use crate::memory_budget::{MemoryBudget, MemoryPermit};
-use crate::process::{Owner, Process};
+use crate::session::{Answer, Session};
 
 /// The first byte of a TLS connection. That of a request is 0, since none is so long.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -44,9 +39,9 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 pub(crate) type Advertised = Option<(String, u16)>;
 
 /// Accepts connections until the process stops.
-pub(crate) async fn serve(
-    process: Arc<Process>,
-    mut listener: TcpListener,
+pub async fn serve(
+    service: Arc<Service>,
+    listener: TcpListener,
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     advertised: Advertised,
 ) {
@@ -55,14 +50,14 @@ pub(crate) async fn serve(
     loop {
         tokio::select! {
             biased;
-            () = process.ending() => break,
+            () = service.ending() => break,
             Some(_) = clients.join_next() => {}
-            (stream, peer) = Listener::accept(&mut listener) => {
+            (stream, peer) = next_connection(&listener) => {
                 let visitor = Visitor::new(&handshakes, peer);
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
-                let (process, advertised) = (Arc::clone(&process), advertised.clone());
+                let (service, advertised) = (Arc::clone(&service), advertised.clone());
                 let served = async move {
-                    if let Err(reason) = accept(&process, stream, visitor, acceptor, advertised).await {
+                    if let Err(reason) = accept(&service, stream, visitor, acceptor, advertised).await {
                         info!(%peer, reason, "Kafka connection closed");
                     }
                 };
@@ -100,13 +95,13 @@ impl Visitor {
     }
 
     /// Exchanges the handshake slot for a connection slot.
-    fn admit(self, process: &Process) -> Result<ConnectionPermit, &'static str> {
-        process.admission.admit(self.peer.ip()).ok_or("the connection limit is reached")
+    fn admit(self, service: &Service) -> Result<ConnectionPermit, &'static str> {
+        service.admission.admit(self.peer.ip()).ok_or("the connection limit is reached")
     }
 }
 
 async fn accept(
-    process: &Process,
+    service: &Arc<Service>,
     mut stream: TcpStream,
     visitor: Visitor,
     tls: TlsAcceptor,
@@ -114,7 +109,7 @@ async fn accept(
 ) -> Result<(), String> {
     let broken = |error: std::io::Error| error.to_string();
     stream.set_nodelay(true).map_err(broken)?;
-    let local = reachable(stream.local_addr().map_err(broken)?);
+    let local = stream.local_addr().map_err(broken)?;
     let address = advertised.unwrap_or_else(|| (local.ip().to_string(), local.port()));
     let mut first = [0];
     visitor.handshake.set_silent(true);
@@ -126,28 +121,27 @@ async fn accept(
         return Err("it has no TLS: set security.protocol to SSL or SASL_SSL".to_owned());
     }
     // All shards that are here can be reached with this connection, and it learns where the others are.
-    let broker = match visitor.step(process.owner(process.first_shard())).await? {
-        Some(Owner::Here(broker)) => broker,
-        Some(Owner::Elsewhere(owner)) => {
+    let broker = match visitor.step(service.locate(None)).await?.map_err(|fault| fault.text)? {
+        Owner::Here(broker) => broker,
+        Owner::Elsewhere(owner) => {
             // The owner authenticates the client, and closes the connection if that fails.
             return tokio::select! {
-                end = relay(process, &mut stream, &owner) => end,
+                end = relay(service, &mut stream, &owner) => end,
                 () = visitor.handshake.displaced() => Ok(()),
             };
         }
-        None => return Err("no broker owns the log at the moment".to_owned()),
     };
-    let client = KafkaClient::new(broker, visitor.peer, address);
+    let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), broker, address);
     if is_tls {
         let stream = visitor.step(tls.accept(stream)).await?.map_err(broken)?;
-        return client.serve(stream, visitor).await;
+        return serve_client(session, stream, visitor).await;
     }
-    client.serve(stream, visitor).await
+    serve_client(session, stream, visitor).await
 }
 
 /// Connects a client to the broker that owns the shard. From there it learns all addresses.
 async fn relay(
-    process: &Process,
+    service: &Service,
     client: &mut TcpStream,
     owner: &BrokerView,
 ) -> Result<(), String> {
@@ -158,12 +152,6 @@ async fn relay(
     let connected = connected.map_err(|_| format!("{owner} does not answer"))?;
     let mut owner = connected.map_err(|error| format!("can't reach {owner}: {error}"))?;
     owner.set_nodelay(true).map_err(|error| error.to_string())?;
-    let moved = async {
-        let Some(cluster) = &process.cluster else { return };
-        let owns = |it: &BrokerView| it.id == id && it.shards.contains(&ShardId::FIRST);
-        // An error: the broker stops.
-        let _ = cluster.brokers().wait_for(|all| !all.iter().any(owns)).await;
-    };
     let (mut from_client, mut to_client) = client.split();
     let (mut from_owner, mut to_owner) = owner.split();
     let requests = async {
@@ -172,9 +160,9 @@ async fn relay(
     };
     tokio::select! {
         // Metadata now names this broker as a leader, and the client would keep using this connection.
-        () = process.serves_a_shard() => {}
-        () = moved => {}
-        () = process.ending() => {}
+        () = service.serves_a_shard() => {}
+        () = service.coordinator_left(id) => {}
+        () = service.ending() => {}
         // A client that has sent its last request still gets the responses.
         Err(_) = requests => {}
         _ = tokio::io::copy(&mut from_owner, &mut to_client) => {}
@@ -182,109 +170,37 @@ async fn relay(
     Ok(())
 }
 
-/// The broker as a client sees it.
-struct Host {
-    broker: Arc<Broker>,
-    /// The access of the client, which changes when it signs in.
-    access: watch::Sender<Option<Access>>,
-    /// For decoded requests and their responses.
-    answers: MemoryBudget,
-}
-
-impl logmill_kafka::Broker for Host {
-    fn engines(&self) -> Vec<Engine> {
-        self.broker.engines()
-    }
-
-    fn contents(&self) -> Option<watch::Receiver<Arc<Contents>>> {
-        self.broker.cluster.as_ref().map(|cluster| cluster.contents())
-    }
-
-    fn nodes(&self) -> Vec<Node> {
-        let node = |it: BrokerView| {
-            let (host, port) = split_host(it.address.kafka.as_deref()?)?;
-            let (id, shards) = (it.id.cast_signed(), it.shards.clone());
-            Some(Node { id, host, port, is_self: it.is_self, shards })
+/// Serves requests until the client disconnects, or loses its rights. An error is the reason to disconnect it.
+async fn serve_client(
+    mut session: Session,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    visitor: Visitor,
+) -> Result<(), String> {
+    let Peer { service, requests: memory, responses: response_memory, .. } = session.peer.clone();
+    let home = Arc::clone(&session.home);
+    let caller = session.caller.subscribe();
+    visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
+    let _permit = visitor.admit(&service)?;
+    let (reader, writer) = tokio::io::split(stream);
+    let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
+    let (answers, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
+    let gone = SetOnce::new();
+    let read = async {
+        let end = tokio::select! {
+            end = read(reader, &memory, frames) => end,
+            () = home.stopping() => Ok(()),
         };
-        self.broker.brokers().into_iter().filter_map(node).collect()
-    }
-
-    fn sign_in(&self, name: &str, token: &str) -> Option<Principal> {
-        let Some(access) = Access::of(&self.broker, token).filter(|it| it.is_of(name)) else {
-            info!(name, "a Kafka client has an unknown or revoked token");
-            return None;
-        };
-        self.access.send_replace(Some(access.clone()));
-        Some(access.principal())
-    }
-
-    fn reservation(&self) -> Box<dyn Reserved> {
-        Box::new(self.answers.permit())
-    }
-}
-
-impl Reserved for MemoryPermit {
-    fn grow(&mut self, bytes: usize) -> Later<'_, ()> {
-        Box::pin(async move {
-            Self::grow(self, bytes, 0).await;
-        })
-    }
-
-    fn shrink(&mut self, bytes: usize) {
-        Self::shrink(self, bytes);
-    }
-}
-
-/// A connection after its handshake.
-struct KafkaClient {
-    broker: Arc<Broker>,
-    session: Session,
-    access: watch::Receiver<Option<Access>>,
-    memory: MemoryBudget,
-    response_memory: MemoryBudget,
-}
-
-impl KafkaClient {
-    fn new(broker: Arc<Broker>, peer: SocketAddr, address: (String, u16)) -> Self {
-        let anonymous = Access::of(&broker, "");
-        let (access, changes) = watch::channel(anonymous.clone());
-        let (memory, answers) = broker.memory_of(admission::host(peer.ip()));
-        let host = Arc::new(Host { broker: Arc::clone(&broker), access, answers: answers.clone() });
-        let principal = anonymous.as_ref().map(Access::principal);
-        let session = Session::new(host, broker.engine.clone(), principal, address);
-        Self { broker, session, access: changes, memory, response_memory: answers }
-    }
-
-    /// Serves requests until the client disconnects, or loses its rights. An error is the reason to disconnect it.
-    async fn serve(
-        self,
-        mut stream: impl AsyncRead + AsyncWrite + Unpin,
-        visitor: Visitor,
-    ) -> Result<(), String> {
-        let Self { broker, mut session, access, memory, response_memory } = self;
-        visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
-        let _permit = visitor.admit(&broker)?;
-        let (reader, writer) = tokio::io::split(stream);
-        let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
-        let (answers, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
-        let gone = SetOnce::new();
-        let read = async {
-            let end = tokio::select! {
-                end = read(reader, &memory, frames) => end,
-                () = broker.stopping() => Ok(()),
-            };
-            // It is set once, here.
-            let _ = gone.set(());
-            end
-        };
-        let serve = async {
-            let handle = handle(session, received, answers, &gone);
-            tokio::try_join!(read, handle, write(writer, ready, &response_memory)).map(drop)
-        };
-        tokio::select! {
-            end = serve => end,
-            () = revoked(&broker, access) => Err("its token has ended, or has other rights now".to_owned()),
-        }
+        // It is set once, here.
+        let _ = gone.set(());
+        end
+    };
+    let serve = async {
+        let handle = handle(session, received, answers, &gone);
+        tokio::try_join!(read, handle, write(writer, ready, &response_memory)).map(drop)
+    };
+    tokio::select! {
+        end = serve => end,
+        fault = revoked(caller) => Err(fault.text),
     }
 }
 
@@ -317,19 +233,19 @@ async fn authenticate(
 }
 
 /// Waits until the client's token is no longer accepted.
-async fn revoked(broker: &Broker, mut access: watch::Receiver<Option<Access>>) {
+async fn revoked(mut caller: watch::Receiver<Option<Caller>>) -> Fault {
     loop {
-        let now = access.borrow_and_update().clone();
+        let now = caller.borrow_and_update().clone();
         let ended = async {
             match &now {
-                Some(access) => access.ended(broker).await,
+                Some(caller) => caller.revoked().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = ended => return,
+            fault = ended => return fault,
             // An error: the session has ended.
-            Ok(()) = access.changed() => {}
+            Ok(()) = caller.changed() => {}
         }
     }
 }
@@ -402,7 +318,7 @@ async fn handle(
             sleep(GONE_WAIT).await;
         };
         let answer = tokio::select! {
-            answer = answer(&mut session, frame) => answer?,
+            answer = session.handle(frame) => answer.map_err(|error| error.to_string())?,
             () = ended => continue,
         };
         // An error: the client has disconnected.
@@ -411,13 +327,6 @@ async fn handle(
         }
     }
     Ok(())
-}
-
-/// The answer to a request, unless another broker owns the log by now.
-async fn answer(session: &mut Session, frame: Bytes) -> Result<Answer, String> {
-    let answer = session.handle(frame).await.map_err(|error| error.to_string())?;
-    session.confirm().await.map_err(|error| error.to_string())?;
-    Ok(answer)
 }
 
 /// Sends answers in the order of their requests.
@@ -465,4 +374,25 @@ async fn send(
         }
     }
     writer.flush().await
+}
+
+/// Retries after errors, such as running out of file descriptors.
+async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(connection) => return connection,
+            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::warn!(%error, "can't accept a Kafka connection");
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+/// The parts of `HOST:PORT`.
+pub fn split_host(text: &str) -> Option<(String, u16)> {
+    let (host, port) = text.rsplit_once(':')?;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    (!host.is_empty()).then_some((host.to_owned(), port.parse().ok()?))
 }

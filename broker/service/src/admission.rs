@@ -11,7 +11,7 @@ use crate::limits;
 
 /// The permits for connections.
 #[derive(Debug, Clone)]
-pub(crate) struct Admission {
+pub struct Admission {
     handshakes: Handshakes,
     connections: Arc<Semaphore>,
     per_address_max: usize,
@@ -20,7 +20,7 @@ pub(crate) struct Admission {
 
 /// What to do with a connection attempt.
 #[derive(Debug)]
-pub(crate) enum AdmissionDecision {
+pub enum AdmissionDecision {
     /// Allow the handshake.
     Handshake(HandshakePermit),
     /// Make the client prove that it receives at its address, then decide again.
@@ -31,7 +31,7 @@ pub(crate) enum AdmissionDecision {
 
 /// The permit of an unauthenticated client, until its hello is accepted.
 #[derive(Debug)]
-pub(crate) struct HandshakePermit {
+pub struct HandshakePermit {
     handshake: Handshake,
     connections: Arc<Semaphore>,
     address: AddressPermit,
@@ -39,7 +39,7 @@ pub(crate) struct HandshakePermit {
 
 /// The permit of a client, as long as it is connected.
 #[derive(Debug)]
-pub(crate) struct ConnectionPermit {
+pub struct ConnectionPermit {
     _connection: OwnedSemaphorePermit,
     _address: AddressPermit,
 }
@@ -53,7 +53,7 @@ struct AddressPermit {
 
 impl Admission {
     /// Permits for `connections_max` clients; one address may have half of them.
-    pub(crate) fn new(connections_max: usize) -> Self {
+    pub fn new(connections_max: usize) -> Self {
         Self {
             handshakes: Arc::default(),
             connections: Arc::new(Semaphore::new(connections_max)),
@@ -63,14 +63,14 @@ impl Admission {
     }
 
     /// The permit of a TCP client; None when a limit is reached.
-    pub(crate) fn admit(&self, address: IpAddr) -> Option<ConnectionPermit> {
+    pub fn admit(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let address = AddressPermit::take(&self.by_address, host(address), self.per_address_max)?;
         let connection = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         Some(ConnectionPermit { _connection: connection, _address: address })
     }
 
     /// Decides about a connection attempt. `proven` says whether the client has proven its address.
-    pub(crate) fn decide(&self, address: IpAddr, proven: bool) -> AdmissionDecision {
+    pub fn decide(&self, address: IpAddr, proven: bool) -> AdmissionDecision {
         let address = host(address);
         if lock(&self.handshakes).len() >= limits::HANDSHAKES_BEFORE_RETRY && !proven {
             return AdmissionDecision::Prove;
@@ -94,7 +94,7 @@ impl Admission {
 }
 
 /// What counts as one address: with IPv6, a host has all that begin with the same 64 bits.
-pub(crate) fn host(address: IpAddr) -> IpAddr {
+pub fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address @ IpAddr::V4(_) => address,
@@ -102,7 +102,7 @@ pub(crate) fn host(address: IpAddr) -> IpAddr {
 }
 
 /// The handshakes in progress, the oldest first.
-pub(crate) type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
+pub type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
 
 fn lock(handshakes: &Handshakes) -> MutexGuard<'_, VecDeque<Arc<Pending>>> {
     handshakes.lock().unwrap_or_else(PoisonError::into_inner)
@@ -110,7 +110,7 @@ fn lock(handshakes: &Handshakes) -> MutexGuard<'_, VecDeque<Arc<Pending>>> {
 
 /// A client that has not said hello.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub struct Pending {
     address: IpAddr,
     /// It could have sent something, and has not.
     is_silent: AtomicBool,
@@ -119,7 +119,7 @@ pub(crate) struct Pending {
 
 /// A handshake in progress.
 #[derive(Debug)]
-pub(crate) struct Handshake {
+pub struct Handshake {
     all: Handshakes,
     pending: Arc<Pending>,
 }
@@ -127,7 +127,7 @@ pub(crate) struct Handshake {
 impl Handshake {
     /// If there are too many, one of the address with the most has to end: of those that could say hello, or else of
     /// all, the oldest. Clients that mean it take some round trips.
-    pub(crate) fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
+    pub fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
         let mut queue = lock(all);
         if queue.len() >= max {
             let mut counts = HashMap::new();
@@ -148,13 +148,13 @@ impl Handshake {
     }
 
     /// Resolves when a newer handshake has taken its slot.
-    pub(crate) fn displaced(&self) -> impl Future<Output = ()> + use<> {
+    pub fn displaced(&self) -> impl Future<Output = ()> + use<> {
         let pending = Arc::clone(&self.pending);
         async move { pending.end.notified().await }
     }
 
     /// Silent clients are displaced first.
-    pub(crate) fn set_silent(&self, is_silent: bool) {
+    pub fn set_silent(&self, is_silent: bool) {
         self.pending.is_silent.store(is_silent, Ordering::Relaxed);
     }
 }
@@ -167,17 +167,17 @@ impl Drop for Handshake {
 
 impl HandshakePermit {
     /// Resolves when the handshake has to end, because there are too many.
-    pub(crate) fn displaced(&self) -> impl Future<Output = ()> + use<> {
+    pub fn displaced(&self) -> impl Future<Output = ()> + use<> {
         self.handshake.displaced()
     }
 
     /// Notes that the client could say hello now.
-    pub(crate) fn connected(&self) {
+    pub fn connected(&self) {
         self.handshake.set_silent(true);
     }
 
     /// The permit of a client whose hello was accepted; None when the limit is reached.
-    pub(crate) fn into_connection(self) -> Option<ConnectionPermit> {
+    pub fn into_connection(self) -> Option<ConnectionPermit> {
         let connection = self.connections.try_acquire_owned().ok()?;
         Some(ConnectionPermit { _connection: connection, _address: self.address })
     }

@@ -1,0 +1,69 @@
+//! `logmill audit`: shows the audit log.
+
+use logmill_client::ops;
+use logmill_model::{AuditEntry, AuditQuery, StartPosition, Timestamp};
+
+use crate::quantity::format_time;
+use crate::{Result, Session, terminal, usage};
+
+/// Show administrative changes and denied requests
+///
+/// The result `unknown` means that the operation is still running, or that the broker stopped before it
+/// finished. Repeated denials are rate-limited.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  logmill audit\n  logmill audit --from -7d --principal shop")]
+pub(crate) struct Args {
+    /// Only entries from this time on: @TIME or -DURATION
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    from: Option<Timestamp>,
+    /// Only entries up to this time: @TIME or -DURATION
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    to: Option<Timestamp>,
+    /// Only entries of this token, or of `operator`
+    #[arg(long, value_name = "NAME")]
+    principal: Option<String>,
+    /// Show the newest N matching entries, at most 10000
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    max: u32,
+}
+
+fn parse_time(text: &str) -> Result<Timestamp> {
+    match text.parse() {
+        Ok(StartPosition::Time(time)) => Ok(time),
+        Ok(StartPosition::Ago(ms)) => Ok(logmill_engine::clock::now().minus_ms(ms)),
+        _ => Err(usage("it must be @TIME or -DURATION, such as @2026-01-31T12:00:00Z or -7d")),
+    }
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
+        let Self { from, to, principal, max } = self;
+        let entries = session
+            .admin()
+            .await?
+            .call_all(ops::AuditLs(AuditQuery { from, to, principal, max }))
+            .await?;
+        if entries.len() == max as usize {
+            terminal::note(&format!(
+                "showing the newest {max} entries; --max or --to shows older ones"
+            ));
+        }
+        entries.iter().try_for_each(|entry| session.output.json(entry))?;
+        let columns = ["time", "principal", "protocol", "address", "result", "operation"];
+        session.output.table(&columns, entries.into_iter().map(row).collect())
+    }
+}
+
+fn row(entry: AuditEntry) -> Vec<String> {
+    let summary = entry.summary();
+    let omitted =
+        entry.suppressed.map(|count| format!(" ({count} more omitted)")).unwrap_or_default();
+    vec![
+        format_time(entry.ts),
+        entry.principal,
+        entry.protocol.to_string(),
+        entry.address,
+        entry.result + &omitted,
+        summary,
+    ]
+}

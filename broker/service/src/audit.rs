@@ -1,0 +1,144 @@
+//! Writes the audit log.
+//!
+//! A change is logged twice: before it runs, and with its result. The first record precedes the change in
+//! the same log, so **no crash leaves a change without an entry**. If the log rejects a record, the entry
+//! goes to the broker's own log and the change proceeds: an operator must be able to free a full disk.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use logmill_model::internal::AuditRecord;
+use logmill_model::{AuditEntry, CommitClass, Protocol, Timestamp};
+use logmill_wire::ErrorCode;
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use crate::Result;
+use crate::authentication::Peer;
+use crate::service::Service;
+use crate::shard::Shard;
+
+/// The denials that are logged per principal, protocol, operation and window.
+const DENIALS_MAX: u64 = 5;
+const DENIAL_WINDOW_MS: u64 = 60_000;
+const DENIAL_KEYS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
+const DETAIL_BYTES_MAX: usize = 1024;
+
+/// An entry that is being written.
+pub(crate) struct Audit {
+    service: Arc<Service>,
+    shard: Arc<Shard>,
+    id: u64,
+    entry: AuditEntry,
+}
+
+impl Audit {
+    pub(crate) fn new(
+        peer: &Peer,
+        shard: &Arc<Shard>,
+        principal: &str,
+        operation: &str,
+        resource: String,
+    ) -> Self {
+        let entry = AuditEntry {
+            ts: shard.now(),
+            principal: principal.to_owned(),
+            protocol: peer.protocol,
+            address: peer.address.to_string(),
+            operation: operation.to_owned(),
+            resource,
+            detail: String::new(),
+            result: ErrorCode::Unknown.name().to_owned(),
+            suppressed: None,
+        };
+        Self {
+            service: Arc::clone(&peer.service),
+            shard: Arc::clone(shard),
+            id: RandomState::new().hash_one(entry.ts),
+            entry,
+        }
+    }
+
+    /// Logs a denial in the background, unless the rate limit omits it.
+    pub(crate) fn deny(mut self, code: ErrorCode) {
+        let Some(omitted) = self.service.denials.admit(&self.entry) else { return };
+        self.entry.suppressed = (omitted > 0).then_some(omitted);
+        self.entry.result = code.name().to_owned();
+        // Denials must not use the disk reserve.
+        tokio::spawn(async move { self.write(Some(&self.entry), CommitClass::Produce).await });
+    }
+
+    /// Orders the entry before the change, without waiting for the disk.
+    pub(crate) async fn begin(&mut self, mut detail: String) -> Result<()> {
+        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        self.entry.detail = detail;
+        let record = AuditRecord { id: self.id, entry: Some(self.entry.clone()) };
+        drop(self.shard.engine.append_audit(&record, CommitClass::Housekeeping).await?);
+        Ok(())
+    }
+
+    /// Logs the result, and returns when that is durable.
+    pub(crate) async fn finish(mut self, error: Option<ErrorCode>) {
+        self.entry.result = error.map_or("ok", ErrorCode::name).to_owned();
+        let entry = (error != Some(ErrorCode::OtherShard)).then_some(&self.entry);
+        self.write(entry, CommitClass::Housekeeping).await;
+    }
+
+    async fn write(&self, entry: Option<&AuditEntry>, class: CommitClass) {
+        let record = AuditRecord { id: self.id, entry: entry.cloned() };
+        if let Err(error) =
+            async { self.shard.engine.append_audit(&record, class).await?.await }.await
+        {
+            tracing::warn!(%error, ?entry, "can't write to the audit log");
+        }
+    }
+}
+
+/// A fixed-window rate limit, so that a misconfigured client cannot flood the audit log.
+pub(crate) struct DenialLimiter(Mutex<LruCache<(String, Protocol, String), Window>>);
+
+#[derive(Default)]
+struct Window {
+    end: Timestamp,
+    denials: u64,
+}
+
+impl Default for DenialLimiter {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(DENIAL_KEYS_MAX)))
+    }
+}
+
+impl DenialLimiter {
+    /// Returns the number of denials omitted since the last logged one; None omits this one too.
+    fn admit(&self, entry: &AuditEntry) -> Option<u64> {
+        let key = (entry.principal.clone(), entry.protocol, entry.operation.clone());
+        let mut windows = self.0.lock();
+        let window = windows.get_or_insert_mut(key, Window::default);
+        if entry.ts >= window.end {
+            let next = Window { end: entry.ts.plus_ms(DENIAL_WINDOW_MS), denials: 1 };
+            return Some(std::mem::replace(window, next).denials.saturating_sub(DENIALS_MAX));
+        }
+        window.denials += 1;
+        (window.denials <= DENIALS_MAX).then_some(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn omitted_denials_are_counted_in_the_next_window() {
+        let limiter = DenialLimiter::default();
+        let admit = |principal: &str, ts: u64| {
+            let entry = serde_json::json!({"ts": ts, "principal": principal, "protocol": "quic",
+                "address": "", "operation": "fetch", "resource": "", "result": ""});
+            limiter.admit(&serde_json::from_value(entry).unwrap())
+        };
+        assert_eq!((0..8).filter_map(|ts| admit("a", ts)).count(), 5);
+        assert_eq!(admit("b", 9), Some(0));
+        assert_eq!(admit("a", DENIAL_WINDOW_MS), Some(3));
+    }
+}

@@ -1,0 +1,226 @@
+//! Exchanges credentials for a [`Caller`], and detects their revocation.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use logmill_engine::{Error, Principal, Token};
+use logmill_model::{Protocol, Right, Rights, Secret, TopicName, WebhookScheme};
+use logmill_wire::{ErrorCode, Fault};
+use sha2::{Digest as _, Sha256};
+use subtle::{Choice, ConstantTimeEq as _};
+use tokio::time::{Instant, sleep};
+
+use crate::audit::Audit;
+use crate::caller::Caller;
+use crate::memory::MemoryBudget;
+use crate::service::Service;
+use crate::shard::Shard;
+use crate::{Result, limits, metrics};
+
+/// The SHA-256 of a token. The broker does not store tokens themselves.
+pub type TokenHash = [u8; 32];
+
+/// Hashes a token.
+pub fn hash_token(token: &str) -> TokenHash {
+    Sha256::digest(token).into()
+}
+
+/// Generates a token of 64 hexadecimal digits.
+///
+/// # Errors
+/// Internal, if the operating system provides no random numbers.
+pub fn random_token() -> Result<String> {
+    let mut random = [0; limits::TOKEN_BYTES];
+    getrandom::fill(&mut random)
+        .map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
+    Ok(hex::encode(random))
+}
+
+/// A connection, which may not have authenticated yet.
+#[derive(Clone)]
+pub struct Peer {
+    /// The service that it is connected to.
+    pub service: Arc<Service>,
+    /// Its protocol.
+    pub protocol: Protocol,
+    /// Its remote address.
+    pub address: SocketAddr,
+    /// The memory for its requests.
+    pub requests: MemoryBudget,
+    /// The memory for responses that it has not received.
+    pub responses: MemoryBudget,
+    /// The memory for the modules that it uploads.
+    pub uploads: MemoryBudget,
+    /// The memory for a body whose signature is not verified yet.
+    pub unverified: MemoryBudget,
+}
+
+/// The proof of a caller's identity.
+#[derive(Clone)]
+pub(crate) enum Credential {
+    Operator(TokenHash),
+    Token(Token),
+    /// Valid for one request.
+    Signature(Token),
+}
+
+/// An AWS access key that a request names. It proves nothing until the signature is verified.
+pub struct AccessKey {
+    caller: Caller,
+    secret: Secret,
+}
+
+impl AccessKey {
+    /// Returns the key's caller if `verify` accepts the signature.
+    ///
+    /// # Errors
+    /// Those of `verify`.
+    pub fn verify<E>(self, verify: impl FnOnce(&Secret) -> Result<(), E>) -> Result<Caller, E> {
+        verify(&self.secret)
+            .inspect_err(|_| self.caller.peer().authentication_failed(self.caller.home()))?;
+        Ok(self.caller)
+    }
+}
+
+impl Peer {
+    /// Authenticates with a token, which is empty for anonymous access. `name`, if the protocol has a user
+    /// name, must be that of the token.
+    ///
+    /// # Errors
+    /// Unauthenticated.
+    pub async fn authenticate(
+        &self,
+        shard: &Arc<Shard>,
+        name: Option<&str>,
+        token: &str,
+    ) -> Result<Caller> {
+        let hash = hash_token(token);
+        // A new token takes a moment to reach the other shards.
+        let deadline = Instant::now() + limits::TOKEN_WAIT;
+        loop {
+            if self.service.accepts(&hash) {
+                return Ok(Caller::new(self, shard, Credential::Operator(hash)));
+            }
+            let found = shard.engine.grant((!token.is_empty()).then_some(&hash));
+            if let Some(token) =
+                found.filter(|token| name.is_none_or(|name| name == token.name().as_str()))
+            {
+                return Ok(Caller::new(self, shard, Credential::Token(token)));
+            }
+            if shard.engine.require_first_shard().is_ok() || Instant::now() >= deadline {
+                let text = "unknown token; use the one in the broker's connection.json, or ask its operator";
+                return Err(self.unauthenticated(shard, text));
+            }
+            sleep(limits::TOKEN_WAIT / 10).await;
+        }
+    }
+
+    /// The caller without a token, if anonymous access is enabled.
+    pub fn anonymous(&self, shard: &Arc<Shard>) -> Option<Caller> {
+        Some(Caller::new(self, shard, Credential::Token(shard.engine.grant(None)?)))
+    }
+
+    /// Looks up an AWS access key.
+    ///
+    /// # Errors
+    /// Unauthenticated.
+    pub fn access_key(&self, shard: &Arc<Shard>, id: &str) -> Result<AccessKey> {
+        let text = "unknown or revoked access key; `logmill token create NAME --aws` creates one";
+        let (token, secret) =
+            shard.engine.access_key(id)?.ok_or_else(|| self.unauthenticated(shard, text))?;
+        Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
+    }
+
+    /// Authenticates a webhook delivery with its topic's secret. The caller may only produce to that topic.
+    ///
+    /// # Errors
+    /// Unauthenticated, also if the topic does not exist.
+    pub fn authenticate_webhook<T>(
+        &self,
+        shard: &Arc<Shard>,
+        topic: &TopicName,
+        verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, String>,
+    ) -> Result<(Caller, T)> {
+        let verified = match shard.engine.webhook(topic) {
+            Ok(Some((scheme, key))) => verify(scheme, &key),
+            Ok(None) | Err(Error::UnknownTopic(_)) => Err(format!(
+                "there is no topic of this name that has a webhook secret; `logmill topic alter {topic} --webhook-secret` sets it"
+            )),
+            Err(error) => {
+                tracing::warn!(%topic, %error, "can't check the signature of a webhook");
+                let text = "signature not checked: the broker can't read the topic's webhook secret; see its log";
+                return Err(Fault::new(ErrorCode::Internal, text));
+            }
+        };
+        let verified = verified.map_err(|reason| {
+            self.unauthenticated(shard, &format!("signature refused: {reason}"))
+        })?;
+        let rights = Rights::new([Right::Produce], topic.as_str().parse()?);
+        let token = Token::transient("webhook".parse()?, rights);
+        Ok((Caller::new(self, shard, Credential::Signature(token)), verified))
+    }
+
+    /// Counts and audits a request without valid credentials.
+    pub fn authentication_failed(&self, shard: &Arc<Shard>) {
+        const OPERATION: &str = "authenticate";
+        metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
+        Audit::new(self, shard, "-", OPERATION, "the broker".to_owned())
+            .deny(ErrorCode::Unauthenticated);
+    }
+
+    fn unauthenticated(&self, shard: &Arc<Shard>, text: &str) -> Fault {
+        self.authentication_failed(shard);
+        Fault::new(ErrorCode::Unauthenticated, text)
+    }
+}
+
+impl Service {
+    /// Whether this is an operator token of any broker of the cluster. Compares in constant time.
+    fn accepts(&self, hash: &TokenHash) -> bool {
+        let found = self
+            .operator_tokens
+            .borrow()
+            .iter()
+            .fold(Choice::from(0), |found, known| found | known.ct_eq(hash));
+        found.into() || self.cluster.as_ref().is_some_and(|cluster| cluster.accepts(hash))
+    }
+}
+
+impl Credential {
+    pub(crate) fn principal(&self) -> Principal {
+        match self {
+            Self::Operator(_) => Principal::Operator,
+            Self::Token(token) | Self::Signature(token) => Principal::Token(token.clone()),
+        }
+    }
+
+    /// Fails if the token was revoked or altered, or has expired.
+    pub(crate) fn verify(&self, home: &Shard) -> Result<()> {
+        match self {
+            // Its copy of the tokens is no longer updated.
+            Self::Token(_) if home.is_stopping() => Err(Fault::shutting_down()),
+            Self::Token(token) if !home.engine.is_valid(token) => Err(revoked()),
+            // A connection outlives the broker that issued its operator token.
+            Self::Operator(_) | Self::Token(_) | Self::Signature(_) => Ok(()),
+        }
+    }
+
+    pub(crate) async fn revoked(&self, service: &Service, home: &Shard) -> Fault {
+        match self {
+            Self::Operator(hash) => {
+                let mut reloads = service.operator_tokens.subscribe();
+                while service.accepts(hash) && reloads.changed().await.is_ok() {}
+            }
+            Self::Token(token) => home.engine.grant_ended(token).await,
+            Self::Signature(_) => std::future::pending().await,
+        }
+        revoked()
+    }
+}
+
+fn revoked() -> Fault {
+    Fault::new(
+        ErrorCode::Unauthenticated,
+        "this token was revoked or altered, or has expired; connect again",
+    )
+}

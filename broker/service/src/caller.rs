@@ -1,0 +1,364 @@
+//! The path of every operation: route, authorize, run, audit, confirm ownership and count.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use logmill_engine::{Engine, Error, Principal};
+use logmill_model::Right;
+use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::audit::Audit;
+use crate::authentication::{Credential, Peer};
+use crate::permission::Permission;
+use crate::quota::Throttle;
+use crate::service::Service;
+use crate::shard::Shard;
+use crate::{Result, limits, metrics};
+
+/// Boxed, so that the steps around a handler are compiled once per response type.
+type Work<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
+
+/// The broker's side of an operation.
+pub trait Handler: Operation {
+    /// The shard that runs it.
+    const SCOPE: Scope = Scope::Owner;
+    /// The resources that it takes.
+    const COST: Cost = Cost::Small;
+
+    /// The resource that it uses, and the right that it needs there.
+    fn permission(&self) -> Permission<'_>;
+
+    /// Its parameters for the audit log. They must contain no secrets, URLs, configuration or payloads.
+    fn detail(&self) -> String {
+        String::new()
+    }
+
+    /// Runs it once it is authorized. Returns when its changes are durable.
+    fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
+}
+
+/// The shard that runs an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The one that has its topic or deployment.
+    Owner,
+    /// The first one, which stores groups and tokens.
+    FirstShard,
+    /// Any: the response does not come from the log.
+    Broker,
+}
+
+/// The resources that an operation takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cost {
+    /// Little memory and time.
+    Small,
+    /// Its response may take megabytes.
+    Large,
+    /// It reads much from the disk, and runs on a low-priority thread.
+    Slow,
+}
+
+/// An authenticated client. Clones are cheap.
+#[derive(Clone)]
+pub struct Caller {
+    identity: Arc<Identity>,
+    pinned: Option<Arc<Shard>>,
+    is_read_only: bool,
+}
+
+struct Identity {
+    peer: Peer,
+    home: Arc<Shard>,
+    credential: Credential,
+    principal: Principal,
+    throttle: Option<Arc<Throttle>>,
+}
+
+impl Caller {
+    pub(crate) fn new(peer: &Peer, home: &Arc<Shard>, credential: Credential) -> Self {
+        let principal = credential.principal();
+        let throttle = peer.service.throttles.get(&principal);
+        let identity = Identity {
+            peer: peer.clone(),
+            home: Arc::clone(home),
+            credential,
+            principal,
+            throttle,
+        };
+        Self { identity: Arc::new(identity), pinned: None, is_read_only: false }
+    }
+
+    /// Denies producing and administrative changes, whatever the token allows.
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        Self { is_read_only: true, ..self }
+    }
+
+    /// Its connection.
+    pub fn peer(&self) -> &Peer {
+        &self.identity.peer
+    }
+
+    /// The shard that authenticated it. Its connection should close when that shard stops.
+    pub fn home(&self) -> &Arc<Shard> {
+        &self.identity.home
+    }
+
+    /// Its name and rights.
+    pub fn principal(&self) -> &Principal {
+        &self.identity.principal
+    }
+
+    pub(crate) fn throttle(&self) -> Option<&Throttle> {
+        self.identity.throttle.as_deref()
+    }
+
+    /// Waits until its token is revoked or altered, or expires.
+    pub async fn revoked(&self) -> Fault {
+        self.identity.credential.revoked(&self.peer().service, self.home()).await
+    }
+
+    /// Runs an operation on the local shard that has its resource.
+    ///
+    /// # Errors
+    /// Unauthenticated, forbidden, other shard, or those of the operation.
+    pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
+        let mut result = Err(Fault::shutting_down());
+        for cx in self.contexts() {
+            result = cx.start(operation.clone()).await;
+            if !result.as_ref().is_err_and(|fault| fault.code == ErrorCode::OtherShard) {
+                break;
+            }
+        }
+        self.count(O::NAME, result)
+    }
+
+    /// Runs a decoded control request.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub fn dispatch(&self, request: Request) -> Work<Response> {
+        let caller = self.clone();
+        with_operation!(request, |operation| Box::pin(async move {
+            caller.call(operation).await.map(Response::from)
+        }))
+    }
+
+    /// Runs a request on each local shard.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn broadcast(&self, request: Request) -> Result<Vec<Response>> {
+        let mut responses = Vec::new();
+        for cx in self.contexts() {
+            responses.push(self.clone().pinned(cx.shard).dispatch(request.clone()).await?);
+        }
+        Ok(responses)
+    }
+
+    /// Restricts it to one shard, for clients that route their own requests.
+    #[must_use]
+    pub fn pinned(self, shard: Arc<Shard>) -> Self {
+        Self { pinned: Some(shard), ..self }
+    }
+
+    /// Checks a permission ahead of an operation: before a large upload, or for a dry run.
+    ///
+    /// # Errors
+    /// Unauthenticated, forbidden.
+    pub fn authorize(&self, operation: &'static str, permission: &Permission<'_>) -> Result<()> {
+        let authorized = self.route(|_| true).authorize(operation, Effect::Read, permission);
+        authorized.or_else(|fault| self.count(operation, Err(fault)))
+    }
+
+    /// A context for each shard that it can reach; at least one.
+    pub(crate) fn contexts(&self) -> impl Iterator<Item = Context> {
+        let mut shards = self
+            .pinned
+            .clone()
+            .map_or_else(|| self.peer().service.local_shards(), |shard| vec![shard]);
+        if shards.is_empty() {
+            shards.push(Arc::clone(self.home()));
+        }
+        shards.into_iter().map(|shard| Context { caller: self.clone(), shard })
+    }
+
+    /// The shard that has a resource, or else the first one, whose errors name the owner.
+    pub(crate) fn route(&self, has: impl Fn(&Engine) -> bool) -> Context {
+        let chosen = self.contexts().reduce(|first, next| {
+            if !has(first.engine()) && has(next.engine()) { next } else { first }
+        });
+        chosen.expect("there is at least one context")
+    }
+
+    pub(crate) fn count<T>(&self, operation: &'static str, result: Result<T>) -> Result<T> {
+        metrics::request(
+            operation,
+            self.peer().protocol,
+            result.as_ref().map_or_else(|fault| fault.code.name(), |_| "ok"),
+        );
+        result
+    }
+}
+
+impl From<&Request> for Cost {
+    fn from(request: &Request) -> Self {
+        fn cost<O: Handler>(_: &O) -> Cost {
+            O::COST
+        }
+        with_operation!(request, |operation| cost(operation))
+    }
+}
+
+/// A caller on one shard.
+#[derive(Clone)]
+pub struct Context {
+    pub(crate) caller: Caller,
+    pub(crate) shard: Arc<Shard>,
+}
+
+impl Context {
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.shard.engine
+    }
+
+    pub(crate) fn principal(&self) -> &Principal {
+        self.caller.principal()
+    }
+
+    pub(crate) fn service(&self) -> &Service {
+        &self.caller.peer().service
+    }
+
+    /// Whether a response may show a resource.
+    pub(crate) fn allows(&self, permission: Permission<'_>) -> bool {
+        permission.check(self.principal(), self.engine()).is_ok()
+    }
+
+    /// Fails if the caller's token is no longer valid.
+    pub(crate) fn verify(&self) -> Result<()> {
+        self.caller.identity.credential.verify(self.caller.home())
+    }
+
+    /// Authorizes and counts the opening of a handle.
+    pub(crate) fn open(self, operation: &'static str, permission: &Permission<'_>) -> Result<Self> {
+        self.caller.count(operation, self.authorize(operation, Effect::Read, permission))?;
+        Ok(self)
+    }
+
+    /// Converts an error. A missing name may be in another shard.
+    pub(crate) fn fault(&self, error: Error) -> Fault {
+        self.engine().located(error).into()
+    }
+
+    /// Returns a result once it is certain that this broker still owned the shard, so no read is stale.
+    pub(crate) async fn confirmed<T>(&self, result: Result<T, Error>) -> Result<T> {
+        self.engine().confirm().await.and(result).map_err(|error| self.fault(error))
+    }
+
+    /// Awaits a long poll, unless the shard stops or the token is revoked first.
+    pub(crate) async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        tokio::select! {
+            biased;
+            done = work => self.verify().map(|()| done),
+            () = self.shard.stopping() => Err(Fault::shutting_down()),
+            fault = self.caller.revoked(), if matches!(self.principal(), Principal::Token(_)) => Err(fault),
+        }
+    }
+
+    fn authorize(
+        &self,
+        operation: &'static str,
+        effect: Effect,
+        permission: &Permission<'_>,
+    ) -> Result<()> {
+        let writes =
+            effect == Effect::Admin || matches!(permission, Permission::Topic(Right::Produce, _));
+        let authorized = if writes && self.caller.is_read_only {
+            let text = "nothing changed: this console is read-only; start the broker with --console full, or use the command line";
+            Err(Fault::new(ErrorCode::Forbidden, text))
+        } else {
+            self.verify().and_then(|()| Ok(permission.check(self.principal(), self.engine())?))
+        };
+        if let Err(Fault {
+            code: code @ (ErrorCode::Forbidden | ErrorCode::Unauthenticated), ..
+        }) = authorized
+        {
+            self.audit(operation, permission).deny(code);
+        }
+        authorized
+    }
+
+    fn audit(&self, operation: &str, permission: &Permission<'_>) -> Audit {
+        Audit::new(
+            self.caller.peer(),
+            &self.shard,
+            self.principal().name(),
+            operation,
+            permission.to_string(),
+        )
+    }
+
+    fn start<O: Handler>(self, operation: O) -> Work<O::Response> {
+        let permission = operation.permission();
+        if let Err(fault) = self.authorize(O::NAME, operation.effect(), &permission) {
+            return Box::pin(std::future::ready(Err(fault)));
+        }
+        let audit = (operation.effect() == Effect::Admin)
+            .then(|| (self.audit(O::NAME, &permission), operation.detail()));
+        let slow_requests = Arc::clone(&self.service().slow_requests);
+        let work: Work<O::Response> = Box::pin(async move {
+            if O::SCOPE == Scope::FirstShard {
+                self.engine().require_first_shard()?;
+            }
+            let result = operation.run(&self).await;
+            if O::SCOPE == Scope::Broker { Ok(result?) } else { self.confirmed(result).await }
+        });
+        match audit {
+            Some((audit, detail)) => Box::pin(run_audited(work, audit, detail)),
+            None if O::COST == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
+            None => work,
+        }
+    }
+}
+
+/// Runs on its own task, so that a disconnect cannot separate a change from its audit entry.
+async fn run_audited<T: Send + 'static>(
+    work: Work<T>,
+    mut audit: Audit,
+    detail: String,
+) -> Result<T> {
+    let task = tokio::spawn(async move {
+        audit.begin(detail).await?;
+        let result = work.await;
+        audit.finish(result.as_ref().err().map(|fault| fault.code)).await;
+        result
+    });
+    task.await.map_err(|_| Error::Panicked("an operation panicked"))?
+}
+
+/// Runs on its own thread, for as long as the client waits.
+async fn run_at_low_priority<T: Send + 'static>(
+    work: Work<T>,
+    permits: Arc<Semaphore>,
+) -> Result<T> {
+    let permit = permits.acquire_owned().await;
+    let runtime = Handle::current();
+    let (mut sender, receiver) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("request".to_owned()).spawn(move || {
+        let _permit = permit;
+        // If this fails, the request only competes with others.
+        let _ = rustix::process::nice(limits::SLOW_REQUEST_NICENESS);
+        runtime.block_on(async {
+            tokio::select! {
+                result = work => drop(sender.send(result)),
+                () = sender.closed() => {}
+            }
+        });
+    });
+    thread.map_err(|source| Error::Io { what: "can't start a thread".to_owned(), source })?;
+    receiver.await.map_err(|_| Error::Panicked("an operation panicked"))?
+}

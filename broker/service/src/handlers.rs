@@ -1,0 +1,45 @@
+//! The [`Handler`](crate::Handler) of each operation, one file per resource.
+
+/// Declares an operation that is not sent on a control stream.
+macro_rules! operation {
+    ($op:literal $name:ident -> $response:ty, $effect:ident) => {
+        impl logmill_wire::Operation for $name {
+            const NAME: &'static str = $op;
+            type Response = $response;
+            fn effect(&self) -> logmill_wire::Effect {
+                logmill_wire::Effect::$effect
+            }
+        }
+    };
+}
+
+mod broker;
+pub(crate) mod dead_letters;
+pub(crate) mod deployments;
+pub(crate) mod groups;
+pub(crate) mod queues;
+mod replays;
+mod schedules;
+pub(crate) mod topics;
+
+use logmill_engine::Error;
+use serde_json::Value;
+
+use crate::caller::Context;
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// Lists all resources of one kind. With millions of partitions this takes seconds and much memory, so it
+/// runs on a blocking thread, one list at a time.
+async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Result<T> {
+    let _permit = cx.service().listing.acquire().await;
+    let cx = cx.clone();
+    tokio::task::spawn_blocking(move || list(&cx)).await.map_err(|_| Error::ShuttingDown)
+}
+
+/// Formats the fields of JSON objects as `key=value`, for the audit log. `name` is the entry's resource.
+fn parameters<const N: usize>(objects: [Value; N]) -> String {
+    let fields = objects.iter().filter_map(Value::as_object).flatten();
+    let fields = fields.filter(|(key, value)| *key != "name" && !value.is_null());
+    fields.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,147 @@
+//! The broker itself: status, backups, tokens and the audit log.
+
+use logmill_engine::{Error, NewToken};
+use logmill_model::{Secret, TokenName};
+use logmill_wire::ops;
+use serde_json::json;
+use tokio::runtime::Handle;
+
+use super::{Result, list, parameters};
+use crate::authentication::{hash_token, random_token};
+use crate::caller::{Context, Cost, Handler, Scope};
+use crate::permission::Permission;
+
+/// The lengths of AWS's access key IDs and secrets, which some programs check.
+const ACCESS_KEY_CHARS: usize = 20;
+const SECRET_KEY_CHARS: usize = 40;
+
+impl Handler for ops::Status {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Monitor
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        list(cx, |cx| Handle::current().block_on(cx.engine().status())).await
+    }
+}
+
+impl Handler for ops::ClusterStatus {
+    const SCOPE: Scope = Scope::Broker;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Monitor
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.service().describe_cluster()
+    }
+}
+
+impl Handler for ops::Backup {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().backup(self.to.into()).await
+    }
+}
+
+impl Handler for ops::ClockAccept {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().accept_clock().await
+    }
+}
+
+impl Handler for ops::AuditLs {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().search_audit(&self.0).await
+    }
+}
+
+impl Handler for ops::TokenCreate {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Token(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { name, rights, lasts_ms, aws, replace } = self;
+        let random =
+            || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
+        let token = if name == TokenName::anonymous() { String::new() } else { random()? };
+        let hash = (!token.is_empty()).then(|| hash_token(&token));
+        let key = aws.then_some((
+            random()?[..ACCESS_KEY_CHARS].to_uppercase(),
+            random()?[..SECRET_KEY_CHARS].to_owned(),
+        ));
+        let access_key = key
+            .clone()
+            .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
+        let new = NewToken { name: name.clone(), hash, rights, lasts_ms, access_key, replace };
+        cx.engine().create_token(new).await?;
+        let (access_key, secret_key) = key.unzip();
+        Ok(ops::CreatedToken { name, token, access_key, secret_key })
+    }
+}
+
+impl Handler for ops::TokenAlter {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Token(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().alter_token(&self.name, &self.rights).await
+    }
+}
+
+impl Handler for ops::TokenLs {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Administrator
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().tokens())
+    }
+}
+
+impl Handler for ops::TokenRevoke {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Token(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().revoke_token(&self.name).await
+    }
+}

@@ -1,0 +1,75 @@
+//! Dead letters.
+
+use bytes::Bytes;
+use logmill_model::{DeadLetterEdit, Offset};
+use logmill_wire::ops;
+use serde_json::json;
+
+use super::{Result, parameters};
+use crate::caller::{Context, Cost, Handler};
+use crate::permission::Permission;
+
+impl Handler for ops::DlqLs {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let offsets = self.from..self.to.unwrap_or(Offset(u64::MAX));
+        cx.engine().dead_letters(&self.name, self.partition, offsets, self.max).await
+    }
+}
+
+impl Handler for ops::DlqRedrive {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().redrive(&self.name, self.partition, &self.offsets, self.dry_run).await
+    }
+}
+
+impl Handler for ops::DlqPurge {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().purge_letters(&self.name, self.partition, &self.offsets).await
+    }
+}
+
+/// Replaces a dead letter with a copy that has another value, and returns the copy's offset.
+#[derive(Debug, Clone)]
+pub struct DlqEdit {
+    /// The dead letter.
+    pub edit: DeadLetterEdit,
+    /// The new value.
+    pub value: Bytes,
+}
+operation!("dlq.edit" DlqEdit -> Offset, Admin);
+
+impl Handler for DlqEdit {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.edit.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self.edit)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().edit_letter(&self.edit, self.value).await
+    }
+}

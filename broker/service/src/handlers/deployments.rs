@@ -1,0 +1,238 @@
+//! Modules, queues, webhooks and bindings.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use logmill_engine::Error;
+use logmill_model::{LimitsChange, ModuleDescription, ModuleDigest, Right};
+use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
+use logmill_wire::ops;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{Result, list, parameters};
+use crate::caller::{Context, Cost, Handler};
+use crate::permission::Permission;
+
+/// Compiles and stores a module. It has no effect until it is deployed.
+#[derive(Debug, Clone)]
+pub struct ModuleUpload {
+    /// The WebAssembly component.
+    pub component: Bytes,
+}
+operation!("module.upload" ModuleUpload -> ModuleDescription, Idempotent);
+
+impl Handler for ModuleUpload {
+    fn permission(&self) -> Permission<'_> {
+        Permission::AnyTopic(Right::Deploy)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let permit = cx.shard.unless_stopping(cx.service().compiling.acquire()).await;
+        let _permit = permit.map_err(|_| Error::ShuttingDown)?;
+        cx.engine().upload_module(self.component).await
+    }
+}
+
+impl Handler for ops::ModuleDeploy {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    fn detail(&self) -> String {
+        let digest = Some(self.0.digest).filter(|digest| *digest != ModuleDigest::NONE);
+        parameters([json!({"world": self.0.world, "digest": digest, "on": self.0.on})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deploy(cx.principal(), *self.0).await
+    }
+}
+
+impl Handler for ops::ModuleLs {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        list(cx, |cx| {
+            let mut deployments = cx.engine().describe_deployments();
+            deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
+            deployments
+        })
+        .await
+    }
+}
+
+impl Handler for ops::ModuleDescribe {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().describe_deployment(&self.name)
+    }
+}
+
+impl Handler for ops::ModulePause {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().pause(&self.name).await
+    }
+}
+
+impl Handler for ops::ModuleResume {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        match self.skip_lost {
+            true => cx.engine().resume_skipping_lost(&self.name).await.map(Some),
+            false => cx.engine().resume(&self.name).await.map(|()| None),
+        }
+    }
+}
+
+impl Handler for ops::ModuleVersions {
+    fn permission(&self) -> Permission<'_> {
+        Permission::History(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().versions(&self.name)
+    }
+}
+
+impl Handler for ops::ModuleDiff {
+    fn permission(&self) -> Permission<'_> {
+        Permission::History(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().compare_versions(&self.name, self.from, self.to)
+    }
+}
+
+impl Handler for ops::ModuleRollback {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rollback(cx.principal(), &self.name, self.to, self.confirmed).await
+    }
+}
+
+impl Handler for ops::ModuleLimits {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self { name, memory_bytes, deadline_ms, max_state_bytes } = self;
+        let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
+        cx.engine().set_limits(cx.principal(), &name, change).await
+    }
+}
+
+impl Handler for ops::ModuleReset {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.0.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().reset(self.0).await
+    }
+}
+
+impl Handler for ops::ModuleDelete {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_deployment(&self.name).await
+    }
+}
+
+impl Handler for ops::ModuleState {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().module_state(&self.0).await
+    }
+}
+
+impl Handler for ops::ModuleLogs {
+    fn permission(&self) -> Permission<'_> {
+        Permission::History(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let max = self.max.min(LOG_LINES_MAX) as usize;
+        let lines = cx.engine().module_log(&self.name, self.after, max, false).await?;
+        if !lines.is_empty() || self.wait_ms == 0 || max == 0 {
+            return Ok(lines);
+        }
+        let wait = Duration::from_millis(self.wait_ms.min(LOG_WAIT_MS_MAX));
+        let lines = cx
+            .shard
+            .unless_stopping(timeout(
+                wait,
+                cx.engine().module_log(&self.name, self.after, max, true),
+            ))
+            .await;
+        lines.map_err(|_| Error::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
+    }
+}
+
+impl Handler for ops::WebhookCreate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"on": self.0.on})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.principal().require(Right::Deploy, &self.0.on)?;
+        cx.engine().create_webhook(cx.principal(), *self.0).await
+    }
+}
+
+impl Handler for ops::WebhookRotate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().rotate_webhook(cx.principal(), self.name).await
+    }
+}

@@ -1,0 +1,145 @@
+//! Consumer groups.
+
+use logmill_engine::{CommittedOffset, Committer, Error};
+use logmill_model::{GroupName, TopicPartition};
+use logmill_wire::ops;
+use serde_json::json;
+
+use super::{Result, parameters};
+use crate::caller::{Context, Cost, Handler, Scope};
+use crate::permission::Permission;
+
+impl Handler for ops::GroupPoll {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Member(&self.0.group, self.0.topics.iter().collect())
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().poll_group(&self.0).await
+    }
+}
+
+impl Handler for ops::GroupCommit {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Member(
+            &self.group,
+            self.offsets.iter().map(|(partition, _)| &partition.topic).collect(),
+        )
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let committed = |(partition, offset)| CommittedOffset {
+            partition,
+            offset: Some(offset),
+            metadata: String::new(),
+        };
+        let offsets = self.offsets.into_iter().map(committed).collect();
+        cx.engine()
+            .commit_offsets(&self.group, Committer::Member(self.member.as_deref()), offsets)
+            .await
+    }
+}
+
+impl Handler for ops::GroupLeave {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Member(&self.group, Vec::new())
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().leave_group(&self.group, &self.member)
+    }
+}
+
+impl Handler for ops::GroupLs {
+    const SCOPE: Scope = Scope::FirstShard;
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let mut groups = Vec::new();
+        for name in
+            cx.engine().group_names().iter().filter(|name| cx.allows(Permission::Group(name)))
+        {
+            match cx.engine().group(name).await {
+                // It was deleted meanwhile.
+                Err(Error::UnknownGroup(_)) => {}
+                group => groups.push(group?),
+            }
+        }
+        Ok(groups)
+    }
+}
+
+impl Handler for ops::GroupDescribe {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Group(&self.group)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().group(&self.group).await
+    }
+}
+
+impl Handler for ops::GroupReset {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Member(&self.0.group, vec![&self.0.topic])
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().reset_group(&self.0).await
+    }
+}
+
+impl Handler for ops::GroupDelete {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Group(&self.group)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_group(&self.group, None).await
+    }
+}
+
+/// Deletes committed offsets of a group without members.
+#[derive(Debug, Clone)]
+pub struct GroupDeleteOffsets {
+    /// The group.
+    pub group: GroupName,
+    /// The partitions whose offsets are deleted.
+    pub partitions: Vec<TopicPartition>,
+}
+operation!("group.delete_offsets" GroupDeleteOffsets -> (), Admin);
+
+impl Handler for GroupDeleteOffsets {
+    const SCOPE: Scope = Scope::FirstShard;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Member(
+            &self.group,
+            self.partitions.iter().map(|partition| &partition.topic).collect(),
+        )
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_group(&self.group, Some(&self.partitions)).await
+    }
+}

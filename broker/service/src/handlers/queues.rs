@@ -1,0 +1,113 @@
+//! Workers of queues.
+
+use logmill_engine::{Polled, QueuedRecord};
+use logmill_model::{
+    BatchBuilder, DeadLettersMarked, DeploymentName, LeaseDescription, LeasedRecords, QueuePoll,
+    QueueReply, ResetRequest, Right, StartPosition,
+};
+use logmill_wire::ops;
+
+use super::Result;
+use crate::caller::{Context, Handler};
+use crate::permission::Permission;
+
+/// Settles leases and leases new records, within the caller's quota.
+pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
+    if poll.answers.is_empty() {
+        cx.caller.ready_to_read().await;
+    } else if cx
+        .caller
+        .throttle()
+        .is_some_and(|throttle| throttle.consume.blocked_until().is_some())
+    {
+        // Delaying the acknowledgments would let their leases expire.
+        poll.max = 0;
+    }
+    let polled = cx.engine().poll_queue(poll).await?;
+    let bytes =
+        polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
+    cx.caller.record_sent(polled.records.len(), bytes);
+    Ok(polled)
+}
+
+impl Handler for ops::QueuePoll {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Consume, &self.0.queue)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Polled { outcomes, topic, partition, until, records } = poll(cx, *self.0).await?;
+        let mut batch = BatchBuilder::default();
+        let mut leases = Vec::with_capacity(records.len());
+        for (id, QueuedRecord { record, attempt, offset, append_ts, .. }) in records {
+            batch.push(&record)?;
+            leases.push(LeaseDescription { id, attempt, offset, append_ts });
+        }
+        let records = (!leases.is_empty()).then(|| {
+            let batch = batch.seal();
+            let crc = batch.crc();
+            let batch = batch.bytes().clone();
+            LeasedRecords { topic, partition, until_ts: until, leases, batch, crc }
+        });
+        Ok(QueueReply { outcomes, records })
+    }
+}
+
+/// Skips all records of a queue, including leased ones.
+#[derive(Debug, Clone)]
+pub struct QueuePurge {
+    /// The queue.
+    pub name: DeploymentName,
+}
+operation!("queue.purge" QueuePurge -> (), Admin);
+
+impl Handler for QueuePurge {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Admin, &self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        const PAGE_MAX: usize = 1000;
+        let Self { name } = self;
+        // Delayed records belong to the topic, so other readers would lose them too.
+        let mut topics = cx.engine().queue_settings(&name)?.on;
+        for other in cx.engine().describe_deployments().iter().filter(|other| other.name != name) {
+            topics.retain(|topic| !other.sources.contains(topic));
+        }
+        let delayed = || cx.engine().schedules(PAGE_MAX, |topic| topics.contains(topic));
+        for _ in 0..delayed().total.div_ceil(PAGE_MAX as u64) {
+            for schedule in delayed().schedules {
+                cx.engine().cancel_schedule(schedule.id).await?;
+            }
+        }
+        let reset = ResetRequest {
+            name,
+            to: StartPosition::Latest,
+            topic: None,
+            partition: None,
+            forget_claims: false,
+            forget_state: false,
+            confirmed: false,
+        };
+        cx.engine().reset(reset).await.map(drop)
+    }
+}
+
+/// A redrive by a consumer of the dead-letter topic, who could also resend the records.
+#[derive(Debug, Clone)]
+pub(crate) struct QueueRedrive(pub(crate) ops::DlqRedrive);
+operation!("dlq.redrive" QueueRedrive -> DeadLettersMarked, Admin);
+
+impl Handler for QueueRedrive {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Produce, &self.0.name)
+    }
+
+    fn detail(&self) -> String {
+        self.0.detail()
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        self.0.run(cx).await
+    }
+}

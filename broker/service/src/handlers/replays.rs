@@ -1,0 +1,107 @@
+//! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
+
+use logmill_model::{HttpOutput, Right, TopicName};
+use logmill_wire::ops;
+use serde_json::json;
+
+use super::{Result, parameters};
+use crate::caller::{Context, Cost, Handler};
+use crate::permission::Permission;
+
+impl Handler for ops::Trace {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Consume, &self.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let mut trace = cx.engine().trace(&self.topic, self.partition, self.offset).await?;
+        let sees = |topic: &TopicName| cx.principal().sees(topic);
+        trace.sources.retain(|source| source.topic.parse().as_ref().map_or(true, sees));
+        for attempt in &mut trace.attempts {
+            attempt.outputs.retain(|output| output.topic.as_ref().is_none_or(sees));
+            // A URL may hold credentials.
+            if !cx.allows(Permission::Deployment(&attempt.deployment)) {
+                attempt.outputs.iter_mut().for_each(|output| output.request = None);
+            }
+        }
+        Ok(trace)
+    }
+}
+
+impl Handler for ops::TraceOf {
+    const COST: Cost = Cost::Slow;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::History(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().decisions(&self.0).await
+    }
+}
+
+impl Handler for ops::ReplayStart {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.0.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"mode": self.0.mode, "from": self.0.from})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().replay(cx.principal(), self.0).await
+    }
+}
+
+impl Handler for ops::ReplayLs {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let mut replays = cx.engine().describe_replays();
+        replays.retain(|replay| cx.allows(Permission::Replay(replay.replay)));
+        Ok(replays)
+    }
+}
+
+impl Handler for ops::ReplayShow {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Replay(self.replay)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let mut replay = cx.engine().describe_replay(self.replay, self.examples)?;
+        // An earlier version may have written to other topics than the replayed one.
+        for recorded in replay.examples.iter_mut().map(|example| &mut example.before) {
+            let count = recorded.outputs.len();
+            recorded.outputs.retain(|output| {
+                output.topic.as_str() == HttpOutput::TOPIC
+                    || cx.principal().allows(Right::Deploy, &output.topic)
+            });
+            if recorded.outputs.len() < count {
+                recorded.missing = Some("outputs outside the token's topics are hidden".to_owned());
+            }
+        }
+        Ok(replay)
+    }
+}
+
+impl Handler for ops::ReplaySet {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Replay(self.replay)
+    }
+
+    fn detail(&self) -> String {
+        self.state.to_string()
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().change_replay(self.replay, self.state).await
+    }
+}

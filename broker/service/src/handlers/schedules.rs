@@ -1,0 +1,95 @@
+//! Delayed records and cron schedules.
+
+use logmill_model::{BatchBuilder, Right};
+use logmill_wire::ops;
+
+use super::Result;
+use crate::caller::{Context, Handler};
+use crate::permission::Permission;
+
+impl Handler for ops::ScheduleCreate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Produce, &self.0.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let bytes = BatchBuilder::encoded_bytes(&self.0.record);
+        cx.caller.ready_to_write().await;
+        let schedule = cx.engine().schedule(*self.0).await?;
+        cx.caller.record_received(1, bytes);
+        Ok(schedule)
+    }
+}
+
+impl Handler for ops::ScheduleLs {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().schedules(self.max as usize, |topic| {
+            self.topic.as_ref().is_none_or(|only| only == topic) && cx.principal().sees(topic)
+        }))
+    }
+}
+
+impl Handler for ops::ScheduleDescribe {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Schedule(Right::Consume, self.id)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delayed_record(self.id).await
+    }
+}
+
+impl Handler for ops::ScheduleCancel {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Schedule(Right::Produce, self.id)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().cancel_schedule(self.id).await
+    }
+}
+
+impl Handler for ops::CronCreate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.0.topic)
+    }
+
+    fn detail(&self) -> String {
+        format!("{} at {}", self.0.name, self.0.expression)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().create_cron(*self.0).await
+    }
+}
+
+impl Handler for ops::CronLs {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let mut crons = cx.engine().crons();
+        // An entry contains its record.
+        crons.retain(|cron| {
+            [Right::Consume, Right::Deploy]
+                .into_iter()
+                .any(|right| cx.principal().allows(right, &cron.entry.topic))
+        });
+        Ok(crons)
+    }
+}
+
+impl Handler for ops::CronDelete {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Cron(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_cron(&self.name).await
+    }
+}

@@ -1,0 +1,183 @@
+//! Topics and producers.
+
+use logmill_model::{Envelope, Offset, RecordBatch, Right, TopicName, TopicPartition};
+use logmill_wire::ops;
+use serde_json::json;
+
+use super::{Result, list, parameters};
+use crate::caller::{Context, Cost, Handler};
+use crate::permission::Permission;
+
+impl Handler for ops::TopicCreate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"partitions": self.partitions}), json!(self.policy)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().create_topic_in(self.shard, &self.topic, self.partitions, self.policy).await
+    }
+}
+
+impl Handler for ops::TopicAlter {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"partitions": self.partitions}), json!(self.change)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        // First, because partitions cannot be removed.
+        cx.engine().check_policy_change(&self.topic, &self.change, self.confirmed).await?;
+        if let Some(partitions) = self.partitions {
+            cx.engine().add_partitions(&self.topic, partitions, self.accepts_moved_keys).await?;
+        }
+        cx.engine().alter_topic(&self.topic, &self.change).await
+    }
+}
+
+impl Handler for ops::TopicWebhook {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        self.webhook.as_ref().map_or("off", |(scheme, _)| scheme.as_str()).to_owned()
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().set_webhook(&self.topic, self.webhook, self.confirmed).await
+    }
+}
+
+impl Handler for ops::TopicMove {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"shard": self.shard, "step": self.step})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().move_topic(&self.topic, self.shard, self.step).await
+    }
+}
+
+impl Handler for ops::TopicDelete {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_topic(&self.topic).await
+    }
+}
+
+impl Handler for ops::TopicDescribe {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Describe(&self.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().topic(&self.topic)
+    }
+}
+
+impl Handler for ops::TopicLs {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Authenticated
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        list(cx, |cx| {
+            let mut topics = cx.engine().topics();
+            topics.retain(|topic| cx.principal().sees(&topic.name));
+            topics
+        })
+        .await
+    }
+}
+
+impl Handler for ops::ProducerRegister {
+    fn permission(&self) -> Permission<'_> {
+        self.name.as_ref().map_or(Permission::AnyTopic(Right::Produce), Permission::Producer)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().register_producer(self.name).await
+    }
+}
+
+/// Deletes the oldest records of a partition, and returns its new start offset.
+#[derive(Debug, Clone)]
+pub struct TopicTrim {
+    /// The topic.
+    pub topic: TopicName,
+    /// The partition.
+    pub partition: u32,
+    /// The first offset to keep; None deletes all records.
+    pub before: Option<Offset>,
+}
+operation!("topic.trim" TopicTrim -> Offset, Admin);
+
+impl Handler for TopicTrim {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.topic)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"partition": self.partition, "before": self.before})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().delete_records(&self.topic, self.partition, self.before).await
+    }
+}
+
+/// Appends batches to a topic that is moving here, and returns the partition's end offset.
+#[derive(Debug, Clone)]
+pub struct TopicCopy {
+    /// The partition.
+    pub to: TopicPartition,
+    /// The batches, as the other shard stores them.
+    pub batches: Vec<(Envelope, RecordBatch)>,
+}
+operation!("topic.copy" TopicCopy -> Offset, Idempotent);
+
+impl Handler for TopicCopy {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Admin, &self.to.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().receive_copied(&self.to, self.batches).await
+    }
+}
+
+/// Creates a missing topic for a producer.
+#[derive(Debug, Clone)]
+pub(crate) struct TopicAutoCreate {
+    /// The topic.
+    pub(crate) topic: TopicName,
+}
+operation!("topic.auto_create" TopicAutoCreate -> (), Admin);
+
+impl Handler for TopicAutoCreate {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Produce, &self.topic)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().topic_or_new(&self.topic).await.map(drop)
+    }
+}

@@ -1,0 +1,8 @@
+//! Handles for the data path. Each is authorized and routed once, when it is opened.
+
+pub(crate) mod group;
+pub(crate) mod metadata;
+pub(crate) mod queue;
+pub(crate) mod reader;
+pub(crate) mod scan;
+pub(crate) mod writer;

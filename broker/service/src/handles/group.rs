@@ -1,0 +1,163 @@
+//! Membership in a consumer group through Kafka's classic rebalance protocol.
+
+use bytes::Bytes;
+use logmill_engine::{ClassicGroup, CommittedOffset, Committer, Error, Join, Joined, MemberError};
+use logmill_model::{GroupName, GroupState, Right, TopicName};
+use logmill_wire::Fault;
+
+use crate::Result;
+use crate::caller::{Caller, Context};
+use crate::permission::Permission;
+
+/// A group, for one request.
+pub struct Group {
+    cx: Context,
+    name: GroupName,
+}
+
+/// The error of a member's request.
+#[derive(Debug)]
+pub enum GroupError {
+    /// A step of the rebalance protocol, such as having to rejoin.
+    Member(MemberError),
+    /// Any other error.
+    Fault(Fault),
+}
+
+impl Caller {
+    /// Opens a group as a member. `operation` names the request in metrics and denials.
+    ///
+    /// # Errors
+    /// Forbidden; other shard if this broker is not the coordinator.
+    pub fn group(&self, operation: &'static str, name: GroupName) -> Result<Group> {
+        Ok(Group {
+            cx: self.coordinator()?.open(operation, &Permission::Member(&name, Vec::new()))?,
+            name,
+        })
+    }
+
+    /// Describes a group; None if it has neither members nor offsets.
+    ///
+    /// # Errors
+    /// As [`group`](Self::group).
+    pub async fn describe_group(&self, name: &GroupName) -> Result<Option<ClassicGroup>> {
+        let cx = self.coordinator()?.open("group.describe", &Permission::Group(name))?;
+        let group =
+            cx.engine().classic_group(name).or_else(|| cx.engine().has_offsets(name).then(empty));
+        cx.confirmed(Ok(group)).await
+    }
+
+    /// The groups that this broker coordinates and the caller may describe.
+    ///
+    /// # Errors
+    /// Forbidden without any right to consume.
+    pub async fn groups(&self) -> Result<Vec<(GroupName, ClassicGroup)>> {
+        let cx = self.route(|_| true).open("group.ls", &Permission::AnyTopic(Right::Consume))?;
+        let mut names = cx.engine().group_names();
+        names.retain(|name| {
+            cx.engine().require_first_shard().is_ok() && cx.allows(Permission::Group(name))
+        });
+        let describe = |name: GroupName| {
+            (name.clone(), cx.engine().classic_group(&name).unwrap_or_else(empty))
+        };
+        cx.confirmed(Ok(names.into_iter().map(describe).collect())).await
+    }
+
+    fn coordinator(&self) -> Result<Context> {
+        let cx = self.route(|_| true);
+        cx.engine().require_first_shard()?;
+        Ok(cx)
+    }
+}
+
+fn empty() -> ClassicGroup {
+    ClassicGroup {
+        state: GroupState::Empty,
+        protocol_type: "consumer".to_owned(),
+        protocol: String::new(),
+        members: Vec::new(),
+    }
+}
+
+impl Group {
+    /// Joins, and waits until the next generation has formed.
+    pub async fn join(&self, join: Join) -> Result<Joined, GroupError> {
+        self.confirmed(self.cx.engine().join_group(&self.name, join).await).await
+    }
+
+    /// Returns a member's assignment. The leader passes those of all members.
+    pub async fn sync(
+        &self,
+        member: &str,
+        generation: i32,
+        assignments: Vec<(String, Bytes)>,
+    ) -> Result<Bytes, GroupError> {
+        let assignment = self.cx.engine().sync_group(
+            self.cx.principal(),
+            &self.name,
+            (member, generation),
+            assignments,
+        );
+        self.confirmed(assignment.await).await
+    }
+
+    /// Renews a member's session.
+    pub async fn heartbeat(&self, member: &str, generation: i32) -> Result<(), GroupError> {
+        self.confirmed(self.cx.engine().group_heartbeat(&self.name, member, generation)).await
+    }
+
+    /// Removes a member, by its ID or its instance ID.
+    pub async fn leave(&self, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
+        self.confirmed(self.cx.engine().leave_classic_group(&self.name, member, instance)).await
+    }
+
+    /// Whether a static member has this instance ID.
+    pub fn has_instance(&self, instance: &str) -> bool {
+        let members = self.cx.engine().classic_group(&self.name).map(|group| group.members);
+        members.iter().flatten().any(|member| member.instance.as_deref() == Some(instance))
+    }
+
+    /// The partition count of a topic in any shard.
+    ///
+    /// # Errors
+    /// Forbidden unless the caller may commit offsets for it; unknown topic.
+    pub fn partitions(&self, topic: &TopicName) -> Result<u32> {
+        self.cx.caller.authorize("group.commit", &Permission::Topic(Right::Consume, topic))?;
+        Ok(self.cx.engine().partitions_for_groups(topic)?)
+    }
+
+    /// Commits offsets. A client that is not a member passes an empty ID and generation −1.
+    pub async fn commit(
+        &self,
+        member: &str,
+        generation: i32,
+        offsets: Vec<CommittedOffset>,
+    ) -> Result<(), GroupError> {
+        let commit = async {
+            self.cx
+                .principal()
+                .require(Right::Consume, offsets.iter().map(|offset| &offset.partition.topic))?;
+            self.cx
+                .engine()
+                .commit_offsets(&self.name, Committer::Classic(member, generation), offsets)
+                .await
+        };
+        self.confirmed(commit.await).await
+    }
+
+    /// The committed offsets in the topics that the caller may consume.
+    pub async fn offsets(&self) -> Result<Vec<CommittedOffset>> {
+        let mut offsets =
+            self.cx.confirmed(self.cx.engine().committed_offsets(&self.name, None).await).await?;
+        offsets
+            .retain(|offset| self.cx.principal().allows(Right::Consume, &offset.partition.topic));
+        Ok(offsets)
+    }
+
+    async fn confirmed<T>(&self, result: Result<T, Error>) -> Result<T, GroupError> {
+        self.cx.engine().confirm().await.and(result).map_err(|error| match error {
+            Error::Member(error) => GroupError::Member(error),
+            error => GroupError::Fault(error.into()),
+        })
+    }
+}

@@ -1,0 +1,120 @@
+//! The topics of the whole cluster, for clients that route by metadata. Those of other brokers may be a
+//! second old.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_engine::{Contents, Error};
+use logmill_model::internal::TopicRecord;
+use logmill_model::{Right, ShardId, TopicName, TopicPolicy};
+use logmill_wire::ErrorCode;
+use tokio::time::{Instant, timeout_at};
+
+use crate::caller::{Caller, Context};
+use crate::handlers::topics::TopicAutoCreate;
+use crate::permission::Permission;
+use crate::{Result, metrics};
+
+/// A topic in any shard.
+#[derive(Debug, Clone, Copy)]
+pub struct TopicPlace {
+    /// Unique among all topics.
+    pub id: u64,
+    /// The shard that has it.
+    pub shard: ShardId,
+    /// Its partition count.
+    pub partitions: u32,
+    /// Its policy.
+    pub policy: TopicPolicy,
+}
+
+impl TopicPlace {
+    fn new(shard: ShardId, topic: &TopicRecord) -> Self {
+        Self { id: topic.identity(), shard, partitions: topic.partitions, policy: topic.policy }
+    }
+}
+
+impl Caller {
+    /// The cluster's ID.
+    pub fn cluster_id(&self) -> String {
+        self.home().engine.recovered().cluster.to_string()
+    }
+
+    /// The topics on which it has any right.
+    pub fn topics(&self) -> BTreeMap<TopicName, TopicPlace> {
+        let mut names: Vec<_> =
+            self.contents().values().flat_map(|shard| shard.topics.keys().cloned()).collect();
+        names.extend(self.contexts().flat_map(|cx| cx.engine().topics()).map(|topic| topic.name));
+        names.retain(|name| self.principal().sees(name));
+        let topics =
+            names.into_iter().filter_map(|name| self.place(&name).map(|place| (name, place)));
+        metrics::request("topic.ls", self.peer().protocol, "ok");
+        topics.collect()
+    }
+
+    /// Looks up a topic.
+    ///
+    /// # Errors
+    /// Forbidden, unknown topic.
+    pub fn topic(&self, topic: &TopicName) -> Result<TopicPlace> {
+        self.route(|_| true).open("topic.describe", &Permission::Describe(topic))?;
+        self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+    }
+
+    /// Looks up a topic, and waits until `deadline` for one that is new in another shard. With `create`, a
+    /// producer creates a missing topic if the broker allows that.
+    ///
+    /// # Errors
+    /// As [`topic`](Self::topic); not owner while another shard creates it.
+    pub async fn find_topic(
+        &self,
+        topic: &TopicName,
+        create: bool,
+        deadline: Instant,
+    ) -> Result<TopicPlace> {
+        let unknown = match self.topic(topic) {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic => fault,
+            found => return found,
+        };
+        let first = self.route(|_| true);
+        if create
+            && first.engine().options().create_topics
+            && first.allows(Permission::Topic(Right::Produce, topic))
+        {
+            match self.call(TopicAutoCreate { topic: topic.clone() }).await {
+                Err(fault) if fault.retryable => {
+                    return self.await_place(topic, deadline).await.ok_or(fault);
+                }
+                created => created?,
+            }
+        }
+        self.await_place(topic, deadline).await.ok_or(unknown)
+    }
+
+    async fn await_place(&self, topic: &TopicName, deadline: Instant) -> Option<TopicPlace> {
+        if self.place(topic).is_none() {
+            let mut contents = self.peer().service.cluster.as_ref()?.contents();
+            let published = contents
+                .wait_for(|shards| shards.values().any(|shard| shard.topics.contains_key(topic)));
+            timeout_at(deadline, published).await.ok()?.ok()?;
+        }
+        self.place(topic)
+    }
+
+    fn place(&self, topic: &TopicName) -> Option<TopicPlace> {
+        let local = |cx: Context| {
+            Some(TopicPlace::new(cx.shard.id(), &*cx.engine().topic_record(topic).ok()?))
+        };
+        self.contexts().find_map(local).or_else(|| {
+            let contents = self.contents();
+            let mut remote =
+                contents.iter().filter(|(id, _)| self.peer().service.shard(**id).is_none());
+            remote.find_map(|(id, shard)| Some(TopicPlace::new(*id, shard.topics.get(topic)?)))
+        })
+    }
+
+    fn contents(&self) -> Arc<Contents> {
+        let cluster = self.peer().service.cluster.as_ref();
+        cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
+    }
+}

@@ -1,0 +1,177 @@
+//! Queues, for protocols that address them instead of topics.
+
+use logmill_engine::Polled;
+use logmill_model::{
+    Answer, AnswerOutcome, DeadLettersMarked, DeploymentName, DeploymentSettings, DeploymentStatus,
+    LeaseId, Offset, QueuePoll, Right, Timestamp,
+};
+use logmill_wire::Fault;
+
+use crate::caller::{Caller, Context};
+use crate::handlers::queues::{QueueRedrive, poll};
+use crate::permission::Permission;
+use crate::{Result, metrics};
+
+/// A queue.
+#[derive(Clone)]
+pub struct Queue {
+    cx: Context,
+    /// Its name.
+    pub name: DeploymentName,
+    /// Its settings when it was opened.
+    pub settings: DeploymentSettings,
+}
+
+/// The size of a queue.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueStats {
+    /// Records that are waiting for a worker.
+    pub available: u64,
+    /// Records that workers have leased.
+    pub leased: u64,
+    /// Delayed records of its topics.
+    pub delayed: u64,
+    /// When its newest version was deployed.
+    pub modified_ts: Timestamp,
+}
+
+impl Caller {
+    /// Opens a queue on which it has this right, or any right for None.
+    ///
+    /// # Errors
+    /// Forbidden, unknown deployment, other shard.
+    pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
+        let cx = self.route(|engine| engine.queue_settings(&name).is_ok());
+        let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
+        let cx = cx.open("queue.open", &Permission::Queue(right, &name))?;
+        let settings = cx.engine().queue_settings(&name).map_err(|error| cx.fault(error))?;
+        Ok(Queue { cx, name, settings })
+    }
+
+    /// The local queues on which it has any right, by name.
+    pub fn queues(&self) -> Vec<Queue> {
+        let mut queues = Vec::new();
+        for cx in self.contexts() {
+            let visible =
+                cx.engine().queues().into_iter().filter(|(name, _)| any_right(&cx, name).is_some());
+            queues.extend(visible.map(|(name, settings)| Queue { cx: cx.clone(), name, settings }));
+        }
+        queues.sort_by(|a, b| a.name.cmp(&b.name));
+        metrics::request("queue.ls", self.peer().protocol, "ok");
+        queues
+    }
+}
+
+fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
+    Right::ALL.into_iter().find(|right| cx.allows(Permission::Queue(*right, name)))
+}
+
+impl Queue {
+    /// Leases up to `max` records, and waits up to `wait_ms` for the first.
+    ///
+    /// # Errors
+    /// Forbidden without the right to consume; unauthenticated or shutting down, also while it waits.
+    pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
+        let cx = self.consumer()?;
+        // Leases nothing while the response would not fit. A long poll holds no memory.
+        cx.caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+        let request = QueuePoll { max, wait_ms, lease_ms, ..QueuePoll::new(self.name.clone()) };
+        cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
+    }
+
+    /// Settles or extends leases, and returns the outcome of each.
+    ///
+    /// # Errors
+    /// Forbidden without the right to consume.
+    pub async fn settle(&self, answers: Vec<(LeaseId, Answer)>) -> Result<Vec<AnswerOutcome>> {
+        let cx = self.consumer()?;
+        let request = QueuePoll { max: 0, answers, ..QueuePoll::new(self.name.clone()) };
+        Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)
+    }
+
+    /// Continues after records that retention has removed, unless the queue is paused.
+    ///
+    /// # Errors
+    /// Forbidden without the right to consume.
+    pub async fn skip_expired(&self) -> Result<()> {
+        let engine = self.cx.engine();
+        if engine.has_lost_lanes(&self.name)
+            && engine.describe_deployment(&self.name)?.state != DeploymentStatus::Paused
+        {
+            self.consumer()?.engine().resume_skipping_lost(&self.name).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends dead letters that this queue has delivered back to the deployment that they came from.
+    ///
+    /// # Errors
+    /// Forbidden without the right to produce to that deployment's topics; bad request if it has another
+    /// dead-letter topic by now.
+    pub async fn redrive(
+        &self,
+        name: DeploymentName,
+        partition: u32,
+        offsets: Vec<Offset>,
+    ) -> Result<DeadLettersMarked> {
+        let dlq = self.consumer()?.engine().describe_deployment(&name)?.settings.dlq;
+        if !self.settings.on.contains(&dlq) {
+            return Err(Fault::bad_request(format!(
+                "{name} no longer sends its dead letters to {}",
+                self.name
+            )));
+        }
+        self.cx
+            .caller
+            .call(QueueRedrive(logmill_wire::ops::DlqRedrive {
+                name,
+                partition,
+                offsets,
+                dry_run: false,
+            }))
+            .await
+    }
+
+    /// Counts its records.
+    ///
+    /// # Errors
+    /// Unknown deployment.
+    pub async fn stats(&self) -> Result<QueueStats> {
+        let engine = self.cx.engine();
+        let lanes = self.cx.confirmed(engine.describe_deployment(&self.name)).await?.lanes;
+        let leased = lanes.iter().map(|lane| lane.in_flight).sum();
+        Ok(QueueStats {
+            available: lanes.iter().map(|lane| lane.lag).sum::<u64>().saturating_sub(leased),
+            leased,
+            delayed: engine.schedules(0, |topic| self.settings.on.contains(topic)).total,
+            modified_ts: engine
+                .versions(&self.name)?
+                .first()
+                .map(|version| version.created_ts)
+                .unwrap_or_default(),
+        })
+    }
+
+    /// Whether it issued a lease, which may have expired.
+    pub fn has_issued(&self, lease: &LeaseId) -> bool {
+        self.cx.engine().has_issued(&self.name, lease)
+    }
+
+    /// The ID of a topic in its shard, for deriving message IDs; 0 if it no longer exists.
+    pub fn topic_id(&self, topic: &str) -> u64 {
+        topic
+            .parse()
+            .ok()
+            .and_then(|topic| self.cx.engine().topic_id(&topic).ok())
+            .unwrap_or_default()
+    }
+
+    /// The time up to which message IDs were derived from positions alone.
+    pub fn upgrade_time(&self) -> Option<Timestamp> {
+        self.cx.engine().upgrade_time()
+    }
+
+    fn consumer(&self) -> Result<Context> {
+        self.cx.clone().open("queue.poll", &Permission::Queue(Right::Consume, &self.name))
+    }
+}

@@ -1,0 +1,158 @@
+//! Reads records.
+
+use logmill_engine::{Chunk, PartitionChunk, Subscribe};
+use logmill_model::{Offset, RecordFilter, Right, StartPosition, TopicName};
+use logmill_wire::{ErrorCode, Fault};
+use tokio::sync::watch;
+
+use crate::caller::{Caller, Context};
+use crate::permission::Permission;
+use crate::{Result, metrics};
+
+/// Reads one topic. Report the records that reach the client with [`Caller::record_sent`].
+pub struct TopicReader {
+    cx: Context,
+    topic: TopicName,
+}
+
+impl Caller {
+    /// Opens a topic for reading.
+    ///
+    /// # Errors
+    /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
+    pub fn reader(&self, topic: &TopicName) -> Result<TopicReader> {
+        let cx = self.route(|engine| engine.topic_id(topic).is_ok());
+        Ok(TopicReader {
+            cx: cx.open("fetch", &Permission::Topic(Right::Consume, topic))?,
+            topic: topic.clone(),
+        })
+    }
+
+    /// Waits until the token's quota allows reading. Call it before reserving memory.
+    pub async fn ready_to_read(&self) {
+        if let Some(throttle) = self.throttle() {
+            throttle.consume.ready().await;
+        }
+    }
+
+    /// Counts records in the metrics and against the token's quota.
+    pub fn record_sent(&self, records: usize, bytes: usize) {
+        metrics::sent(self.peer().protocol, records, bytes);
+        if let Some(throttle) = self.throttle() {
+            throttle.consume.charge(bytes);
+        }
+    }
+}
+
+impl TopicReader {
+    pub(super) fn caller(&self) -> &Caller {
+        &self.cx.caller
+    }
+
+    /// The topic's partition count. Creates the topic if the broker does that on demand.
+    ///
+    /// # Errors
+    /// Unknown topic, other shard.
+    pub async fn partitions(&self) -> Result<u32> {
+        self.cx.confirmed(self.cx.engine().partition_count(&self.topic).await).await
+    }
+
+    /// The offset of a position.
+    ///
+    /// # Errors
+    /// Unknown topic or partition, other shard, offset out of range.
+    pub async fn offset(&self, partition: u32, position: StartPosition) -> Result<Offset> {
+        self.cx.confirmed(self.cx.engine().offset_of(&self.topic, partition, position).await).await
+    }
+
+    /// Reads about `bytes_max` bytes of batches, without waiting for new ones.
+    ///
+    /// # Errors
+    /// As [`offset`](Self::offset); corrupt; unauthenticated.
+    pub async fn read(
+        &self,
+        partition: u32,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<PartitionChunk> {
+        let chunk = self.cx.engine().read_partition(&self.topic, partition, from, bytes_max).await;
+        self.cx.verify()?;
+        self.cx.confirmed(chunk).await
+    }
+
+    /// Watches the end offset of a partition. The channel closes when the topic is deleted.
+    ///
+    /// # Errors
+    /// Unknown topic or partition, other shard.
+    pub fn watch_end(&self, partition: u32) -> Result<watch::Receiver<Offset>> {
+        self.cx.engine().watch_end(&self.topic, partition).map_err(|error| self.cx.fault(error))
+    }
+
+    /// Awaits a long poll.
+    ///
+    /// # Errors
+    /// Shutting down or unauthenticated, as soon as that applies.
+    pub async fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.cx.interruptible(work).await
+    }
+
+    /// Follows a partition. `resumes` is the ID of the topic that the client has read so far.
+    ///
+    /// # Errors
+    /// As [`offset`](Self::offset); topic replaced; those of the filter.
+    pub async fn subscribe(
+        self,
+        partition: u32,
+        from: StartPosition,
+        filter: Option<RecordFilter>,
+        resumes: Option<u64>,
+    ) -> Result<Subscription> {
+        self.partitions().await?;
+        let Self { cx, topic } = self;
+        let topic_id = cx.engine().topic_id(&topic)?;
+        if resumes.is_some_and(|id| id != topic_id) {
+            let text = format!(
+                "can't resume reading {topic}: it was deleted, and another topic has its name now; read that from earliest"
+            );
+            return Err(Fault::new(ErrorCode::TopicReplaced, text));
+        }
+        let inner = cx.engine().subscribe(Subscribe { topic, partition, from, filter }).await?;
+        Ok(Subscription { cx, inner, topic_id })
+    }
+}
+
+/// Follows one partition.
+pub struct Subscription {
+    cx: Context,
+    inner: logmill_engine::Subscription,
+    /// Distinguishes the topic from earlier ones with its name.
+    pub topic_id: u64,
+}
+
+impl Subscription {
+    /// The next offset to read.
+    pub fn position(&self) -> Offset {
+        self.inner.position()
+    }
+
+    /// The partition's end offset.
+    pub fn end(&self) -> Offset {
+        self.inner.end()
+    }
+
+    /// Returns to an earlier position.
+    pub fn rewind(&mut self, to: Offset) {
+        self.inner.rewind(to);
+    }
+
+    /// Waits for the next batches, about `bytes_max` bytes.
+    ///
+    /// # Errors
+    /// As [`TopicReader::read`]; filter failed.
+    pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk> {
+        self.cx.caller.ready_to_read().await;
+        let chunk = self.inner.next(bytes_max).await;
+        self.cx.verify()?;
+        chunk.map_err(|error| self.cx.fault(error))
+    }
+}

@@ -1,0 +1,56 @@
+//! The service layer between the protocols and the engine. It authenticates, authorizes, routes to a
+//! shard, confirms ownership, enforces quotas, records metrics and audits.
+//!
+//! A protocol gets a [`Caller`] from the [`Service`] in exchange for credentials, and reaches the engine
+//! only through it: [`Caller::call`] runs a typed operation, and [`TopicWriter`], [`TopicReader`],
+//! [`Group`] and [`Queue`] are handles that are authorized when opened. Every error is a [`Fault`] with an
+//! [`ErrorCode`].
+
+#![forbid(unsafe_code)]
+
+pub mod admission;
+mod audit;
+mod authentication;
+mod batch_validator;
+mod caller;
+mod handlers;
+mod handles;
+pub mod limits;
+mod memory;
+pub mod metrics;
+mod permission;
+mod quota;
+mod service;
+mod shard;
+
+pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
+pub use caller::{Caller, Cost, Handler};
+pub use handles::group::{Group, GroupError};
+pub use handles::metadata::TopicPlace;
+pub use handles::queue::{Queue, QueueStats};
+pub use handles::reader::{Subscription, TopicReader};
+pub use handles::scan::Scan;
+pub use handles::writer::{Batches, Published, TopicWriter};
+pub use logmill_engine::{
+    Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Join, Joined, MemberError,
+    PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, clock,
+};
+pub use logmill_wire::{ErrorCode, Fault};
+pub use memory::{MemoryBudget, MemoryPermit};
+pub use permission::Permission;
+pub use service::{Owner, Service};
+pub use shard::{Phase, Shard};
+
+/// The control operations, and those that only uploads and other protocols offer.
+pub mod ops {
+    pub use logmill_wire::ops::*;
+
+    pub use crate::handlers::dead_letters::DlqEdit;
+    pub use crate::handlers::deployments::ModuleUpload;
+    pub use crate::handlers::groups::GroupDeleteOffsets;
+    pub use crate::handlers::queues::QueuePurge;
+    pub use crate::handlers::topics::{TopicCopy, TopicTrim};
+}
+
+/// The result of a request.
+pub type Result<T, E = Fault> = std::result::Result<T, E>;

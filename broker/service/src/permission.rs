@@ -1,0 +1,143 @@
+//! Decides which rights an operation needs. The engine additionally authorizes the settings that a deploy,
+//! rollback or replay resolves to, since those depend on stored versions.
+
+use std::fmt;
+
+use logmill_engine::{Engine, Error, Principal};
+use logmill_model::Right::{Admin, Consume, Deploy, Produce};
+use logmill_model::{
+    CronName, DeploymentName, GroupName, ProducerName, ReplayId, ResourceKind, Right, ScheduleId,
+    TokenName, TopicName,
+};
+
+/// The resource that an operation uses, and how.
+#[derive(Debug, Clone)]
+pub enum Permission<'a> {
+    /// Any principal. The response is filtered.
+    Authenticated,
+    /// A right on at least one topic.
+    AnyTopic(Right),
+    /// Reading the state of the whole broker.
+    Monitor,
+    /// Managing the broker.
+    Administrator,
+    /// Managing a token.
+    Token(&'a TokenName),
+    /// A right on a topic.
+    Topic(Right, &'a TopicName),
+    /// Any right on a topic.
+    Describe(&'a TopicName),
+    /// Registering a producer name, which fences its current holder.
+    Producer(&'a ProducerName),
+    /// Managing a deployment.
+    Deployment(&'a DeploymentName),
+    /// The same, including its dead-letter topic.
+    DeadLetters(&'a DeploymentName),
+    /// The same, including the topics of its earlier versions.
+    History(&'a DeploymentName),
+    /// A right on the topics of a queue.
+    Queue(Right, &'a DeploymentName),
+    /// Taking part in a group, with these topics.
+    Member(&'a GroupName, Vec<&'a TopicName>),
+    /// Describing or deleting a group.
+    Group(&'a GroupName),
+    /// Managing a replay.
+    Replay(ReplayId),
+    /// A right on the topic of a delayed record.
+    Schedule(Right, ScheduleId),
+    /// Managing a cron entry.
+    Cron(&'a CronName),
+}
+
+impl Permission<'_> {
+    /// A denial names only resources that the request itself names.
+    pub(crate) fn check(&self, principal: &Principal, engine: &Engine) -> Result<(), Error> {
+        if principal.is_administrator() {
+            return Ok(());
+        }
+        let require = |right, is_allowed| match is_allowed {
+            true => Ok(()),
+            false => Err(principal.denial(right, &self.to_string())),
+        };
+        let topics = |right, topics: &[TopicName]| {
+            require(right, principal.has(right))?;
+            principal
+                .require(right, topics)
+                .map_err(|_| principal.denial(right, &format!("a topic of {self}")))
+        };
+        let named =
+            |right, kind, name: &str| require(right, principal.allows_name(right, kind, name));
+        let deployment =
+            |right, name: &DeploymentName| named(right, ResourceKind::Deployment, name.as_str());
+        match *self {
+            Self::Authenticated => Ok(()),
+            Self::AnyTopic(right) => topics(right, &[]),
+            Self::Monitor => require(Consume, principal.allows_everywhere(Consume)),
+            Self::Administrator | Self::Token(_) => require(Admin, false),
+            Self::Topic(right, topic) => require(right, principal.allows(right, topic)),
+            Self::Describe(topic) => require(Consume, principal.sees(topic)),
+            Self::Producer(name) => {
+                named(Produce, ResourceKind::Producer, name.as_str())?;
+                topics(Produce, &engine.topics_of_producer(name)?)
+            }
+            Self::Deployment(name) => {
+                deployment(Deploy, name)?;
+                topics(Deploy, &engine.topics_of(name))
+            }
+            Self::DeadLetters(name) => {
+                deployment(Deploy, name)?;
+                topics(Deploy, &engine.topics_with_dlq(name))
+            }
+            Self::History(name) => {
+                deployment(Deploy, name)?;
+                topics(Deploy, &engine.topics_of_all_versions(name))
+            }
+            Self::Queue(right, name) => {
+                match right {
+                    // Sending to a queue is producing to its topic.
+                    Produce => {}
+                    Consume => deployment(Consume, name)?,
+                    Deploy | Admin => deployment(Deploy, name)?,
+                }
+                topics(right, &engine.topics_of(name))
+            }
+            Self::Member(group, ref requested) => {
+                named(Consume, ResourceKind::Group, group.as_str())?;
+                principal.require(Consume, requested.iter().copied())?;
+                engine.authorize_group(principal, group)
+            }
+            Self::Group(group) => {
+                Self::Member(group, Vec::new()).check(principal, engine)?;
+                topics(Consume, &Vec::from_iter(engine.topics_of_group(group)))
+            }
+            Self::Replay(id) => require(
+                Deploy,
+                principal.has(Deploy) && engine.authorize_replay(principal, id).is_ok(),
+            ),
+            Self::Schedule(right, id) => topics(right, engine.topic_of_schedule(id).as_slice()),
+            Self::Cron(name) => topics(Deploy, engine.topic_of_cron(name).as_slice()),
+        }
+    }
+}
+
+/// The resource, for denials and the audit log.
+impl fmt::Display for Permission<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Authenticated | Self::Administrator => f.write_str("the broker"),
+            Self::AnyTopic(_) => f.write_str("any topic"),
+            Self::Monitor => f.write_str("all topics"),
+            Self::Token(name) => write!(f, "token {name}"),
+            Self::Topic(_, name) | Self::Describe(name) => write!(f, "topic {name}"),
+            Self::Producer(name) => write!(f, "producer {name}"),
+            Self::Deployment(name) | Self::DeadLetters(name) | Self::History(name) => {
+                write!(f, "deployment {name}")
+            }
+            Self::Queue(_, name) => write!(f, "queue {name}"),
+            Self::Member(name, _) | Self::Group(name) => write!(f, "group {name}"),
+            Self::Replay(id) => write!(f, "replay {id}"),
+            Self::Schedule(_, id) => write!(f, "delayed record {id}"),
+            Self::Cron(name) => write!(f, "cron entry {name}"),
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The state that all clients share, and the shards that this broker serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use logmill_engine::{BrokerView, Cluster, Engine, Error};
+use logmill_model::{
+    BrokerDescription, ClusterDescription, DiskLevel, Protocol, ShardId, TopicName,
+};
+use logmill_wire::{ErrorCode, Fault};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
+
+use crate::admission::Admission;
+use crate::audit::DenialLimiter;
+use crate::authentication::{Peer, TokenHash};
+use crate::batch_validator::BatchValidator;
+use crate::memory::Memory;
+use crate::quota::Throttles;
+use crate::shard::{Phase, Shard};
+use crate::{Result, admission, limits};
+
+/// The state that all clients share.
+pub struct Service {
+    /// The slots for connections of all protocols.
+    pub admission: Admission,
+    pub(crate) operator_tokens: watch::Sender<Vec<TokenHash>>,
+    pub(crate) validator: BatchValidator,
+    /// Permits to compile modules.
+    pub(crate) compiling: Semaphore,
+    /// Permits for [`Cost::Slow`](crate::Cost::Slow) operations.
+    pub(crate) slow_requests: Arc<Semaphore>,
+    /// The permit to list all topics or deployments.
+    pub(crate) listing: Semaphore,
+    pub(crate) denials: DenialLimiter,
+    pub(crate) throttles: Throttles,
+    pub(crate) cluster: Option<Arc<dyn Cluster>>,
+    request_memory: Memory,
+    upload_memory: Memory,
+    response_memory: Memory,
+    unverified_memory: Memory,
+    phase: watch::Receiver<Phase>,
+    shards: watch::Sender<BTreeMap<ShardId, Arc<Shard>>>,
+    /// The assigned shards that failed to open, with the time and the reason.
+    failures: Mutex<BTreeMap<ShardId, (Instant, String)>>,
+}
+
+/// The broker that serves a shard.
+pub enum Owner {
+    /// This broker.
+    Here(Arc<Shard>),
+    /// Another broker of the cluster.
+    Elsewhere(BrokerView),
+}
+
+impl Service {
+    /// Creates a service without shards or operator tokens. `request_bytes` is the memory for the
+    /// requests of all clients.
+    pub fn new(
+        connections_max: usize,
+        request_bytes: usize,
+        phase: watch::Receiver<Phase>,
+        cluster: Option<Arc<dyn Cluster>>,
+    ) -> Self {
+        Self {
+            admission: Admission::new(connections_max),
+            operator_tokens: watch::Sender::default(),
+            validator: BatchValidator::default(),
+            compiling: Semaphore::new(limits::COMPILING_MAX),
+            slow_requests: Arc::new(Semaphore::new(limits::SLOW_REQUESTS_MAX)),
+            listing: Semaphore::new(1),
+            denials: DenialLimiter::default(),
+            throttles: Throttles::default(),
+            cluster,
+            request_memory: Memory::new(request_bytes, limits::PRODUCE_CLIENT_BYTES_MAX),
+            upload_memory: Memory::new(limits::UPLOAD_BYTES_MAX, limits::UPLOAD_BYTES_MAX),
+            response_memory: Memory::new(limits::ANSWER_BYTES_MAX, limits::ANSWER_BYTES_MAX),
+            unverified_memory: Memory::new(
+                limits::UNAUTHENTICATED_BYTES_MAX,
+                limits::SQS_REQUEST_BYTES_MAX,
+            ),
+            phase,
+            shards: watch::Sender::default(),
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Creates the budgets of a new connection.
+    pub fn peer(self: &Arc<Self>, protocol: Protocol, address: SocketAddr) -> Peer {
+        let host = admission::host(address.ip());
+        Peer {
+            service: Arc::clone(self),
+            protocol,
+            address,
+            requests: self.request_memory.of_client(host),
+            responses: self.response_memory.of_client(host),
+            uploads: self.upload_memory.of_client(host),
+            unverified: self.unverified_memory.of_client(host),
+        }
+    }
+
+    /// Replaces the tokens that have all rights. Clients of removed tokens are disconnected.
+    pub fn set_operator_tokens(&self, tokens: Vec<TokenHash>) {
+        self.operator_tokens.send_replace(tokens);
+    }
+
+    /// Finds the broker that serves a topic or, without one, any shard. Waits during a failover.
+    ///
+    /// # Errors
+    /// Not owner, shutting down.
+    pub async fn locate(&self, topic: Option<&TopicName>) -> Result<Owner> {
+        if let Some(shard) = topic.and_then(|topic| self.shard_of(topic)) {
+            return Ok(Owner::Here(shard));
+        }
+        let unowned =
+            || Fault::new(ErrorCode::NotOwner, "no broker owns the log at the moment; try again");
+        let owner = self.owner(self.first_shard()).await.ok_or_else(unowned)?;
+        let Owner::Here(local) = &owner else { return Ok(owner) };
+        match topic.map(|topic| local.engine.located(Error::UnknownTopic(topic.clone()))) {
+            _ if local.is_stopping() => Err(Fault::shutting_down()),
+            Some(Error::OtherShard { shard, .. }) => self.owner(shard).await.ok_or_else(unowned),
+            // The topic may be created on demand.
+            _ => Ok(owner),
+        }
+    }
+
+    /// Waits until the broker with this ID no longer owns the first shard.
+    pub async fn coordinator_left(&self, id: u32) {
+        let Some(cluster) = &self.cluster else { return };
+        let owns = |broker: &BrokerView| broker.id == id && broker.shards.contains(&ShardId::FIRST);
+        // An error: this broker stops.
+        let _ = cluster.brokers().wait_for(|brokers| !brokers.iter().any(owns)).await;
+    }
+
+    /// Waits until the process accepts no new clients.
+    pub async fn ending(&self) {
+        // An error: the server was dropped, which ends this too.
+        let _ = self.phase.clone().wait_for(|now| *now >= Phase::Stopping).await;
+    }
+
+    /// Waits until any shard is served here.
+    pub async fn serves_a_shard(&self) {
+        // This can't fail, since `self` owns the sender.
+        let _ = self.shards.subscribe().wait_for(|shards| !shards.is_empty()).await;
+    }
+
+    /// A shard that is served here.
+    pub fn shard(&self, shard: ShardId) -> Option<Arc<Shard>> {
+        self.shards.borrow().get(&shard).cloned()
+    }
+
+    /// The shard that has a topic, if it is served here.
+    pub(crate) fn shard_of(&self, topic: &TopicName) -> Option<Arc<Shard>> {
+        let shards = self.shards.borrow();
+        shards.values().find(|shard| shard.engine.topic_id(topic).is_ok()).cloned()
+    }
+
+    /// The first shard that is served here; if there is none, the first one of all.
+    fn first_shard(&self) -> ShardId {
+        self.shards.borrow().keys().next().copied().unwrap_or_default()
+    }
+
+    /// Waits until a shard is served here, or by a broker that is known; None if that takes too long.
+    async fn owner(&self, shard: ShardId) -> Option<Owner> {
+        let deadline = Instant::now() + limits::OWNER_WAIT;
+        let mut here = self.shards.subscribe();
+        let mut brokers = self.cluster.as_ref().map(|cluster| cluster.brokers());
+        loop {
+            if let Some(broker) = here.borrow_and_update().get(&shard) {
+                return Some(Owner::Here(Arc::clone(broker)));
+            }
+            let brokers = brokers.as_mut()?;
+            let owner = brokers
+                .borrow_and_update()
+                .iter()
+                .find(|broker| broker.shards.contains(&shard))
+                .cloned();
+            if let Some(owner) = owner.filter(|broker| !broker.is_self) {
+                return Some(Owner::Elsewhere(owner));
+            }
+            let changed = async {
+                tokio::select! {
+                    _ = here.changed() => {}
+                    _ = brokers.changed() => {}
+                }
+            };
+            timeout_at(deadline, changed).await.ok()?;
+        }
+    }
+
+    /// The brokers that are alive, with this one; none if it is standalone.
+    pub fn brokers(&self) -> Vec<BrokerView> {
+        let brokers = self.cluster.as_ref().map(|cluster| cluster.brokers());
+        brokers.map(|brokers| brokers.borrow().clone()).unwrap_or_default()
+    }
+
+    /// The shards of the cluster that have anything.
+    pub fn known_shards(&self) -> BTreeSet<ShardId> {
+        let contents = self.cluster.as_ref().map(|cluster| cluster.contents());
+        contents.map(|all| all.borrow().keys().copied().collect()).unwrap_or_default()
+    }
+
+    /// Begins to serve a shard, or ends that.
+    pub fn set_shard(&self, shard: ShardId, broker: Option<Arc<Shard>>) {
+        self.shards.send_modify(|shards| match broker {
+            Some(broker) => drop(shards.insert(shard, broker)),
+            None => drop(shards.remove(&shard)),
+        });
+    }
+
+    /// Notes why a shard can't be opened; None when it was.
+    pub fn set_failure(&self, shard: ShardId, why: Option<String>) {
+        let mut failures = self.failures.lock();
+        match why {
+            Some(why) => drop(failures.insert(shard, (Instant::now(), why))),
+            None => drop(failures.remove(&shard)),
+        }
+    }
+
+    /// Why a shard could not be opened here a moment ago. Since then, another broker may have tried.
+    pub fn failure(&self, shard: Option<ShardId>) -> Option<String> {
+        let failures = self.failures.lock();
+        let mut found = failures.iter().filter(|(failed, (at, _))| {
+            shard.is_none_or(|shard| shard == **failed) && at.elapsed() < limits::FAILURE_SHOWN
+        });
+        found.next().map(|(shard, (_, why))| format!("shard {shard} can't be opened: {why}"))
+    }
+
+    /// The shards that are served here.
+    pub(crate) fn local_shards(&self) -> Vec<Arc<Shard>> {
+        self.shards.borrow().values().cloned().collect()
+    }
+
+    /// The engines of the shards that are served here.
+    pub(crate) fn engines(&self) -> Vec<Engine> {
+        self.shards.borrow().values().map(|shard| shard.engine.clone()).collect()
+    }
+
+    /// The brokers that share the log.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`] if this one is standalone.
+    pub(crate) fn describe_cluster(&self) -> Result<ClusterDescription, Error> {
+        let Some(cluster) = &self.cluster else { return Err(Error::NoCluster) };
+        let describe = |broker: &BrokerView| BrokerDescription {
+            id: broker.id,
+            address: broker.address.quic.clone(),
+            http: broker.address.http.clone(),
+            kafka: broker.address.kafka.clone(),
+            shards: broker.shards.iter().copied().collect(),
+            is_leaving: broker.is_leaving,
+        };
+        let brokers = self.brokers().iter().map(describe).collect();
+        Ok(ClusterDescription { cluster: cluster.id().to_string(), brokers })
+    }
+
+    /// Ok with the level of the disk if clients can work, else the reason.
+    pub fn ready(&self) -> Result<DiskLevel, String> {
+        let engines = self.engines();
+        engines.iter().try_for_each(Engine::ready)?;
+        let has_owner = || match &self.cluster {
+            None => !engines.is_empty(),
+            Some(_) => {
+                let owned: BTreeSet<_> =
+                    self.brokers().iter().flat_map(|broker| broker.shards.clone()).collect();
+                owned.contains(&ShardId::FIRST) && self.known_shards().is_subset(&owned)
+            }
+        };
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_reachable()) {
+            return Err("the store of the cluster does not answer".to_owned());
+        }
+        if let Some(why) = self.failure(None) {
+            return Err(why);
+        }
+        if !has_owner() {
+            return Err("the log is being recovered".to_owned());
+        }
+        let levels = engines.iter().map(Engine::space_level);
+        Ok(levels.max_by_key(|level| *level as u8).unwrap_or(DiskLevel::Normal))
+    }
+}
