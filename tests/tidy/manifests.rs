@@ -64,25 +64,32 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 14] = [
+const EDGES: [(&str, &[&str]); 17] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-log", &["logmill-model"]),
     ("logmill-cluster", &["logmill-model", "logmill-log"]),
     ("logmill-wasm", &["logmill-model"]),
-    ("logmill-engine", &["logmill-model", "logmill-log", "logmill-wasm"]),
-    ("logmill-kafka", &["logmill-model", "logmill-engine"]),
-    ("logmill-sqs", &["logmill-model", "logmill-engine"]),
+    ("logmill-engine", &["logmill-model", "logmill-wire", "logmill-log", "logmill-wasm"]),
+    ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
+    ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-kafka", &["logmill-model", "logmill-service"]),
+    ("logmill-sqs", &["logmill-model", "logmill-service"]),
     ("logmill-console", &["logmill-model", "logmill-wire"]),
+    (
+        "logmill-http",
+        &["logmill-model", "logmill-wire", "logmill-service", "logmill-console", "logmill-sqs"],
+    ),
     (
         "logmill-server",
         &[
             "logmill-model",
             "logmill-wire",
-            "logmill-console",
             "logmill-engine",
+            "logmill-service",
+            "logmill-quic",
+            "logmill-http",
             "logmill-kafka",
-            "logmill-sqs",
         ],
     ),
     (

@@ -15,6 +15,7 @@ mod api;
 mod api_names;
 mod codec;
 mod error;
+mod limits;
 mod listener;
 mod messages;
 mod records;

@@ -12,7 +12,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use logmill_model::Protocol;
 use logmill_service::admission::{self, ConnectionPermit, Handshake, Handshakes};
-use logmill_service::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
 use logmill_service::{
     BrokerView, Caller, Fault, MemoryBudget, MemoryPermit, Owner, Peer, Service,
 };
@@ -24,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
+use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
 use crate::session::{Answer, Session};
 
 /// The first byte of a TLS connection. That of a request is 0, since none is so long.

@@ -20,7 +20,7 @@ const UNCHARGED_BYTES_MAX: usize = 2048;
 
 /// A broker of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub(crate) struct Node {
     /// Its number, which it keeps.
     pub id: i32,
     /// Where clients reach it.

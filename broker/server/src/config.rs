@@ -15,11 +15,11 @@ use bytesize::ByteSize;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
+use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
-use logmill_service::limits;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
+use crate::{Error, limits};
 use environment::Environment;
 
 /// All settings of the server, as in its TOML file. Relative paths start at the working directory.
@@ -178,31 +178,6 @@ impl Config {
     /// Half of the network memory: as much for waiting batches as for the transport's windows.
     pub(crate) fn half_memory(&self) -> usize {
         usize::try_from(self.network_memory.as_u64() / 2).unwrap_or(usize::MAX)
-    }
-}
-
-/// What the console allows, besides what the token of its user does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ConsoleMode {
-    /// Looking and changing.
-    Full,
-    /// Looking.
-    ReadOnly,
-    /// Nothing: there is none.
-    Off,
-}
-
-impl FromStr for ConsoleMode {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "full" => Ok(Self::Full),
-            "read-only" => Ok(Self::ReadOnly),
-            "off" => Ok(Self::Off),
-            _ => Err(format!("bad console {text:?}; use full, read-only or off")),
-        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use logmill_quic::transport;
 use logmill_service::Service;
 use quinn::Endpoint;
 use tokio::sync::watch;
@@ -13,7 +14,7 @@ use crate::connection_file::{ConnectionFile, reachable};
 use crate::identity::TlsIdentity;
 use crate::server::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::token::TokenSet;
-use crate::{Error, Settings, transport};
+use crate::{Error, Settings};
 
 /// The certificate and the tokens, as read from their files.
 pub(crate) struct Credentials {
@@ -90,7 +91,9 @@ impl Reloader {
         let tls_of_kafka = Arc::new(credentials.identity.to_tls(None)?);
         let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
         let is_loopback = self.settings.listen.ip().is_loopback();
-        self.endpoint.set_server_config(Some(transport::server_config(tls, is_loopback)?));
+        let config = transport::server_config(tls, is_loopback)
+            .map_err(|cause| Error::create("QUIC configuration", cause))?;
+        self.endpoint.set_server_config(Some(config));
         self.tls.send_replace(tls_of_kafka);
         self.service.set_operator_tokens(credentials.tokens.hashes);
         if let Err(error) = connection.write(&self.settings.data.join(CONNECTION_FILE)) {

@@ -1,5 +1,4 @@
-//! Why a server failed to start or to stop. Errors of a single client go to that client
-//! (`fault.rs`).
+//! Why a server failed to start or to stop. Errors of a single client go to that client.
 
 use std::fmt::Display;
 use std::io;

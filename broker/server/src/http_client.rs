@@ -17,8 +17,8 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder};
 use tokio::time::{Instant, timeout_at};
 
+use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
 use crate::private_file;
-use logmill_service::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
 
 /// Two clients, so that no request uses a connection that it may not open.
 pub(crate) struct Requests {

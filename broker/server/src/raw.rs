@@ -7,8 +7,8 @@ use quinn::{Connection, Endpoint};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::identity::TlsIdentity;
-use crate::transport::{self, WindowBudget};
 use crate::{Error, Settings};
+use logmill_quic::transport::{self, WindowBudget};
 
 /// An endpoint on loopback.
 pub struct RawEndpoint {
@@ -39,7 +39,7 @@ impl RawEndpoint {
         let (fingerprint, secret) = (identity.fingerprint(), identity.secret_of(b"raw"));
         let tls = identity.to_tls(Some(logmill_wire::ALPN))?;
         Ok(Self {
-            endpoint: transport::endpoint(tls, &secret, socket, address)?,
+            endpoint: transport::endpoint(tls, &secret, socket, address).map_err(refused)?,
             address,
             fingerprint,
             windows: WindowBudget::new(settings.half_memory(), settings.connections_max as usize),

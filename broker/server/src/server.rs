@@ -9,7 +9,8 @@ use logmill_engine::Cluster;
 use logmill_engine::{Engine, HttpClient, Options, Tracer};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
-use logmill_service::{Fault, Phase, Service, Shard, limits};
+use logmill_quic::transport;
+use logmill_service::{Fault, Phase, Service, Shard};
 use quinn::{Endpoint, VarInt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -19,12 +20,12 @@ use tracing::{error, info, warn};
 
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
-use crate::http::{Exposure, HttpServer, Started};
 use crate::http_client::Requests;
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::Spans;
-use crate::{Error, Settings, endpoint, preflight, private_file, transport};
+use crate::{Error, Settings, limits, preflight, private_file};
+use logmill_http::{Exposure, HttpServer, Started};
 
 /// The server's directory in the data directory.
 pub(crate) const DIRECTORY: &str = "server";
@@ -155,7 +156,9 @@ impl Bound {
             Some(address) => Some(listen_for_kafka(address).await?),
             None => None,
         };
-        let http_server = HttpServer::open(settings.http, watched).await?;
+        let http_server = HttpServer::open(settings.http, watched)
+            .await
+            .map_err(|cause| Error::Listen { address: settings.http, cause })?;
         Ok(Self { socket, kafka, http_server, secrets, phase })
     }
 
@@ -206,7 +209,7 @@ impl Bound {
         let windows =
             transport::WindowBudget::new(settings.half_memory(), settings.connections_max as usize);
         let accepting =
-            tokio::spawn(endpoint::accept(Arc::clone(&service), endpoint.clone(), windows));
+            tokio::spawn(logmill_quic::accept(Arc::clone(&service), endpoint.clone(), windows));
         let kafka = kafka.map(|(listener, _)| {
             let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
             let service = Arc::clone(&service);
@@ -271,7 +274,8 @@ fn listen(
     let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
     // Written before clients connect: those from before this start read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
-    let endpoint = transport::endpoint(tls, &secret, socket, address)?;
+    let endpoint = transport::endpoint(tls, &secret, socket, address)
+        .map_err(|cause| Error::Listen { address, cause })?;
     let service = Arc::new(Service::new(
         settings.connections_max as usize,
         settings.half_memory(),

@@ -12,7 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use logmill_service::{Phase, Service, Shard, limits};
+use logmill_service::{Phase, Service, Shard};
+
+use crate::limits;
 
 /// How long to wait after a shard could not be opened.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(3);

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use logmill_model::ModuleDigest;
-use logmill_service::{TokenHash, hash_token, limits, random_token};
+use logmill_service::{TokenHash, hash_token, random_token};
 
-use crate::{Error, private_file};
+use crate::{Error, limits, private_file};
 
 /// Tells the operator how to create a line of the token file.
 const LINE_COMMAND: &str = "`printf %s \"$TOKEN\" | sha256sum` prints the line of a token";

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::warn;
 
-use logmill_service::limits::{SPANS_MAX, SPANS_SENT_MAX};
+use crate::limits::{SPANS_MAX, SPANS_SENT_MAX};
 
 /// How long spans are gathered for one request.
 const GATHER: Duration = Duration::from_millis(500);

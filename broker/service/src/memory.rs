@@ -26,7 +26,7 @@ const ADDRESS_WEIGHT: usize = 4;
 
 /// The memory of all clients.
 #[derive(Debug, Clone)]
-pub struct Memory(Arc<Shared>);
+pub(crate) struct Memory(Arc<Shared>);
 
 /// The memory of one client, within that of all.
 #[derive(Debug, Clone)]
@@ -84,7 +84,7 @@ struct Incoming {
 
 impl Memory {
     /// This many bytes, and as many at most for one client.
-    pub fn new(total: usize, client_max: usize) -> Self {
+    pub(crate) fn new(total: usize, client_max: usize) -> Self {
         let ledger = Ledger {
             total,
             used: 0,
@@ -99,7 +99,7 @@ impl Memory {
     }
 
     /// The budget of one more client at this address.
-    pub fn of_client(&self, address: IpAddr) -> MemoryBudget {
+    pub(crate) fn of_client(&self, address: IpAddr) -> MemoryBudget {
         MemoryBudget { memory: self.clone(), client: (self.ledger().next_number(), address) }
     }
 

@@ -22,7 +22,7 @@ fn parse_request(input: &[u8]) -> Option<(Parts, Bytes)> {
 /// A produce request: a plain value, NDJSON or CloudEvents. A valid one yields readable batches.
 pub fn http_body(input: &[u8]) -> bool {
     let Some((head, body)) = parse_request(input) else { return false };
-    let Some(batches) = logmill_server::fuzzing::decode_records(&head, &body) else { return false };
+    let Some(batches) = logmill_http::fuzzing::decode_records(&head, &body) else { return false };
     assert!(!batches.is_empty());
     assert!(batches.iter().all(read_records));
     true

@@ -23,7 +23,7 @@ use crate::records;
 use crate::session::Session;
 
 /// The most that one answer has, except a single larger batch.
-pub(crate) const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long to wait for new records at most.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -38,7 +38,7 @@ const NEWEST: i64 = -3;
 pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) -> FetchResponse {
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let until = Instant::now() + wait.min(WAIT_MAX);
-    let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(ANSWER_BYTES_MAX);
+    let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
     let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
     let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
     let bytes_wanted: usize =

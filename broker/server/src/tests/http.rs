@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::support::{Site, soon};
+use crate::limits::HTTP_VISITORS_MAX;
 use crate::{Error, Server};
-use logmill_service::limits::HTTP_VISITORS_MAX;
 
 /// Sends a request, and returns the head and the body of its answer. The connection stays open.
 async fn ask(

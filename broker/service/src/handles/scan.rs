@@ -5,7 +5,7 @@ use logmill_model::{Offset, Record, RecordBatch, Timestamp};
 use logmill_wire::Fault;
 
 use crate::handles::reader::TopicReader;
-use crate::limits::{CHUNK_BYTES_MIN, HTTP_ANSWER_BYTES_MAX};
+use crate::limits::{CHUNK_BYTES_MIN, HTTP_RESPONSE_BYTES_MAX};
 use crate::memory::MemoryPermit;
 
 /// The progress of a response.
@@ -29,7 +29,7 @@ impl Scan {
     }
 
     fn is_full(&self) -> bool {
-        self.records >= self.records_max || self.bytes >= HTTP_ANSWER_BYTES_MAX
+        self.records >= self.records_max || self.bytes >= HTTP_RESPONSE_BYTES_MAX
     }
 
     /// Passes records to `take` until there are no more or the response is full. `take` returns a record's
@@ -46,7 +46,7 @@ impl Scan {
     ) -> Result<(), Fault> {
         reader.wait(reader.caller().ready_to_read()).await?;
         loop {
-            let left = HTTP_ANSWER_BYTES_MAX.saturating_sub(self.bytes);
+            let left = HTTP_RESPONSE_BYTES_MAX.saturating_sub(self.bytes);
             // Few records need no large read.
             let few = self.records_max.saturating_sub(self.records).saturating_mul(1024);
             let bytes = left.min(few.max(CHUNK_BYTES_MIN));

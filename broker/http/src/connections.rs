@@ -1,0 +1,201 @@
+//! Connections over HTTP, with or without TLS, and their limits.
+//!
+//! A new connection is a *visitor*: it has a short life, and the oldest visitor ends when there are too many. So monitors
+//! always get through. With its first request that is accepted, it becomes a client: it gets one of the places that the
+//! clients of QUIC have too, and lives for as long as it has requests.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::Request;
+use axum::serve::Listener;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use logmill_model::Protocol;
+use logmill_wire::{ErrorCode, Fault};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{SetOnce, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::debug;
+
+use super::guard::Arrival;
+use super::sending::Sending;
+use super::{Endpoint, Failure};
+use crate::limits;
+use logmill_service::admission::ConnectionPermit;
+use logmill_service::{Peer, Service};
+
+/// The first byte of a TLS connection. No request begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Set when a connection becomes a client.
+type Place = Arc<SetOnce<ConnectionPermit>>;
+
+/// The other end of a connection.
+pub(crate) struct Connection {
+    pub(super) address: SocketAddr,
+    pub(super) arrival: Arrival,
+    /// Its place among the clients, once it has one.
+    place: Place,
+    /// Its budgets, once the log is open.
+    peer: OnceLock<Peer>,
+}
+
+impl Connection {
+    /// Makes it a client.
+    pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
+        if self.place.get().is_some() {
+            return Ok(());
+        }
+        let permit = service.admission.admit(self.address.ip()).ok_or_else(|| {
+            let text = "connection limit reached; try again later";
+            Fault::new(ErrorCode::Overloaded, text)
+        })?;
+        // An error: it has one, since another of its requests came first.
+        let _ = self.place.set(permit);
+        Ok(())
+    }
+
+    pub(super) fn peer(&self, service: &Arc<Service>) -> &Peer {
+        self.peer.get_or_init(|| service.peer(Protocol::Http, self.address))
+    }
+}
+
+/// Accepts connections until `stopped` is true, then waits for the last answers.
+pub(super) async fn accept(
+    mut listener: TcpListener,
+    endpoint: Arc<Endpoint>,
+    routes: Router,
+    mut stopped: watch::Receiver<bool>,
+) {
+    let mut visitors = Visitors::new(limits::HTTP_VISITORS_MAX, limits::HTTP_VISIT_MAX);
+    let (mut connections, stop) = (JoinSet::new(), stopped.clone());
+    loop {
+        tokio::select! {
+            biased;
+            // An error: the server was dropped, which stops this too.
+            _ = stopped.wait_for(|stopped| *stopped) => break,
+            Some(_) = connections.join_next() => {}
+            (stream, address) = Listener::accept(&mut listener) => {
+                let (endpoint, routes, stop) = (Arc::clone(&endpoint), routes.clone(), stop.clone());
+                let place = Place::default();
+                let visit = visitors.admit(Arc::clone(&place));
+                connections.spawn(async move {
+                    tokio::select! {
+                        () = serve(stream, address, place, (endpoint, routes), stop) => {}
+                        () = visit => {}
+                    }
+                });
+            }
+        }
+    }
+    while connections.join_next().await.is_some() {}
+}
+
+/// The connections that are no clients yet, the oldest first.
+struct Visitors {
+    /// Dropping one of these ends its connection.
+    open: VecDeque<oneshot::Sender<()>>,
+    max: usize,
+    visit_max: Duration,
+}
+
+impl Visitors {
+    fn new(max: usize, visit_max: Duration) -> Self {
+        Self { open: VecDeque::new(), max, visit_max }
+    }
+
+    /// Takes the place of the oldest one if there are too many. The future ends with the visit, unless the visitor
+    /// has become a client by then.
+    fn admit(&mut self, place: Place) -> impl Future<Output = ()> + Send + use<> {
+        self.open.retain(|visitor| !visitor.is_closed());
+        if self.open.len() >= self.max {
+            self.open.pop_front();
+        }
+        let (visitor, displaced) = oneshot::channel::<()>();
+        self.open.push_back(visitor);
+        let visit_max = self.visit_max;
+        async move {
+            tokio::select! {
+                // It ends when the sender is dropped.
+                _ = timeout(visit_max, displaced) => {}
+                _ = place.wait() => std::future::pending().await,
+            }
+        }
+    }
+}
+
+/// Serves a connection until it ends.
+async fn serve(
+    stream: TcpStream,
+    address: SocketAddr,
+    place: Place,
+    (endpoint, routes): (Arc<Endpoint>, Router),
+    stopped: watch::Receiver<bool>,
+) {
+    let mut first = [0];
+    let (Ok(local), Ok(1)) = (stream.local_addr(), stream.peek(&mut first).await) else { return };
+    // An error only makes it slower.
+    let _ = stream.set_nodelay(true);
+    let is_tls = first[0] == TLS_HANDSHAKE;
+    let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
+    let peer = Arc::new(Connection { address, arrival, place, peer: OnceLock::new() });
+    if !is_tls {
+        return answer(stream, peer, routes, stopped).await;
+    }
+    // Before the log is open, there is no certificate.
+    let Some(started) = endpoint.started.get() else { return };
+    let tls = TlsAcceptor::from(Arc::clone(&started.tls.borrow()));
+    match timeout(limits::HELLO_DEADLINE, tls.accept(stream)).await {
+        Ok(Ok(stream)) => answer(stream, peer, routes, stopped).await,
+        Ok(Err(error)) => debug!(%address, %error, "TLS handshake failed"),
+        Err(_) => debug!(%address, "TLS handshake took too long"),
+    }
+}
+
+/// Answers requests until the client disconnects or is idle for too long.
+async fn answer(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: Arc<Connection>,
+    routes: Router,
+    mut stopped: watch::Receiver<bool>,
+) {
+    let (address, routes) = (peer.address, TowerToHyperService::new(routes));
+    let service = service_fn(move |mut request| {
+        Request::extensions_mut(&mut request).insert(Arc::clone(&peer));
+        routes.call(request.map(Body::new))
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(limits::HTTP_IDLE_TIMEOUT);
+    http.max_buf_size(limits::HTTP_BUFFER_BYTES);
+    let mut served = pin!(
+        http.serve_connection(TokioIo::new(Sending::new(stream, limits::REPLY_DEADLINE)), service)
+    );
+    let stop = async {
+        // An error: the server was dropped.
+        let _ = stopped.wait_for(|stopped| *stopped).await;
+    };
+    let end = tokio::select! {
+        end = &mut served => end,
+        () = stop => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = end {
+        debug!(%address, %error, "HTTP connection ended");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,103 @@
+//! The console: web pages of `logmill_console` for people, with a session in a cookie.
+//!
+//! | what | where |
+//! |---|---|
+//! | signing in | `console/session.rs` |
+//! | what pages ask | `console/broker.rs` |
+//! | pages that follow the broker | `console/live.rs` |
+
+mod broker;
+mod live;
+mod session;
+
+use std::str::FromStr;
+use std::sync::Arc;
+
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
+};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use serde::{Deserialize, Serialize};
+
+use super::{Endpoint, no_such_path};
+use crate::limits;
+
+/// Scripts and styles come from the broker alone, and nothing leaves the page for another host.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+/// What the console allows, besides what the token of its user does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ConsoleMode {
+    /// Looking and changing.
+    Full,
+    /// Looking.
+    ReadOnly,
+    /// Nothing: there is none.
+    Off,
+}
+
+impl FromStr for ConsoleMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "full" => Ok(Self::Full),
+            "read-only" => Ok(Self::ReadOnly),
+            "off" => Ok(Self::Off),
+            _ => Err(format!("bad console {text:?}; use full, read-only or off")),
+        }
+    }
+}
+
+/// All paths of the console.
+pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
+    let pages = logmill_console::pages()
+        .route_layer(from_fn_with_state(Arc::clone(endpoint), session::require))
+        .route_layer(from_fn_with_state(Arc::clone(endpoint), live::follow));
+    let sign_in = Router::new()
+        .route("/sign-in", get(session::show).post(session::sign_in))
+        .route("/sign-out", post(session::sign_out))
+        .layer(DefaultBodyLimit::max(limits::HANDSHAKE_BYTES_MAX))
+        .layer(Extension(Arc::clone(endpoint)));
+    let all = pages.merge(sign_in).route_layer(from_fn(uncached));
+    let all = all.merge(logmill_console::assets()).route_layer(from_fn(protected));
+    all.route_layer(from_fn_with_state(Arc::clone(endpoint), check_mode))
+}
+
+async fn check_mode(
+    State(endpoint): State<Arc<Endpoint>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    match endpoint.started().console {
+        Some(ConsoleMode::Off) => no_such_path().into_response(),
+        _ => next.run(request).await,
+    }
+}
+
+/// What a page shows is gone when somebody has signed out.
+async fn uncached(request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn protected(request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    let headers = [
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (REFERRER_POLICY, "same-origin"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (X_FRAME_OPTIONS, "DENY"),
+    ];
+    let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
+    response.headers_mut().extend(headers);
+    response
+}

@@ -1,0 +1,103 @@
+//! Connects the console's pages to the service layer.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use logmill_console::{Broker, Event, History, ReadRecord, ReadRecords, Refusal, Visitor};
+use logmill_model::{
+    BatchBuilder, DeadLetterEdit, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
+};
+use logmill_service::{Batches, Caller, ErrorCode, Fault, Published, Scan, ops};
+use logmill_wire::{Request, Response};
+
+use crate::Failure;
+use crate::warnings;
+
+/// The broker as a signed-in user sees it.
+pub(super) struct ConsoleBroker {
+    caller: Caller,
+    visitor: Visitor,
+    history: Arc<History>,
+}
+
+impl ConsoleBroker {
+    pub(super) fn new(caller: Caller, visitor: Visitor, history: Arc<History>) -> Self {
+        let caller = if visitor.is_read_only { caller.read_only() } else { caller };
+        Self { caller, visitor, history }
+    }
+}
+
+#[async_trait]
+impl Broker for ConsoleBroker {
+    async fn dispatch(&self, request: Request) -> Result<Response, Refusal> {
+        self.caller.dispatch(request).await.map_err(refusal)
+    }
+
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal> {
+        self.caller.broadcast(request).await.map_err(refusal)
+    }
+
+    async fn read(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        from: StartPosition,
+        max: usize,
+    ) -> Result<ReadRecords, Refusal> {
+        let reader = self.caller.reader(topic).map_err(refusal)?;
+        let mut scan = Scan::new(reader.offset(partition, from).await.map_err(refusal)?, max);
+        let mut records = Vec::new();
+        let take = |offset, append_ts, record: Record| {
+            let bytes = BatchBuilder::encoded_bytes(&record);
+            records.push(ReadRecord { offset, append_ts, record });
+            Ok(bytes)
+        };
+        let mut memory = self.caller.peer().responses.permit();
+        scan.read(&reader, partition, &mut memory, take).await.map_err(refusal)?;
+        Ok(ReadRecords { records, next: scan.next, start: scan.start, end: scan.end })
+    }
+
+    async fn produce(
+        &self,
+        topic: &TopicName,
+        partition: Option<u32>,
+        record: Record,
+    ) -> Result<RecordSource, Refusal> {
+        let publish = async {
+            let writer = self.caller.writer(topic)?;
+            writer
+                .publish(Batches::new(&[record], partition, writer.partitions(partition).await?)?)
+                .await
+        };
+        let Published { partition, offset, .. } = publish.await.map_err(refusal)?[0];
+        Ok(RecordSource { topic: topic.to_string(), partition, offset })
+    }
+
+    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, Refusal> {
+        self.caller.call(ops::DlqEdit { edit, value }).await.map_err(refusal)
+    }
+
+    fn warnings(&self) -> Vec<Event> {
+        warnings::newest_first()
+    }
+
+    fn history(&self) -> Arc<History> {
+        Arc::clone(&self.history)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.caller.home().now()
+    }
+
+    fn visitor(&self) -> &Visitor {
+        &self.visitor
+    }
+}
+
+fn refusal(mut fault: Fault) -> Refusal {
+    if fault.code == ErrorCode::OtherShard {
+        fault.text += "; the Cluster page links to the broker that owns it";
+    }
+    Failure::from(fault).into_refusal()
+}

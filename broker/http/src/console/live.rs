@@ -1,0 +1,93 @@
+//! Pages that follow the broker: an event stream of a page sends its content whenever that has changed.
+//!
+//! The stream asks for the page again and again, as a reload would: with the same checks, and at the cost of a page.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::header::{ACCEPT, HeaderValue};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::stream;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::Endpoint;
+
+const EVENT_STREAM: &str = "text/event-stream";
+/// How often a page is looked at.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum size of a page. Longer ones don't follow.
+const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The layer of all pages.
+pub(super) async fn follow(
+    State(endpoint): State<Arc<Endpoint>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let accepted = request.headers().get(ACCEPT).and_then(|it| it.to_str().ok());
+    if request.method() != Method::GET || accepted != Some(EVENT_STREAM) {
+        return next.run(request).await;
+    }
+    let (mut head, _) = request.into_parts();
+    head.headers.insert(ACCEPT, HeaderValue::from_static("text/html"));
+    // After this answer, a browser doesn't try again.
+    let none = || StatusCode::NO_CONTENT.into_response();
+    let Ok(place) = Arc::clone(&endpoint.followed).try_acquire_owned() else { return none() };
+    let Some(first) = content(&next, &head).await else { return none() };
+    let (last, first) = (String::new(), Some(first));
+    let follower = Follower { endpoint, next, head, last, first, _place: place };
+    let changes = stream::unfold(follower, |mut follower| async move {
+        let event = follower.change().await?;
+        Some((Ok::<_, Infallible>(event), follower))
+    });
+    Sse::new(changes).keep_alive(KeepAlive::default()).into_response()
+}
+
+struct Follower {
+    endpoint: Arc<Endpoint>,
+    next: Next,
+    head: Parts,
+    /// What the browser has.
+    last: String,
+    /// Sent at once: the page may have changed since it was loaded.
+    first: Option<String>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Follower {
+    /// The next content. None: the page is gone, somebody has signed out, or the broker stops.
+    async fn change(&mut self) -> Option<Event> {
+        while self.first.is_none() {
+            tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => {}
+                () = self.endpoint.started().service.ending() => return None,
+            }
+            let content = content(&self.next, &self.head).await?;
+            self.first = (content != self.last).then_some(content);
+        }
+        self.last = self.first.take()?;
+        Some(Event::default().data(&self.last))
+    }
+}
+
+/// What is in `<main>` of a page; None if there is no such page.
+async fn content(next: &Next, head: &Parts) -> Option<String> {
+    let request = Request::from_parts(head.clone(), Body::empty());
+    let response = next.clone().run(request).await;
+    if response.status() != StatusCode::OK {
+        return None;
+    }
+    let body = to_bytes(response.into_body(), PAGE_BYTES_MAX).await.ok()?;
+    let page = std::str::from_utf8(&body).ok()?;
+    let (_, main) = page.split_once("<main")?;
+    let (main, _) = main.split_once('>')?.1.rsplit_once("</main>")?;
+    // Event streams know no carriage returns.
+    Some(main.replace('\r', "&#13;"))
+}

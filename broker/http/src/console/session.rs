@@ -1,0 +1,204 @@
+//! Who is signed in. The session is in a cookie that scripts can't read: the token, encrypted with a key of the broker. So it
+//! survives restarts, ends with the token, and is of no use elsewhere.
+
+use std::sync::Arc;
+
+use axum::extract::{OriginalUri, Query, Request, State};
+use axum::http::header::{AUTHORIZATION, HOST, LOCATION, SET_COOKIE};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
+use axum::middleware::Next;
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::{Extension, Form};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use logmill_console::{Broker as Pages, Notice, Visitor as Person, sign_in_page};
+use logmill_model::{Protocol, SealedSecret, Secret, Timestamp};
+use logmill_service::{SecretsKey, clock};
+use logmill_wire::{ErrorCode, Fault};
+use serde::Deserialize;
+
+use super::broker::ConsoleBroker;
+use crate::ConsoleMode;
+use crate::client::Visitor;
+use crate::{Endpoint, Failure, Started};
+
+const PURPOSE: &str = "console session";
+/// How long a session lasts, in milliseconds: a day.
+const LASTS_MS: u64 = 24 * 3_600_000;
+
+/// The layer of all pages: signs somebody in, or leads to the page for that.
+pub(super) async fn require(
+    State(endpoint): State<Arc<Endpoint>>,
+    Extension(visitor): Extension<Visitor>,
+    OriginalUri(uri): OriginalUri,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let started = endpoint.started();
+    let visitor = visitor.speaking(Protocol::Console);
+    let headers = request.headers();
+    let token = token_of(&started.session_key, headers, clock::now());
+    let client = match &token {
+        Some(token) => visitor.sign_in_as(token).await,
+        None => visitor.sign_in(headers).await,
+    };
+    let client = match client {
+        Ok(client) => client,
+        Err(failure) if failure.status() != StatusCode::UNAUTHORIZED => {
+            return failure.into_response();
+        }
+        Err(failure) if headers.contains_key(AUTHORIZATION) => return failure.into_response(),
+        Err(_) if request.method() == Method::GET => {
+            let to = uri.path_and_query().map_or("/", |it| it.as_str());
+            let to: String = form_urlencoded::byte_serialize(to.as_bytes()).collect();
+            return Redirect::to(&format!("/sign-in?to={to}")).into_response();
+        }
+        Err(_) => return Redirect::to("/sign-in").into_response(),
+    };
+    let person = Person {
+        name: client.principal().name().to_owned(),
+        is_read_only: is_read_only(started, &visitor),
+        has_session: token.is_some(),
+        is_administrator: client.principal().is_administrator(),
+        notice: Notice::of(headers),
+    };
+    let has_notice = person.notice.is_some();
+    let pages: Arc<dyn Pages> = Arc::new(ConsoleBroker::new(client, person, endpoint.history()));
+    request.extensions_mut().insert(pages);
+    let shows_notice = has_notice && request.method() == Method::GET;
+    let mut response = next.run(request).await;
+    if shows_notice {
+        response.headers_mut().append(SET_COOKIE, HeaderValue::from_static(Notice::SHOWN));
+    }
+    response
+}
+
+/// Other machines may only look, unless the operator says otherwise.
+fn is_read_only(started: &Started, visitor: &Visitor) -> bool {
+    match started.console {
+        Some(mode) => mode == ConsoleMode::ReadOnly,
+        None => !visitor.is_local(),
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct To {
+    #[serde(default)]
+    to: String,
+}
+
+pub(super) async fn show(Query(To { to }): Query<To>) -> Html<String> {
+    sign_in_page(&to, None)
+}
+
+#[derive(Deserialize)]
+pub(super) struct SignIn {
+    #[serde(default)]
+    to: String,
+    token: String,
+}
+
+pub(super) async fn sign_in(
+    Extension(endpoint): Extension<Arc<Endpoint>>,
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+    Form(SignIn { to, token }): Form<SignIn>,
+) -> Result<Response, Failure> {
+    let started = endpoint.started();
+    let visitor = visitor.speaking(Protocol::Console);
+    let token = token.trim();
+    let signed_in = match token {
+        "" => None,
+        token => visitor.sign_in_as(token).await.map(Some).or_else(|failure| {
+            // Others say that nothing can be checked now.
+            if failure.status() == StatusCode::UNAUTHORIZED { Ok(None) } else { Err(failure) }
+        })?,
+    };
+    if signed_in.is_none() {
+        let text =
+            "This broker doesn't know the token: it may have expired, or belong to another broker.";
+        return Ok((StatusCode::UNAUTHORIZED, sign_in_page(&to, Some(text))).into_response());
+    }
+    let until = clock::now().plus_ms(LASTS_MS);
+    let sealed = started.session_key.seal(PURPOSE, &Secret::new(format!("{until} {token}")));
+    let sealed = sealed.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
+    let session = BASE64_URL_SAFE_NO_PAD.encode(sealed.sealed);
+    let cookie = cookie(&headers, &session, LASTS_MS / 1000, visitor.is_private());
+    Ok(redirect(path_of(&to), &cookie))
+}
+
+pub(super) async fn sign_out(
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+) -> Response {
+    redirect("/sign-in", &cookie(&headers, "", 0, visitor.is_private()))
+}
+
+fn redirect(to: &str, cookie: &str) -> Response {
+    (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
+}
+
+/// The name of the cookie, which has the port: browsers give cookies to all ports of a host.
+fn cookie_name(headers: &HeaderMap) -> String {
+    let host = headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let port = host.rsplit_once(':').map_or("", |(_, port)| port);
+    let is_port = port.bytes().all(|byte| byte.is_ascii_digit());
+    format!("logmill-session-{}", if is_port { port } else { "" })
+}
+
+fn cookie(headers: &HeaderMap, value: &str, seconds: u64, is_private: bool) -> String {
+    let secure = if is_private { "; Secure" } else { "" };
+    let name = cookie_name(headers);
+    format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
+}
+
+/// A path of this host, whatever a link says.
+fn path_of(to: &str) -> &str {
+    let is_path = to.starts_with('/')
+        && !to.starts_with("//")
+        && !to.contains('\\')
+        && to.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_path { to } else { "/" }
+}
+
+/// The token of a session that has not ended.
+fn token_of(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
+    let session = logmill_console::cookie(headers, &cookie_name(headers))?;
+    let sealed = BASE64_URL_SAFE_NO_PAD.decode(session).ok()?.into();
+    let opened = key.open(PURPOSE, &SealedSecret { key_id: key.id().to_owned(), sealed }).ok()?;
+    let (until, token) = std::str::from_utf8(opened.expose()).ok()?.split_once(' ')?;
+    (Timestamp(until.parse().ok()?) > now).then(|| token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header::COOKIE;
+
+    use super::*;
+
+    #[test]
+    fn a_session_has_its_token_until_it_ends_and_only_here() {
+        let (key, other) = (SecretsKey::new(&[1; 32]), SecretsKey::new(&[2; 32]));
+        let sealed = key.seal(PURPOSE, &Secret::new("1000 t0ken")).unwrap();
+        let session = BASE64_URL_SAFE_NO_PAD.encode(&sealed.sealed);
+        assert!(!session.contains("t0ken"));
+        let headers = |value: &str| {
+            let session = format!("logmill-session-7000=x; logmill-session-7461={value}");
+            let host = (HOST, "[::1]:7461".parse().unwrap());
+            HeaderMap::from_iter([host, (COOKIE, session.parse().unwrap())])
+        };
+        let token = |key, value: &str, now| token_of(key, &headers(value), Timestamp(now));
+        assert_eq!(token(&key, &session, 999).as_deref(), Some("t0ken"));
+        assert_eq!(token(&key, &session, 1000), None);
+        assert_eq!(token(&other, &session, 999), None);
+        assert_eq!(token(&key, "t0ken", 999), None);
+        assert_eq!(token_of(&key, &HeaderMap::new(), Timestamp(0)), None);
+    }
+
+    #[test]
+    fn signing_in_leads_to_no_other_host() {
+        assert_eq!(path_of("/topics/a?from=1"), "/topics/a?from=1");
+        for bad in ["", "https://evil.example", "//evil.example", "/\\evil.example", "/a\r\nb: c"] {
+            assert_eq!(path_of(bad), "/", "{bad}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Refuses requests that no client of ours sends: without TLS from other machines, or from foreign web pages.
+//!
+//! Any page can post to `localhost`. Browsers name it in `Origin`. And a page whose host resolves to 127.0.0.1 (DNS rebinding)
+//! gives itself away with its `Host`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::header::{HOST, HeaderMap, HeaderName, ORIGIN};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use logmill_wire::{ErrorCode, Fault};
+
+use super::client::Visitor;
+use super::connections::Connection;
+use super::{Endpoint, Failure};
+
+pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// How the operator lets other machines reach the endpoint.
+#[derive(Debug, Clone, Copy)]
+pub struct Exposure {
+    /// A proxy in front of the broker has TLS, and knows the right hosts.
+    pub is_behind_proxy: bool,
+    /// The certificate is the operator's, so that clients can check it.
+    pub has_certificate: bool,
+}
+
+/// How a connection has arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    pub(super) is_loopback: bool,
+    pub(super) is_tls: bool,
+}
+
+/// The layer of all paths that are not for everybody.
+pub(super) async fn check(
+    State(endpoint): State<Arc<Endpoint>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let Some(started) = endpoint.started.get() else {
+        let text = "the log is being recovered; try again";
+        return Failure::from(Fault::new(ErrorCode::NotOwner, text)).into_response();
+    };
+    let peer = request.extensions().get::<Arc<Connection>>();
+    let peer = Arc::clone(peer.expect("each connection adds it"));
+    if let Err(text) = judge(peer.arrival, started.exposure, request.headers()) {
+        return Failure::from(Fault::new(ErrorCode::Forbidden, text)).into_response();
+    }
+    let visitor = Visitor::new(started, peer, request.uri().clone());
+    request.extensions_mut().insert(visitor);
+    next.run(request).await
+}
+
+/// An error is the reason to refuse a request.
+fn judge(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), String> {
+    let Arrival { is_loopback, is_tls } = arrival;
+    let Exposure { is_behind_proxy, has_certificate } = exposure;
+    let is_private = is_loopback || is_behind_proxy || (is_tls && has_certificate);
+    if !is_private {
+        let todo = match has_certificate {
+            true => "use https://",
+            false => "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE",
+        };
+        return Err(format!(
+            "request refused: other machines need TLS for this path; {todo}, or with --http-behind-proxy if a proxy has TLS"
+        ));
+    }
+    let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let host = text_of(HOST).unwrap_or_default();
+    if is_loopback && !is_tls && !is_behind_proxy && !is_local(host) {
+        return Err(format!(
+            "request refused: its host is {host:?}, and this address is for programs on this machine; use localhost, or start the broker with --http-behind-proxy if a proxy sent it"
+        ));
+    }
+    let forwarded = text_of(FORWARDED_HOST).filter(|_| is_behind_proxy);
+    match headers.get(ORIGIN).map(|it| it.to_str().unwrap_or_default()) {
+        Some(origin) if !is_of_host(origin, forwarded.unwrap_or(host)) => Err(format!(
+            "request refused: it comes from a web page of {origin:?}; only the broker's own pages may send requests"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a `Host` can only mean this machine, whatever a name server says.
+fn is_local(host: &str) -> bool {
+    let name = match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.split(':').next().unwrap_or_default(),
+    };
+    match name.parse::<IpAddr>() {
+        Ok(address) => address.to_canonical().is_loopback(),
+        Err(_) => {
+            let name = name.to_ascii_lowercase();
+            name == "localhost" || name.ends_with(".localhost")
+        }
+    }
+}
+
+/// Whether a page of this origin came from this host and port.
+fn is_of_host(origin: &str, host: &str) -> bool {
+    let (authority, port) = match origin.split_once("://") {
+        Some(("http", authority)) => (authority, ":80"),
+        Some(("https", authority)) => (authority, ":443"),
+        _ => return false,
+    };
+    let without = |text: &str| text.strip_suffix(port).unwrap_or(text).to_ascii_lowercase();
+    !host.is_empty() && without(authority) == without(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALONE: Exposure = Exposure { is_behind_proxy: false, has_certificate: false };
+    const PLAIN: Arrival = Arrival { is_loopback: true, is_tls: false };
+
+    fn headers(all: &[(HeaderName, &str)]) -> HeaderMap {
+        all.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn on_loopback_only_local_hosts_are_served() {
+        let judge = |host: &str| judge(PLAIN, ALONE, &headers(&[(HOST, host)]));
+        for good in [
+            "localhost",
+            "LOCALHOST:7461",
+            "127.0.0.1:7461",
+            "127.9.9.9",
+            "[::1]:7461",
+            "a.localhost",
+        ] {
+            assert_eq!(judge(good), Ok(()), "{good}");
+        }
+        for bad in [
+            "evil.example",
+            "localhost.evil.example:7461",
+            "10.0.0.1",
+            "",
+            "[::2]",
+            "127.0.0.1.nip.io",
+        ] {
+            assert!(judge(bad).unwrap_err().contains("--http-behind-proxy"), "{bad}");
+        }
+        assert!(super::judge(PLAIN, ALONE, &HeaderMap::new()).is_err(), "it has no host");
+    }
+
+    #[test]
+    fn only_the_brokers_own_pages_may_send_requests() {
+        let judged = |origin: &str, exposure| {
+            let all =
+                [(HOST, "127.0.0.1:7461"), (ORIGIN, origin), (FORWARDED_HOST, "mill.example")];
+            judge(PLAIN, exposure, &headers(&all))
+        };
+        assert_eq!(judged("http://127.0.0.1:7461", ALONE), Ok(()));
+        for bad in [
+            "http://evil.example",
+            "null",
+            "http://127.0.0.1",
+            "http://127.0.0.1:7462",
+            "",
+            "file://127.0.0.1:7461",
+            "https://mill.example",
+        ] {
+            assert!(judged(bad, ALONE).unwrap_err().contains("web page"), "{bad}");
+        }
+        let proxy = Exposure { is_behind_proxy: true, ..ALONE };
+        assert_eq!(judged("https://mill.example", proxy), Ok(()));
+        assert_eq!(judged("https://mill.example:443", proxy), Ok(()));
+        assert!(judged("http://127.0.0.1:7461", proxy).is_err());
+    }
+
+    #[test]
+    fn other_machines_need_tls_or_a_proxy_that_has_it() {
+        let headers = headers(&[(HOST, "mill.example")]);
+        for (is_tls, is_behind_proxy, has_certificate, is_served) in [
+            (false, false, false, false),
+            (false, false, true, false),
+            (true, false, false, false),
+            (true, false, true, true),
+            (false, true, false, true),
+        ] {
+            let arrival = Arrival { is_loopback: false, is_tls };
+            let judged = judge(arrival, Exposure { is_behind_proxy, has_certificate }, &headers);
+            assert_eq!(judged.is_ok(), is_served, "{judged:?}");
+        }
+    }
+}

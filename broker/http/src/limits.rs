@@ -1,0 +1,22 @@
+//! The limits of HTTP connections and requests.
+
+use std::time::Duration;
+
+use logmill_model::limits::COMMIT_BYTES_MAX;
+pub(crate) use logmill_service::limits::*;
+
+/// Maximum lifetime of such a connection.
+pub(crate) const HTTP_VISIT_MAX: Duration = Duration::from_secs(60);
+/// Idle time after which an HTTP client is disconnected. Proxies keep connections for a minute, and should be first.
+pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// Maximum bytes of an HTTP connection that are buffered, each way, besides bodies.
+pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum bytes of a request with several records. They are one commit.
+pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Pages of the console that follow the broker at the same time.
+pub(crate) const FOLLOWED_PAGES_MAX: usize = 100;
+/// Maximum records of a response, and how many there are by default.
+pub(crate) const HTTP_RESPONSE_RECORDS: (usize, usize) = (10_000, 1000);
+/// How long a request may wait for records.
+pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);
+const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES_MAX / 2);

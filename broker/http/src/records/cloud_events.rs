@@ -1,0 +1,188 @@
+//! `CloudEvents` as records, in the binary form of their binding for Kafka, whichever form they came in: the value is the event's
+//! data, each attribute is a header `ce_NAME`, and the type of the data is the header `content-type`.
+//!
+//! The attribute `partitionkey` is the record's key. Source and id name an event for good, so together they are its idempotency
+//! key.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use axum::http::header::{CONTENT_TYPE, HeaderMap};
+use bytes::Bytes;
+use logmill_model::{Header, Record};
+use percent_encoding::percent_decode;
+use serde_json::value::RawValue;
+
+use super::posted::IDEMPOTENCY_KEY;
+use crate::Failure;
+
+/// The header that tells an event in binary form from other requests.
+pub(super) const VERSION: &str = "ce-specversion";
+/// What each event has.
+const REQUIRED: [&str; 4] = ["id", "source", "specversion", "type"];
+const PARTITION_KEY: &str = "partitionkey";
+
+/// The attributes of an event, as text.
+type Attributes<'a> = BTreeMap<Cow<'a, str>, String>;
+
+/// An event whose attributes are headers, and whose data is the body.
+pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failure> {
+    let mut attributes = Attributes::new();
+    for (name, value) in headers {
+        let Some(name) = name.as_str().strip_prefix("ce-") else { continue };
+        let value = percent_decode(value.as_bytes()).decode_utf8();
+        let value = value.map_err(|_| bad(format!("attribute {name} is not UTF-8")))?;
+        if attributes.insert(name.into(), value.into_owned()).is_some() {
+            return Err(bad(format!("attribute {name} is given twice")));
+        }
+    }
+    let kind = headers.get(CONTENT_TYPE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    record(attributes, kind, Some(body.clone()))
+}
+
+/// An event that is a JSON object.
+pub(super) fn structured(body: &[u8]) -> Result<Record, Failure> {
+    event(serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?)
+}
+
+/// A JSON array of events.
+pub(super) fn batch(body: &[u8]) -> Result<Vec<Record>, Failure> {
+    let events: Vec<Members<'_>> =
+        serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?;
+    events.into_iter().map(event).collect()
+}
+
+type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+fn event(mut members: Members<'_>) -> Result<Record, Failure> {
+    members.retain(|_, value| value.get() != "null");
+    let text = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
+    let kind = members.remove("datacontenttype").and_then(text);
+    let data = match (members.remove("data"), members.remove("data_base64")) {
+        (None, None) => None,
+        (Some(data), None) => Some(match text(data) {
+            // Data of another type is the text itself.
+            Some(text) if !kind.as_deref().is_none_or(is_json) => text.into(),
+            _ => Bytes::copy_from_slice(data.get().as_bytes()),
+        }),
+        (None, Some(data)) => {
+            let json = format!("{{\"base64\":{}}}", data.get());
+            let bytes = serde_json::from_str::<logmill_model::BytesJson>(&json);
+            Some(bytes.map_err(|error| bad(format!("data_base64: {error}")))?.0)
+        }
+        (Some(_), Some(_)) => return Err(bad("it has data twice".to_owned())),
+    };
+    let kind = kind.map(Bytes::from);
+    let kind = kind.or_else(|| data.as_ref().map(|_| Bytes::from_static(b"application/json")));
+    let attribute = |(name, value): (String, &RawValue)| {
+        let value = text(value).unwrap_or_else(|| value.get().to_owned());
+        (name.into(), value)
+    };
+    record(members.into_iter().map(attribute).collect(), kind, data)
+}
+
+fn is_json(kind: &str) -> bool {
+    let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    kind.ends_with("/json") || kind.ends_with("+json")
+}
+
+fn record(
+    mut attributes: Attributes<'_>,
+    kind: Option<Bytes>,
+    value: Option<Bytes>,
+) -> Result<Record, Failure> {
+    for name in REQUIRED {
+        if attributes.get(name).is_none_or(String::is_empty) {
+            return Err(bad(format!("attribute {name} is missing")));
+        }
+    }
+    let version = &attributes["specversion"];
+    if version != "1.0" {
+        return Err(bad(format!("its specversion is {version}, not 1.0")));
+    }
+    let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    if let Some(name) = attributes.keys().find(|name| !is_name(name)) {
+        return Err(bad(format!("attribute {name:?} has other characters than a-z and 0-9")));
+    }
+    let key = attributes.remove(PARTITION_KEY).map(Bytes::from);
+    let idempotency_key = format!("{} {}", attributes["source"], attributes["id"]);
+    let mut headers: Vec<Header> = attributes
+        .into_iter()
+        .map(|(name, value)| Header::new(format!("ce_{name}"), value))
+        .collect();
+    headers.extend(kind.map(|kind| Header::new("content-type", kind)));
+    headers.push(Header::new(IDEMPOTENCY_KEY, idempotency_key));
+    Ok(Record { key, value, headers, ..Record::default() })
+}
+
+fn bad(what: String) -> Failure {
+    Failure::bad(format!("not a CloudEvent: {what}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expected(value: &'static str, kind: &'static str) -> Record {
+        let headers =
+            [("ce_id", "1"), ("ce_source", "/s"), ("ce_specversion", "1.0"), ("ce_type", "t é")];
+        let mut headers = headers.map(|(name, value)| Header::new(name, value)).to_vec();
+        headers.extend([Header::new("content-type", kind), Header::new("idempotency-key", "/s 1")]);
+        Record { key: Some("k".into()), value: Some(value.into()), headers, ..Record::default() }
+    }
+
+    #[test]
+    fn all_forms_of_an_event_are_the_same_record() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("ce-id", "1"),
+            ("ce-source", "/s"),
+            ("ce-specversion", "1.0"),
+            ("ce-type", "t%20%C3%A9"),
+            ("ce-partitionkey", "k"),
+            ("content-type", "application/json"),
+            ("user-agent", "curl"),
+        ] {
+            headers.insert(name, value.parse().unwrap());
+        }
+        let json = |data: &str| {
+            format!(
+                r#"{{"specversion":"1.0","id":"1","source":"/s","type":"t é","partitionkey":"k","subject":null,{data}}}"#
+            )
+        };
+        let object = expected(r#"{"a": 1.0}"#, "application/json");
+        assert_eq!(binary(&headers, &r#"{"a": 1.0}"#.into()).unwrap(), object);
+        let event = json(r#""data":{"a": 1.0}"#);
+        assert_eq!(structured(event.as_bytes()).unwrap(), object);
+        let list = format!("[{event},{event}]");
+        assert_eq!(batch(list.as_bytes()).unwrap(), [object.clone(), object]);
+        for (data, record) in [
+            (r#""data":"x","datacontenttype":"text/plain""#, expected("x", "text/plain")),
+            (r#""data":"x""#, expected("\"x\"", "application/json")),
+            (r#""data_base64":"eA==","datacontenttype":"image/png""#, expected("x", "image/png")),
+        ] {
+            assert_eq!(structured(json(data).as_bytes()).unwrap(), record);
+        }
+    }
+
+    #[test]
+    fn what_is_no_event_is_refused() {
+        for (bad, says) in [
+            ("[]", "not a CloudEvent"),
+            (r#"{"specversion":"1.0","id":"1","type":"t"}"#, "source is missing"),
+            (r#"{"specversion":"0.3","id":"1","type":"t","source":"s"}"#, "0.3"),
+            (r#"{"specversion":"1.0","id":"1","type":"t","source":"s","A-b":"1"}"#, "A-b"),
+            (
+                r#"{"specversion":"1.0","id":"1","type":"t","source":"s","data_base64":"%"}"#,
+                "base64",
+            ),
+            (
+                r#"{"specversion":"1.0","id":"1","type":"t","source":"s","data":1,"data_base64":""}"#,
+                "twice",
+            ),
+        ] {
+            let text = format!("{:?}", structured(bad.as_bytes()).unwrap_err());
+            assert!(text.contains(says), "{text}");
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! The records of a request. Pure: what it says, and the time, are arguments.
+//!
+//! | content type | records |
+//! |---|---|
+//! | `application/x-ndjson` | one for each line, as JSON |
+//! | `application/cloudevents+json`, `application/cloudevents-batch+json`, or headers `ce-…` | events (`cloud_events.rs`) |
+//! | any other | one, whose value is the body |
+
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
+use bytes::Bytes;
+use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::{
+    DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, record_from_json,
+};
+
+use super::{cloud_events, number, parameters};
+use crate::Failure;
+use crate::limits::HTTP_RECORDS_BYTES_MAX;
+
+/// The name of the header that makes a record unique, in requests and records.
+pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
+
+/// Where a request is in a trace: its records are there too.
+const TRACE: &str = "traceparent";
+
+/// What a request wants to produce.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Posted {
+    pub(super) records: Vec<Record>,
+    /// Where, if it says so.
+    pub(super) partition: Option<u32>,
+    /// Whether it is a list, though of one record.
+    pub(super) is_list: bool,
+}
+
+/// What the body is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    Value,
+    Lines,
+    Event,
+    StructuredEvent,
+    Events,
+}
+
+impl Form {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        let kind = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+        match kind.as_str() {
+            "application/x-ndjson" => Self::Lines,
+            "application/cloudevents+json" => Self::StructuredEvent,
+            "application/cloudevents-batch+json" => Self::Events,
+            _ if headers.contains_key(cloud_events::VERSION) => Self::Event,
+            _ => Self::Value,
+        }
+    }
+
+    /// The maximum size of the body.
+    pub(super) fn bytes_max(self) -> usize {
+        match self {
+            Self::Value | Self::Event => RECORD_BYTES_MAX,
+            // JSON is larger than the records in it.
+            Self::Lines | Self::StructuredEvent | Self::Events => HTTP_RECORDS_BYTES_MAX,
+        }
+    }
+
+    /// Whether there may be several records.
+    fn is_list(self) -> bool {
+        matches!(self, Self::Lines | Self::Events)
+    }
+}
+
+/// The parameters of a query.
+#[derive(Debug, Default)]
+struct Parameters {
+    partition: Option<u32>,
+    key: Option<Bytes>,
+    key_from: Option<Pointer>,
+    headers: Vec<Header>,
+    is_tombstone: bool,
+}
+
+impl Parameters {
+    fn read(query: Option<&str>) -> Result<Self, Failure> {
+        let mut read = Self::default();
+        for (name, value) in parameters(query)? {
+            match &*name {
+                "partition" => read.partition = Some(number("partition", &value)?),
+                "key" => read.key = Some(value.into_owned().into()),
+                "key-from" => {
+                    read.key_from = Some(value.parse().map_err(|what: String| Failure::bad(what))?)
+                }
+                "header" => match value.split_once('=') {
+                    Some((name, value)) if !name.is_empty() => {
+                        read.headers.push(Header::new(Header::typed_name(name), value.to_owned()));
+                    }
+                    _ => {
+                        return Err(Failure::bad(format!(
+                            "bad header {value:?}; use header=NAME=VALUE"
+                        )));
+                    }
+                },
+                "tombstone" => {
+                    read.is_tombstone = match &*value {
+                        "" | "true" | "1" => true,
+                        "false" | "0" => false,
+                        _ => {
+                            return Err(Failure::bad(format!(
+                                "bad tombstone {value:?}; use true or false"
+                            )));
+                        }
+                    }
+                }
+                _ => {
+                    let text = format!(
+                        "unknown parameter {name:?}; there are partition, key, key-from, header and tombstone"
+                    );
+                    return Err(Failure::bad(text));
+                }
+            }
+        }
+        if read.key.is_some() && read.key_from.is_some() {
+            return Err(Failure::bad("the request has both key and key-from; choose one"));
+        }
+        Ok(read)
+    }
+
+    /// Adds the controls among the request's headers, and rejects headers that cannot be honored.
+    fn with_headers(mut self, headers: &HeaderMap) -> Result<Self, Failure> {
+        if let Some(encoding) =
+            headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity")
+        {
+            return Err(Failure::bad(format!(
+                "content-encoding {encoding:?} is not supported; send the body uncompressed"
+            )));
+        }
+        for name in Header::CONTROLS {
+            let in_query = self.headers.iter().filter(|header| header.name == name).count();
+            if in_query + headers.get_all(name).iter().count() > 1 {
+                return Err(Failure::bad(format!("the header {name} is given twice")));
+            }
+        }
+        for name in [TTL_HEADER, DeliverAt::HEADER] {
+            self.headers.extend(
+                headers.get(name).map(|value| Header::new(name, value.as_bytes().to_vec())),
+            );
+        }
+        Ok(self)
+    }
+}
+
+/// Reads a request.
+pub(super) fn read(
+    headers: &HeaderMap,
+    query: Option<&str>,
+    body: &Bytes,
+    now: Timestamp,
+) -> Result<Posted, Failure> {
+    let (form, parameters) = (Form::of(headers), Parameters::read(query)?.with_headers(headers)?);
+    let mut records = match form {
+        Form::Value if parameters.is_tombstone && !body.is_empty() => {
+            return Err(Failure::bad("a tombstone has no value; send an empty body"));
+        }
+        Form::Value => {
+            let value = (!parameters.is_tombstone).then(|| body.clone());
+            vec![Record { value, ..Record::default() }]
+        }
+        Form::Event | Form::StructuredEvent if parameters.is_tombstone => {
+            return Err(Failure::bad("a CloudEvent cannot be a tombstone"));
+        }
+        Form::Lines => lines(body)?,
+        Form::Event => vec![cloud_events::binary(headers, body)?],
+        Form::StructuredEvent => vec![cloud_events::structured(body)?],
+        Form::Events => cloud_events::batch(body)?,
+    };
+    if records.is_empty() {
+        return Err(Failure::bad("the request has no records"));
+    }
+    let idempotency_key =
+        headers.get(IDEMPOTENCY_KEY).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    let key = match &parameters.key_from {
+        Some(pointer) => pointed(pointer, body)?,
+        None => parameters.key.clone(),
+    };
+    let is_for_one = idempotency_key.is_some()
+        || parameters.headers.iter().any(|header| header.name == IDEMPOTENCY_KEY)
+        || key.is_some()
+        || parameters.key_from.is_some()
+        || parameters.is_tombstone;
+    if form.is_list() && is_for_one {
+        let text = "a list has its keys, tombstones and idempotency keys in its records; remove them from the request";
+        return Err(Failure::bad(text));
+    }
+    let trace = headers.get(TRACE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    let shared = parameters
+        .headers
+        .iter()
+        .map(|header| size_of::<Header>() + header.name.len() + header.value.len());
+    let shared = shared.sum::<usize>() + trace.as_ref().map_or(0, Bytes::len);
+    if shared * records.len() > COMMIT_BYTES_MAX {
+        return Err(Failure::bad(
+            "the request's headers are too large to add to each record; send fewer records",
+        ));
+    }
+    for record in &mut records {
+        record.key = key.clone().or_else(|| record.key.take());
+        record.headers.extend(parameters.headers.iter().cloned());
+        if let Some(key) = &idempotency_key {
+            record.headers.retain(|it| it.name != IDEMPOTENCY_KEY);
+            record.headers.push(Header::new(IDEMPOTENCY_KEY, key.clone()));
+        }
+        if let Some(trace) = trace.as_ref().filter(|_| record.header(TRACE).is_none()) {
+            record.headers.push(Header::new(TRACE, trace.clone()));
+        }
+        if record.create_ts == Timestamp::default() {
+            record.create_ts = now;
+        }
+    }
+    Ok(Posted { records, partition: parameters.partition, is_list: form.is_list() })
+}
+
+/// The key that a pointer finds in the body; None if it is missing or null, as on the command line.
+fn pointed(pointer: &Pointer, body: &[u8]) -> Result<Option<Bytes>, Failure> {
+    let found = serde_json::from_slice(body).and_then(|document| pointer.bytes(document));
+    found.map_err(|error| Failure::bad(format!("key-from needs a JSON body: {error}")))
+}
+
+fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
+    let lines = body.split(|byte| *byte == b'\n').zip(1..);
+    let lines = lines.filter(|(line, _)| !line.trim_ascii().is_empty());
+    let read = lines.map(|(line, number)| {
+        record_from_json(line)
+            .map_err(|error| Failure::bad(format!("line {number} is no record: {error}")))
+    });
+    read.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderName;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp(9);
+
+    fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
+        let header = |(name, value): &(&'static str, &str)| {
+            (HeaderName::from_static(name), value.parse().unwrap())
+        };
+        all.iter().map(header).collect()
+    }
+
+    fn read_all(
+        all: &[(&'static str, &str)],
+        query: &str,
+        body: &'static str,
+    ) -> Result<Posted, String> {
+        read(&headers(all), Some(query), &Bytes::from_static(body.as_bytes()), NOW)
+            .map_err(|failure| format!("{failure:?}"))
+    }
+
+    #[test]
+    fn a_body_of_any_type_is_the_value_of_one_record() {
+        let query = "key=a%20b&partition=3&header=event=push&header=x=%3D";
+        let all = [("content-type", "application/json"), ("idempotency-key", "7")];
+        let posted = read_all(&all, query, "{}").unwrap();
+        let headers = vec![
+            Header::new("event", "push"),
+            Header::new("x", "="),
+            Header::new("idempotency-key", "7"),
+        ];
+        let record =
+            Record { key: Some("a b".into()), value: Some("{}".into()), headers, create_ts: NOW };
+        assert_eq!(posted, Posted { records: vec![record], partition: Some(3), is_list: false });
+        let pointed = read_all(&[], "key-from=/a/b", "{\"a\":{\"b\":\"o/r\"}}").unwrap();
+        assert_eq!(pointed.records[0].key.as_deref(), Some(&b"o/r"[..]));
+        assert_eq!(read_all(&[], "tombstone&key=k", "").unwrap().records[0].value, None);
+        assert_eq!(read_all(&[], "", "").unwrap().records[0].value, Some(Bytes::new()));
+    }
+
+    #[test]
+    fn the_records_of_a_request_belong_to_its_trace_unless_they_have_their_own() {
+        let all = [("content-type", "application/x-ndjson"), ("traceparent", "a")];
+        let lines = "{\"value\":\"1\"}\n{\"value\":\"2\",\"headers\":[[\"traceparent\",\"b\"]]}";
+        let posted = read_all(&all, "", lines).unwrap();
+        let traces = posted.records.iter().map(|it| it.headers.clone());
+        let expected = ["a", "b"].map(|it| vec![Header::new("traceparent", it)]);
+        assert_eq!(traces.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn each_line_is_a_record() {
+        let kind = ("content-type", "Application/X-NDJSON; charset=utf-8");
+        let posted = read_all(
+            &[kind],
+            "header=a=b",
+            "{\"value\":\"1\",\"key\":\"k\"}\r\n\n{\"value\":null,\"create_ts\":5}",
+        )
+        .unwrap();
+        assert!(posted.is_list);
+        assert_eq!(posted.records.len(), 2);
+        assert_eq!(
+            (posted.records[0].key.as_deref(), posted.records[0].create_ts),
+            (Some(&b"k"[..]), NOW)
+        );
+        assert_eq!(
+            (posted.records[1].value.as_deref(), posted.records[1].create_ts),
+            (None, Timestamp(5))
+        );
+        assert_eq!(posted.records[1].headers, [Header::new("a", "b")]);
+        for (all, query, body, says) in [
+            (&[kind][..], "", "{\"value\":\"1\"}\nx", "line 2"),
+            (&[kind], "", "\n\n", "no records"),
+            (&[kind], "key=k", "{\"value\":\"1\"}", "a list"),
+            (&[kind, ("idempotency-key", "1")], "", "{\"value\":\"1\"}", "a list"),
+            (&[], "partition=x", "", "bad partition"),
+            (&[], "partition=-1", "", "bad partition"),
+            (&[], "header=x", "", "NAME=VALUE"),
+            (&[], "key-from=/a", "x", "JSON"),
+            (&[], "kye=x", "", "unknown parameter"),
+            (&[], "tombstone", "v", "no value"),
+        ] {
+            let error = read_all(all, query, body).unwrap_err();
+            assert!(error.contains(says), "{error}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! `POST /topics/T/records`: appends the records of a request in one commit, and answers when they are durable.
+
+use axum::extract::{Path, Request};
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use bytes::Bytes;
+use logmill_model::{DeliverAt, Header, Offset, Record, Right, ScheduleRequest, Timestamp};
+use logmill_service::{Batches, Permission, Published, ops};
+use logmill_wire::Fault;
+use serde::Serialize;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use super::posted::Form;
+use super::{posted, topic_of};
+use crate::Failure;
+use crate::body::{receive, receive_signed};
+use crate::client::Visitor;
+use crate::signature::{is_signed, verify};
+
+/// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// Permits to parse larger bodies. Each takes several times its size.
+static PARSERS: Semaphore = Semaphore::const_new(2);
+
+pub(super) async fn produce(
+    Extension(visitor): Extension<Visitor>,
+    Path(topic): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let topic = topic_of(&topic)?;
+    let (mut head, body) = request.into_parts();
+    // A token says more than a signature, which a proxy may have added.
+    let is_signed = is_signed(&head.headers) && !head.headers.contains_key(AUTHORIZATION);
+    let max = Form::of(&head.headers).bytes_max();
+    let (caller, signed, (body, mut memory)) = if is_signed {
+        // Reported after the body, so that the sender is ready to read a redirect.
+        let shard = visitor.locate(Some(&topic)).await;
+        let authenticate = |body: &[u8]| {
+            let shard = shard?;
+            let verify = |scheme, key: &_| verify((scheme, key), &head.headers, body, shard.now());
+            Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
+        };
+        let ((caller, delivery), received) =
+            receive_signed(body, max, &visitor, authenticate).await?;
+        head.headers.insert(posted::IDEMPOTENCY_KEY, delivery.id);
+        (caller, delivery.headers, received)
+    } else {
+        let caller = visitor.sign_in(&head.headers).await?;
+        caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
+        (caller, Vec::new(), receive(body, max, &visitor.peer.requests).await?)
+    };
+    let now = visitor.locate(Some(&topic)).await?.now();
+    let writer = caller.writer(&topic)?;
+    let partitions = writer.partitions(None).await?;
+    let is_small = body.len() <= INLINE_BYTES_MAX;
+    let decode = move || Decoded::new(&head, &body, signed, partitions, now);
+    let decoded = if is_small {
+        decode()?
+    } else {
+        let _permit = PARSERS.acquire().await;
+        spawn_blocking(decode).await.map_err(|_| Fault::shutting_down())??
+    };
+    let (batches, is_list) = match decoded {
+        Decoded::Records { batches, is_list } => (batches, is_list),
+        Decoded::Delayed { partition, record, deliver } => {
+            let request = ScheduleRequest { topic, partition, record, deliver };
+            return Ok(
+                Json(caller.call(ops::ScheduleCreate(request.into())).await?).into_response()
+            );
+        }
+    };
+    // The records were copied.
+    let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
+    memory.shrink(bytes);
+    memory.grow(bytes, 0).await;
+    let published = writer.publish(batches).await?;
+    let topic = topic.as_str();
+    let duplicates = published.iter().filter(|record| record.append_ts.is_none()).count();
+    Ok(match published[..] {
+        [Published { partition, offset, .. }] if !is_list => {
+            Json(ProducedRecord { topic, partition, offset, duplicate: duplicates > 0 })
+                .into_response()
+        }
+        _ => Json(Produced { topic, records: published.len(), duplicates }).into_response(),
+    })
+}
+
+/// The answer to one record.
+#[derive(Serialize)]
+struct ProducedRecord<'a> {
+    topic: &'a str,
+    partition: u32,
+    offset: Offset,
+    duplicate: bool,
+}
+
+/// The answer to a list.
+#[derive(Serialize)]
+struct Produced<'a> {
+    topic: &'a str,
+    records: usize,
+    duplicates: usize,
+}
+
+/// The records of a request.
+pub(super) enum Decoded {
+    Records {
+        batches: Batches,
+        is_list: bool,
+    },
+    /// A single record with a `deliver-at` header.
+    Delayed {
+        partition: Option<u32>,
+        record: Record,
+        deliver: DeliverAt,
+    },
+}
+
+impl Decoded {
+    pub(super) fn new(
+        head: &Parts,
+        body: &Bytes,
+        signed: Vec<Header>,
+        partitions: u32,
+        now: Timestamp,
+    ) -> Result<Self, Failure> {
+        let mut posted = posted::read(&head.headers, head.uri.query(), body, now)?;
+        posted.records.iter_mut().for_each(|it| drop(it.headers.splice(0..0, signed.clone())));
+        if let ([record], false) = (&mut posted.records[..], posted.is_list)
+            && let Some(deliver) = DeliverAt::take(&mut record.headers)?
+        {
+            return Ok(Self::Delayed {
+                partition: posted.partition,
+                record: record.clone(),
+                deliver,
+            });
+        }
+        let batches = Batches::new(&posted.records, posted.partition, partitions)?;
+        Ok(Self::Records { batches, is_list: posted.is_list })
+    }
+}

@@ -1,0 +1,156 @@
+//! `GET /topics/T/records`: the records of a partition from a position on, as lines of JSON. It can wait for new ones.
+//!
+//! The header `logmill-next-offset` tells where to continue.
+
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::{Path, RawQuery};
+use axum::http::HeaderName;
+use axum::http::header::{CONTENT_TYPE, HeaderMap};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use logmill_model::{Offset, Record, RecordJson, Right, StartPosition, parse_duration};
+use logmill_service::{MemoryPermit, Permission, Scan};
+use logmill_wire::{ErrorCode, Fault};
+use tokio::time::{Instant, timeout_at};
+
+use super::{number, parameters, topic_of};
+use crate::Failure;
+use crate::client::Visitor;
+use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
+
+const NEXT: HeaderName = HeaderName::from_static("logmill-next-offset");
+const END: HeaderName = HeaderName::from_static("logmill-end-offset");
+
+/// What a request wants to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Wanted {
+    partition: Option<u32>,
+    from: StartPosition,
+    records_max: usize,
+    wait: Duration,
+}
+
+impl Wanted {
+    fn read(query: Option<&str>) -> Result<Self, Failure> {
+        let (from, wait) = (StartPosition::Earliest, Duration::ZERO);
+        let mut read = Self { partition: None, from, records_max: HTTP_RESPONSE_RECORDS.1, wait };
+        for (name, value) in parameters(query)? {
+            match &*name {
+                "partition" => read.partition = Some(number("partition", &value)?),
+                "from" => read.from = value.parse::<StartPosition>()?,
+                "max" => {
+                    read.records_max = number::<usize>("max", &value)?.min(HTTP_RESPONSE_RECORDS.0)
+                }
+                "wait" => {
+                    let bad =
+                        || Failure::bad(format!("bad wait {value:?}; use a duration, as in 30s"));
+                    let wait = parse_duration(&value).ok_or_else(bad)?;
+                    read.wait = Duration::from_millis(wait).min(HTTP_WAIT_MAX);
+                }
+                _ => {
+                    let text = format!(
+                        "unknown parameter {name:?}; there are partition, from, max and wait"
+                    );
+                    return Err(Failure::bad(text));
+                }
+            }
+        }
+        Ok(read)
+    }
+}
+
+pub(super) async fn read(
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+    Path(topic): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<Response, Failure> {
+    let caller = visitor.sign_in(&headers).await?;
+    let (topic, wanted) = (topic_of(&topic)?, Wanted::read(query.as_deref())?);
+    // Before a redirect reveals where the topic is.
+    caller.authorize("fetch", &Permission::Topic(Right::Consume, &topic))?;
+    visitor.locate(Some(&topic)).await?;
+    let reader = caller.reader(&topic)?;
+    let partitions = reader.partitions().await?;
+    let partition = match wanted.partition {
+        Some(partition) => partition,
+        None if partitions == 1 => 0,
+        None => {
+            let text =
+                format!("topic {topic} has {partitions} partitions; choose one, as in partition=0");
+            return Err(Failure::bad(text));
+        }
+    };
+    let from = reader.offset(partition, wanted.from).await?;
+    let deadline = Instant::now() + wanted.wait;
+    let (mut scan, mut text) = (Scan::new(from, wanted.records_max), Vec::new());
+    let mut memory = visitor.peer.responses.permit();
+    loop {
+        // Before the end is read, so that no change is missed.
+        let mut end = reader.watch_end(partition)?;
+        end.borrow_and_update();
+        let take = |offset, append_ts, record: Record| {
+            let before = text.len();
+            let line = RecordJson::new((topic.as_str(), partition, offset), append_ts, &record);
+            let written = serde_json::to_writer(&mut text, &line);
+            written.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
+            text.push(b'\n');
+            Ok(text.len() - before)
+        };
+        scan.read(&reader, partition, &mut memory, take).await?;
+        if scan.records > 0 || wanted.records_max == 0 || Instant::now() >= deadline {
+            break;
+        }
+        // A long poll holds no memory.
+        memory.shrink(0);
+        // The next read reports a deleted topic, and the loop a timeout.
+        let _ = reader.wait(timeout_at(deadline, end.changed())).await?;
+    }
+    memory.shrink(text.len());
+    let offset = |offset: Offset| offset.0.to_string();
+    let headers = [
+        (CONTENT_TYPE, "application/x-ndjson".to_owned()),
+        (NEXT, offset(scan.next)),
+        (END, offset(scan.end)),
+    ];
+    // Its memory is free when it was sent.
+    let held = Held { text, _memory: memory };
+    Ok((headers, Bytes::from_owner(held)).into_response())
+}
+
+struct Held {
+    text: Vec<u8>,
+    _memory: MemoryPermit,
+}
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_query_wants_is_bounded() {
+        let read =
+            |query: &str| Wanted::read(Some(query)).map_err(|failure| format!("{failure:?}"));
+        let all = read("partition=1&from=-5m&max=99999999&wait=1d").unwrap();
+        let from = StartPosition::Ago(300_000);
+        let (records_max, wait) = (HTTP_RESPONSE_RECORDS.0, HTTP_WAIT_MAX);
+        assert_eq!(all, Wanted { partition: Some(1), from, records_max, wait });
+        for (bad, says) in [
+            ("from=x", "bad position"),
+            ("max=-1", "bad max"),
+            ("wait=5", "use a duration"),
+            ("group=g", "unknown parameter"),
+        ] {
+            let text = read(bad).unwrap_err();
+            assert!(text.contains(says), "{text}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! `/sqs`: the API of Amazon SQS. `logmill_sqs` handles the requests once they are authenticated.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
+use axum::http::{HeaderName, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use bytes::Bytes;
+use logmill_model::Protocol;
+use logmill_service::{Fault, MemoryPermit, Owner, random_token};
+use logmill_sqs::{Api, Client, Error, Kind, Signature};
+
+use super::body::{receive, receive_signed};
+use super::client::Visitor;
+use super::guard::FORWARDED_HOST;
+use crate::limits;
+
+const PATH: &str = "/sqs";
+const JSON: &str = "application/x-amz-json-1.0";
+const TARGET: &str = "x-amz-target";
+const TARGET_PREFIX: &str = "AmazonSQS.";
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
+/// The region of clients that don't sign.
+const REGION: &str = "us-east-1";
+
+/// Clients use the address of the API, or that of a queue. Some, such as Celery, can't be given a path.
+pub(super) fn routes() -> Router {
+    let root = post(answer).fallback(|| async { super::no_such_path() });
+    let paths = [PATH, "/sqs/", "/sqs/{*queue}"];
+    let routes = paths.into_iter().fold(Router::new(), |all, it| all.route(it, post(answer)));
+    routes.route("/", root).with_state(Arc::new(Api::default()))
+}
+
+async fn answer(
+    State(api): State<Arc<Api>>,
+    Extension(visitor): Extension<Visitor>,
+    request: Request,
+) -> Response {
+    let target = request.headers().get(TARGET).and_then(|it| it.to_str().ok());
+    let Some(operation) = target.and_then(|it| it.strip_prefix(TARGET_PREFIX)) else {
+        return old_protocol();
+    };
+    let operation = operation.to_owned();
+    let answered = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
+    let mut response = match answered {
+        Ok(body) => (StatusCode::OK, Bytes::from_owner(body)).into_response(),
+        Err(Refused::Error(error)) => refuse(&error),
+        Err(Refused::Response(response)) => return *response,
+    };
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+    if let Ok(id) = random_token().map(|it| it[..32].to_owned())
+        && let Ok(id) = HeaderValue::from_str(&id)
+    {
+        headers.insert(REQUEST_ID, id);
+    }
+    response
+}
+
+/// Why there is no answer.
+enum Refused {
+    Error(Error),
+    /// The same as on other paths.
+    Response(Box<Response>),
+}
+
+impl From<Error> for Refused {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<Fault> for Refused {
+    fn from(error: Fault) -> Self {
+        Self::Error(error.into())
+    }
+}
+
+impl From<super::Failure> for Refused {
+    fn from(failure: super::Failure) -> Self {
+        Self::Response(Box::new(failure.into_response()))
+    }
+}
+
+/// The body of an answer, with its memory until it was sent.
+struct Held {
+    json: Vec<u8>,
+    _memory: MemoryPermit,
+}
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+async fn handle(
+    api: &Api,
+    visitor: &Visitor,
+    operation: &str,
+    request: Request,
+) -> Result<Held, Refused> {
+    let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
+        return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
+    };
+    let (head, body) = request.into_parts();
+    let signature = Signature::read(&head.headers, shard.now())?;
+    let max = limits::SQS_REQUEST_BYTES_MAX;
+    let (caller, (body, _memory)) = match &signature {
+        Some(signature) => {
+            // Before the body, so that only clients with a key can send a large one.
+            let key = visitor.peer.access_key(&shard, &signature.access_key)?;
+            let verify = |body: &[u8]| {
+                key.verify(|secret| signature.check(secret, &head, body).map_err(Refused::from))
+            };
+            receive_signed(body, max, visitor, verify).await?
+        }
+        None => (
+            visitor.sign_in(&head.headers).await?,
+            receive(body, max, &visitor.peer.requests).await?,
+        ),
+    };
+    let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
+    let client = Client { caller, url: url_of(visitor, &head.headers), region };
+    let json = api.answer(&client, operation, &body).await?;
+    let mut memory = visitor.peer.responses.permit();
+    memory.grow(json.len(), 0).await;
+    Ok(Held { json, _memory: memory })
+}
+
+/// Where the client reaches this API.
+fn url_of(client: &Visitor, headers: &HeaderMap) -> String {
+    let text = |name| headers.get(name).and_then(|it| it.to_str().ok());
+    let forwarded = text(FORWARDED_HOST).filter(|_| client.is_behind_proxy());
+    let host = forwarded.or_else(|| text(HOST)).unwrap_or("localhost");
+    let is_tls = match client.is_behind_proxy() {
+        true => text(HeaderName::from_static("x-forwarded-proto")) == Some("https"),
+        false => client.is_tls(),
+    };
+    format!("{}://{host}{PATH}", if is_tls { "https" } else { "http" })
+}
+
+fn refuse(error: &Error) -> Response {
+    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::BAD_REQUEST);
+    let mut response = (status, error.to_json()).into_response();
+    if let Ok(code) = HeaderValue::from_str(&error.query_error()) {
+        response.headers_mut().insert(QUERY_ERROR, code);
+    }
+    response
+}
+
+/// SDKs before November 2023 send forms and expect XML.
+fn old_protocol() -> Response {
+    const XML: &str = r#"<?xml version="1.0"?>
+<ErrorResponse xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><Error><Type>Sender</Type><Code>AWS.SimpleQueueService.UnsupportedOperation</Code><Message>this broker speaks only the JSON protocol of SQS; use an SDK of November 2023 or later, such as boto3 1.28.82, AWS SDK for Java 2.21.19 or 1.12.585, for JavaScript 3.447.0, for Go 1.47.7 or v2 1.28.0, or the AWS CLI 1.29.82</Message></Error><RequestId>none</RequestId></ErrorResponse>"#;
+    (StatusCode::BAD_REQUEST, [(CONTENT_TYPE, "text/xml")], XML).into_response()
+}

@@ -1,0 +1,209 @@
+//! Serves one client, from its first packet to its last.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use logmill_service::{Caller, Service, metrics};
+use logmill_wire::{ErrorCode, Fault, Frame, StreamKind};
+use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::{Instrument, debug, debug_span, error};
+
+use crate::client::Client;
+use crate::error::StreamError;
+use crate::hello::{self, Authenticated, NotServed};
+use crate::stream::{FrameReader, FrameWriter};
+use crate::transport::WindowBudget;
+use crate::{handlers, limits};
+use logmill_service::admission::{ConnectionPermit, HandshakePermit};
+
+/// Performs the handshake, then serves the client until it disconnects or the broker stops.
+pub(crate) async fn serve(
+    service: Arc<Service>,
+    windows: Arc<WindowBudget>,
+    incoming: Incoming,
+    permit: HandshakePermit,
+) {
+    let client = tokio::select! {
+        biased;
+        () = service.ending() => return,
+        client = accept_client(&service, incoming, permit) => client,
+    };
+    if let Some((connection, connection_permit, client)) = client {
+        serve_client(&connection, &windows, connection_permit, client).await;
+    }
+}
+
+/// Performs the handshake and receives the hello; None if there is no client to serve.
+async fn accept_client(
+    service: &Arc<Service>,
+    incoming: Incoming,
+    permit: HandshakePermit,
+) -> Option<(Connection, ConnectionPermit, Authenticated)> {
+    let deadline = Instant::now() + limits::HELLO_DEADLINE;
+    let mut displaced = pin!(permit.displaced());
+    let connection = tokio::select! {
+        connection = handshake(incoming, deadline) => connection,
+        () = &mut displaced => None,
+    };
+    let Some(connection) = connection else {
+        metrics::connection_refused("handshake");
+        return None;
+    };
+    permit.connected();
+    let hello_result = tokio::select! {
+        hello = timeout_at(deadline, hello::receive(&connection, service)) => hello,
+        () = &mut displaced => {
+            let busy = "too many connection attempts; try again later";
+            refuse(&connection, &Fault::new(ErrorCode::Overloaded, busy));
+            return None;
+        }
+    };
+    let client = match hello_result {
+        Ok(Ok(client)) => client,
+        Ok(Err(NotServed::Elsewhere(welcome, mut writer))) => {
+            if writer.reply(&*welcome).await.is_ok() {
+                // The client disconnects when it has read it.
+                let read = async { tokio::join!(writer.finish(), connection.closed()) };
+                let _ = timeout(limits::GOODBYE_DEADLINE, read).await;
+            }
+            return None;
+        }
+        Ok(Err(NotServed::Refused(fault, writer))) => {
+            // Also answer on the stream: the client's library may hide the reason of the close.
+            let _ = timeout(limits::GOODBYE_DEADLINE, writer.refuse(fault.clone())).await;
+            refuse(&connection, &fault);
+            return None;
+        }
+        Ok(Err(NotServed::Gone)) => {
+            metrics::connection_refused("gone");
+            return None;
+        }
+        Err(_) => {
+            refuse(&connection, &Fault::bad_request(late()));
+            return None;
+        }
+    };
+    let Some(connection_permit) = permit.into_connection() else {
+        let full = "connection limit reached; try again later";
+        refuse(&connection, &Fault::new(ErrorCode::Overloaded, full));
+        return None;
+    };
+    Some((connection, connection_permit, client))
+}
+
+fn refuse(connection: &Connection, fault: &Fault) {
+    debug!(code = %fault.code, text = fault.text, "hello refused");
+    metrics::connection_refused(fault.code.name());
+    close(connection, fault);
+}
+
+fn late() -> String {
+    let seconds = limits::HELLO_DEADLINE.as_secs();
+    format!("no hello within {seconds} s; the first stream must begin with one")
+}
+
+async fn handshake(incoming: Incoming, deadline: Instant) -> Option<Connection> {
+    let connecting = incoming.accept().inspect_err(|error| debug!(%error, "not accepted")).ok()?;
+    let connected = timeout_at(deadline, connecting).await;
+    let connected = connected.inspect_err(|_| debug!("handshake took too long")).ok()?;
+    connected.inspect_err(|error| debug!(%error, "handshake failed")).ok()
+}
+
+/// Closes a connection with the code and text of a fault.
+fn close(connection: &Connection, fault: &Fault) {
+    connection.close(VarInt::from_u32(fault.code.number().into()), fault.text.as_bytes());
+}
+
+async fn serve_client(
+    connection: &Connection,
+    windows: &WindowBudget,
+    _permit: ConnectionPermit,
+    client: Authenticated,
+) {
+    let Authenticated { client: name, caller, mut writer } = client;
+    let shard = caller.home();
+    let _open = metrics::Open::connection();
+    let (window, _memory) = windows.widen(connection);
+    debug!(client = name, "client connected");
+    let welcomed = writer.reply(&hello::welcome(&caller)).await;
+    let mut streams = JoinSet::new();
+    if welcomed.is_ok() {
+        streams.spawn(writer.finish().in_current_span());
+        tokio::select! {
+            () = serve_streams(&caller, connection, window, &mut streams) => {}
+            fault = caller.revoked() => close(connection, &fault),
+        }
+    }
+    let last_answers = async { while streams.join_next().await.is_some() {} };
+    let wait = limits::LAST_RESPONSES_WAIT + connection.rtt() * limits::LAST_RESPONSES_ROUND_TRIPS;
+    tokio::select! {
+        () = last_answers => {}
+        () = async { shard.settled().await; sleep(wait).await } => {}
+    }
+    if shard.is_stopping() {
+        close(connection, &Fault::shutting_down());
+    }
+    debug!(client = name, "client disconnected");
+}
+
+/// Accepts streams until the client disconnects or the broker stops.
+async fn serve_streams(
+    caller: &Caller,
+    connection: &Connection,
+    window: u32,
+    streams: &mut JoinSet<()>,
+) {
+    let client = Client::new(caller.clone(), connection.clone(), window);
+    let client = Arc::new(client);
+    loop {
+        tokio::select! {
+            biased;
+            () = caller.home().stopping() => return,
+            Some(ended) = streams.join_next() => {
+                if let Err(error) = ended {
+                    error!(%error, "a stream's task failed");
+                }
+            }
+            opened = connection.accept_bi() => match opened {
+                Ok((send, recv)) => {
+                    let span = debug_span!("stream", id = %recv.id());
+                    streams.spawn(serve_stream(Arc::clone(&client), send, recv).instrument(span));
+                }
+                Err(error) => {
+                    debug!(%error, "connection ended");
+                    return;
+                }
+            },
+        }
+    }
+}
+
+/// Reads the kind of a stream and calls its handler.
+async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
+    let mut reader = FrameReader::new(recv, logmill_wire::Accepts::OPENINGS);
+    let writer = FrameWriter::new(send);
+    let (kind, bytes) = match reader.next().await {
+        Ok(Some(Frame::Open(kind, bytes))) => (kind, bytes),
+        Ok(_) => return,
+        Err(end) => return StreamError::from(end).end(&mut reader, writer).await,
+    };
+    let _open = metrics::Open::stream(kind);
+    match kind {
+        StreamKind::Control => handlers::control(&client, &bytes, writer).await,
+        StreamKind::Produce => {
+            let produce = handlers::produce(&client, &bytes, reader, writer);
+            client.while_connected(produce).await.unwrap_or_default();
+        }
+        StreamKind::Subscribe => {
+            let subscribe = handlers::subscribe(&client, &bytes, reader, writer);
+            client.while_connected(subscribe).await.unwrap_or_default();
+        }
+        StreamKind::Upload => handlers::upload(&client, &bytes, reader, writer).await,
+        StreamKind::Hello => {
+            let text = "a connection has one hello, on its first stream";
+            writer.refuse(Fault::bad_request(text)).await;
+        }
+    }
+}

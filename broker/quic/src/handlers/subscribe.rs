@@ -1,0 +1,157 @@
+//! Subscribe streams: sends the batches of one partition, within the client's credit. **Without
+//! credit nothing is read**, and no more than the credit is sent, except a single larger batch.
+
+use logmill_model::Offset;
+use logmill_wire::{
+    Accepts, Credit, Data, Fault, Frame, Message, Progress, SubscribeOpen, SubscribeOpened,
+};
+use tokio::sync::watch;
+use tracing::debug;
+
+use crate::client::Client;
+use crate::error::StreamError;
+use crate::stream::{FrameReader, FrameWriter};
+use crate::unsent::ReadAhead;
+use logmill_service::Subscription;
+
+pub(crate) async fn subscribe(
+    client: &Client,
+    bytes: &[u8],
+    mut reader: FrameReader,
+    mut writer: FrameWriter,
+) {
+    let (subscription, credit) = match open(client, bytes).await {
+        Ok(opened) => opened,
+        Err(error) => return error.end(&mut reader, writer).await,
+    };
+    reader.accept(Accepts::SUBSCRIBER);
+    let (returned, returns) = watch::channel(0);
+    let account = Account { credit, counted: 0, returned: returns };
+    let stopped = writer.stopped();
+    let end = tokio::select! {
+        biased;
+        () = client.caller.home().stopping() => Err(Fault::shutting_down().into()),
+        _ = stopped => Err(StreamError::Disconnected),
+        error = receive_credit(&mut reader, returned) => Err(error),
+        end = feed(client, subscription, account, &mut writer) => end,
+    };
+    match end {
+        Ok(()) => writer.finish().await,
+        Err(error) => error.end(&mut reader, writer).await,
+    }
+}
+
+async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, Credit), StreamError> {
+    let open = SubscribeOpen::from_bytes(bytes)?;
+    let SubscribeOpen { topic, partition, from, filter, credit, topic_id: before } = open;
+    let subscription =
+        client.caller.reader(&topic)?.subscribe(partition, from, filter, before).await?;
+    debug!(%topic, partition, offset = %subscription.position(), "subscribe stream opened");
+    Ok((subscription, Credit::new(credit)))
+}
+
+/// Adds up the returned credit, in bytes. Returns when the stream can't continue; if the client only
+/// closed its side, the rest of its credit is still used.
+async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) -> StreamError {
+    loop {
+        match reader.next().await {
+            Ok(Some(Frame::Credit(bytes))) => {
+                returned.send_modify(|all| *all = all.saturating_add(bytes));
+            }
+            Ok(Some(_)) => {
+                let text = "only credit frames may follow the opening of a subscribe stream";
+                return Fault::bad_request(text).into();
+            }
+            Ok(None) => {
+                drop(returned);
+                return std::future::pending().await;
+            }
+            Err(end) => return end.into(),
+        }
+    }
+}
+
+/// Sends existing batches, then new ones, as far as the credit allows. Returns when the client has
+/// closed its side and received all of that.
+async fn feed(
+    client: &Client,
+    mut subscription: Subscription,
+    mut account: Account,
+    writer: &mut FrameWriter,
+) -> Result<(), StreamError> {
+    let (start, end) = (subscription.position(), subscription.end());
+    let opened = SubscribeOpened { start, end, topic_id: Some(subscription.topic_id) };
+    writer.push(&Frame::Reply(opened.to_bytes()?));
+    if start == end {
+        writer.push(&progress(start, end));
+    }
+    let unsent = &client.unsent;
+    let (mut _held, mut reserved) = (None, None);
+    loop {
+        writer.flush().await.map_err(|_| StreamError::Disconnected)?;
+        _held = None;
+        let Some(room) = account.wait_for(1).await else { return Ok(()) };
+        let bytes_max = reserved.as_ref().map_or_else(|| unsent.chunk_bytes(), ReadAhead::bytes);
+        let bytes_max = usize::try_from(room).unwrap_or(usize::MAX).min(bytes_max);
+        let from = subscription.position();
+        let chunk = subscription.next(bytes_max).await?;
+        let bytes = chunk.batches.iter().map(|stored| stored.batch.bytes().len()).sum();
+        _held = reserved.take().or_else(|| unsent.hold(bytes));
+        if _held.is_none() {
+            // Too much now: read it again later.
+            drop(chunk);
+            subscription.rewind(from);
+            reserved = Some(unsent.reserve(bytes).await);
+            continue;
+        }
+        let is_empty = chunk.batches.is_empty();
+        for stored in chunk.batches {
+            let data = Data { envelope: stored.envelope, batch: stored.batch.bytes().clone() };
+            let bytes = data.body_bytes();
+            if !account.credit.allows(bytes) {
+                // The client returns credit only for what it has received.
+                writer.flush().await.map_err(|_| StreamError::Disconnected)?;
+                if account.wait_for(bytes).await.is_none() {
+                    return Ok(());
+                }
+            }
+            account.credit.spend(bytes);
+            client.caller.record_sent(data.envelope.records as usize, data.batch.len());
+            writer.push(&Frame::Data(data));
+        }
+        if is_empty || chunk.next == chunk.end {
+            writer.push(&progress(chunk.next, chunk.end));
+        }
+    }
+}
+
+fn progress(next: Offset, end: Offset) -> Frame {
+    Frame::Progress(Progress { next, end })
+}
+
+/// A subscription's credit.
+struct Account {
+    credit: Credit,
+    /// How much of the returned credit is in `credit`.
+    counted: u64,
+    /// All credit returned since the start. Closed when no more will come.
+    returned: watch::Receiver<u64>,
+}
+
+impl Account {
+    /// Waits for credit for this many bytes, and returns how many are allowed; None if the client
+    /// has no credit and will give none.
+    async fn wait_for(&mut self, bytes: u64) -> Option<u64> {
+        loop {
+            let returned = *self.returned.borrow_and_update();
+            self.credit.give_back(returned - self.counted);
+            self.counted = returned;
+            if self.credit.allows(bytes) {
+                return Some(self.credit.available().max(1));
+            }
+            if self.returned.changed().await.is_err() {
+                return None;
+            }
+        }
+    }
+}

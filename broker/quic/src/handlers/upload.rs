@@ -1,0 +1,131 @@
+//! Upload streams: receives a module, or the new value of a dead letter, which may be larger than a
+//! request.
+
+use bytes::Bytes;
+use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::{Envelope, RecordBatch, Right};
+use logmill_service::{MemoryPermit, Permission, ops};
+use logmill_wire::limits::COPY_BYTES_MAX;
+use logmill_wire::{
+    Accepts, Data, Decoded, Decoder, ErrorCode, Fault, Frame, Message, Operation as _, Response,
+    Upload,
+};
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::client::Client;
+use crate::error::StreamError;
+use crate::limits;
+use crate::stream::{FrameReader, FrameWriter, ReadEnd};
+
+pub(crate) async fn upload(
+    client: &Client,
+    bytes: &[u8],
+    mut reader: FrameReader,
+    mut writer: FrameWriter,
+) {
+    match receive_upload(client, bytes, &mut reader).await {
+        Ok(response) => {
+            if writer.reply(&response).await.is_ok() {
+                writer.finish().await;
+            }
+        }
+        Err(error) => error.end(&mut reader, writer).await,
+    }
+}
+
+async fn receive_upload(
+    client: &Client,
+    bytes: &[u8],
+    reader: &mut FrameReader,
+) -> Result<Response, StreamError> {
+    let caller = &client.caller;
+    let shard = caller.home();
+    let Upload { length, edit, copy } = Upload::from_bytes(bytes)?;
+    if let Some(to) = copy {
+        caller.authorize(ops::TopicCopy::NAME, &Permission::Topic(Right::Admin, &to.topic))?;
+        let length = checked(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
+        let copied = receive(reader, length, client.caller.peer().requests.permit());
+        let (copied, _memory) = shard.unless_stopping(copied).await??;
+        return Ok(Response::Copied(
+            caller.call(ops::TopicCopy { to, batches: batches(copied)? }).await?,
+        ));
+    }
+    if let Some(edit) = edit {
+        caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
+        let length = checked(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
+        let value = receive(reader, length, client.caller.peer().requests.permit());
+        let (value, _memory) = shard.unless_stopping(value).await??;
+        return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
+    }
+    caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
+    let length = checked(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRefused)?;
+    let module =
+        timeout(limits::UPLOAD_DEADLINE, receive(reader, length, caller.peer().uploads.permit()));
+    let (module, _memory) = shard.unless_stopping(module).await?.map_err(|_| {
+        let seconds = limits::UPLOAD_DEADLINE.as_secs();
+        bad(format!("the upload timed out after {seconds} s"))
+    })??;
+    let description = caller.call(ops::ModuleUpload { component: module }).await?;
+    debug!(digest = %description.digest, "module uploaded");
+    Ok(Response::Module(description))
+}
+
+/// The batches of data frames.
+fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamError> {
+    let (mut decoder, mut batches) = (Decoder::new(Accepts::DATA), Vec::new());
+    while !frames.is_empty() {
+        match decoder.feed(&mut frames) {
+            Decoded::Frame(Frame::Data(Data { envelope, batch })) => {
+                let checked = envelope.check_batch(batch).map_err(Fault::from)?;
+                batches.push((envelope, checked));
+            }
+            Decoded::Malformed(error) => return Err(error.into()),
+            Decoded::Frame(_) | Decoded::Incomplete => {
+                return Err(bad("only whole data frames can be copied".to_owned()).into());
+            }
+        }
+    }
+    Ok(batches)
+}
+
+/// Rejects an upload that is too large.
+fn checked(length: u64, max: usize, what: &str, code: ErrorCode) -> Result<usize, Fault> {
+    let length = usize::try_from(length).ok().filter(|length| *length <= max);
+    length.ok_or_else(|| {
+        Fault::new(code, format!("the {what} is too large; at most {max} bytes are allowed"))
+    })
+}
+
+fn bad(text: String) -> Fault {
+    Fault::bad_request(text)
+}
+
+/// Reads exactly `length` bytes to the end of the stream. Takes the memory as they arrive.
+async fn receive(
+    reader: &mut FrameReader,
+    length: usize,
+    mut memory: MemoryPermit,
+) -> Result<(Bytes, MemoryPermit), StreamError> {
+    let mut content = Vec::with_capacity(length);
+    let differs = |sent: String| {
+        bad(format!("the upload has the wrong length: expected {length} bytes, {sent}"))
+    };
+    loop {
+        let piece = tokio::select! {
+            biased;
+            piece = reader.raw() => piece?,
+            () = memory.given_up() => return Err(ReadEnd::GivenUp.into()),
+        };
+        let Some(piece) = piece else { break };
+        if piece.len() > length - content.len() {
+            return Err(differs("got more".to_owned()).into());
+        }
+        content.extend_from_slice(&piece);
+        memory.grow(content.len(), length - content.len()).await;
+    }
+    if content.len() < length {
+        return Err(differs(format!("got {}", content.len())).into());
+    }
+    Ok((content.into(), memory))
+}

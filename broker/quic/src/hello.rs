@@ -1,0 +1,131 @@
+//! The first exchange: protocol version, token, and who owns the shard. **Until the hello is accepted,
+//! nothing else is read.**
+
+use std::sync::Arc;
+
+use logmill_model::{Epoch, Protocol, ShardId, limits as model};
+use logmill_service::{BrokerAddress, BrokerView, Caller, Peer, Service, Shard};
+use logmill_wire::{
+    Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, StreamKind, VERSION,
+    Welcome,
+};
+use quinn::Connection;
+
+use crate::error::StreamError;
+use crate::limits;
+use crate::stream::{FrameReader, FrameWriter};
+
+/// An authenticated client of a shard, and the stream on which it waits for the answer.
+pub(crate) struct Authenticated {
+    pub(crate) client: String,
+    pub(crate) caller: Caller,
+    pub(crate) writer: FrameWriter,
+}
+
+/// Why a client isn't served.
+pub(crate) enum NotServed {
+    /// It has disconnected.
+    Gone,
+    /// Its hello is refused, on this stream.
+    Refused(Fault, FrameWriter),
+    /// Another broker owns the shard.
+    Elsewhere(Box<Welcome>, FrameWriter),
+}
+
+/// Receives and checks the hello.
+pub(crate) async fn receive(
+    connection: &Connection,
+    service: &Arc<Service>,
+) -> Result<Authenticated, NotServed> {
+    let (send, recv) = connection.accept_bi().await.map_err(|_| NotServed::Gone)?;
+    let writer = FrameWriter::new(send);
+    let hello = match read(FrameReader::new(recv, Accepts::HELLO)).await {
+        Ok(hello) => hello,
+        Err(StreamError::Fault(fault)) => return Err(NotServed::Refused(fault, writer)),
+        Err(StreamError::Disconnected) => return Err(NotServed::Gone),
+    };
+    let Some(shard) = service.shard(hello.shard) else {
+        return Err(match elsewhere(service, hello.shard) {
+            Ok(welcome) => NotServed::Elsewhere(Box::new(welcome), writer),
+            Err(fault) => NotServed::Refused(fault, writer),
+        });
+    };
+    let peer = service.peer(Protocol::Quic, connection.remote_address());
+    match authenticate(&hello, &peer, shard).await {
+        Ok(caller) => Ok(Authenticated { client: hello.client, caller, writer }),
+        Err(fault) => Err(NotServed::Refused(fault, writer)),
+    }
+}
+
+async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
+    let Some(Frame::Open(StreamKind::Hello, bytes)) = reader.next().await? else {
+        let text = "the first stream of a connection must begin with a hello";
+        return Err(Fault::bad_request(text).into());
+    };
+    let hello = Hello::from_bytes(&bytes)?;
+    if hello.version == VERSION {
+        return Ok(hello);
+    }
+    let text = format!(
+        "unsupported protocol version {}; this broker needs version {VERSION}: use a client of its release",
+        hello.version
+    );
+    Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
+}
+
+async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<Caller, Fault> {
+    let caller = peer.authenticate(&shard, None, &hello.token).await?;
+    let max = logmill_wire::limits::CLIENT_NAME_BYTES_MAX;
+    if hello.client.len() > max {
+        let text = format!("the client's name is too long; at most {max} bytes are allowed");
+        return Err(Fault::bad_request(text));
+    }
+    Ok(caller.pinned(shard))
+}
+
+/// The answer to an accepted hello.
+pub(crate) fn welcome(caller: &Caller) -> Welcome {
+    welcome_to(&caller.peer().service, (caller.home().id(), caller.home().epoch()), None)
+}
+
+/// The answer to a client whose shard another broker owns.
+fn elsewhere(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
+    match service.brokers().iter().find(|it| !it.is_self && it.shards.contains(&shard)) {
+        Some(owner) => Ok(welcome_to(service, (shard, Epoch::default()), Some(name_of(owner)))),
+        None => {
+            let owner = || format!("no broker owns shard {shard} at the moment; try again");
+            let text = service.failure(Some(shard)).unwrap_or_else(owner);
+            Err(Fault::new(ErrorCode::NotOwner, text))
+        }
+    }
+}
+
+fn name_of(broker: &BrokerView) -> BrokerName {
+    let BrokerAddress { quic, fingerprint, .. } = broker.address.clone();
+    BrokerName { address: quic, fingerprint }
+}
+
+fn welcome_to(
+    service: &Service,
+    (shard, epoch): (ShardId, Epoch),
+    owner: Option<BrokerName>,
+) -> Welcome {
+    let brokers = service.brokers();
+    let others = brokers.iter().filter(|it| !it.is_self);
+    Welcome {
+        version: VERSION,
+        server: env!("CARGO_PKG_VERSION").to_owned(),
+        shard,
+        epoch,
+        owner,
+        shards: service.known_shards().into_iter().filter(|it| *it != shard).collect(),
+        brokers: others.map(name_of).collect(),
+        limits: Limits {
+            record_bytes_max: model::RECORD_BYTES_MAX as u64,
+            batch_bytes_max: model::BATCH_BYTES_MAX as u64,
+            module_bytes_max: model::MODULE_BYTES_MAX as u64,
+            streams_max: limits::STREAMS_MAX,
+            produce_bytes_max: limits::PRODUCE_CLIENT_BYTES_MAX as u64,
+        },
+    }
+}

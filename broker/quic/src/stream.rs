@@ -1,0 +1,240 @@
+//! Reads and writes the frames of a stream: connects the network with [`logmill_wire`].
+
+use bytes::Bytes;
+use logmill_service::{MemoryBudget, MemoryPermit, metrics};
+use logmill_wire::limits::REPLY_BYTES_MAX;
+use logmill_wire::{Accepts, Decoded, Decoder, ErrorCode, Fault, Frame, FrameBuffer, Message};
+use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::limits;
+
+/// Why no more frames can be read from a stream.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadEnd {
+    /// The bytes are not a valid frame.
+    #[error(transparent)]
+    Malformed(#[from] logmill_wire::Error),
+    /// The stream ended within a frame.
+    #[error("the stream ended in the middle of a frame")]
+    Cut,
+    /// A frame did not arrive in time.
+    #[error("a frame did not arrive within {} s", limits::FRAME_DEADLINE.as_secs())]
+    Slow,
+    /// Others needed the memory of an incomplete frame.
+    #[error("the broker needed the memory of an incomplete frame for other clients; send it again")]
+    GivenUp,
+    /// The client reset the stream or disconnected.
+    #[error(transparent)]
+    Disconnected(#[from] ReadError),
+}
+
+/// The frames that a client sends on one stream.
+pub(crate) struct FrameReader {
+    stream: RecvStream,
+    decoder: Decoder,
+    /// Received, but not decoded yet.
+    rest: Bytes,
+    /// The deadline of the current frame.
+    deadline: Option<Instant>,
+}
+
+impl FrameReader {
+    pub(crate) fn new(stream: RecvStream, accepts: Accepts) -> Self {
+        Self { stream, decoder: Decoder::new(accepts), rest: Bytes::new(), deadline: None }
+    }
+
+    /// Sets which frames are accepted from now on.
+    pub(crate) fn accept(&mut self, accepts: Accepts) {
+        self.decoder.accept(accepts);
+    }
+
+    /// Waits for the first byte of a frame; false at the end of the stream.
+    async fn has_frame(&mut self) -> Result<bool, ReadEnd> {
+        while self.rest.is_empty() && self.decoder.is_between_frames() {
+            if !self.fetch().await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The next frame; None at the end of the stream. Safe to cancel.
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, ReadEnd> {
+        if !self.has_frame().await? {
+            return Ok(None);
+        }
+        loop {
+            if let Some(frame) = self.decode()? {
+                return Ok(Some(frame));
+            }
+            self.fetch_more().await?;
+        }
+    }
+
+    /// As [`next`](Self::next), for large frames: takes memory for one as its bytes arrive. It is too little for a
+    /// frame that arrived at once; the caller knows how large that is.
+    pub(crate) async fn next_within(
+        &mut self,
+        budget: &MemoryBudget,
+    ) -> Result<Option<(Frame, MemoryPermit)>, ReadEnd> {
+        if !self.has_frame().await? {
+            return Ok(None);
+        }
+        let mut memory = budget.permit();
+        loop {
+            if let Some(frame) = self.decode()? {
+                return Ok(Some((frame, memory)));
+            }
+            let (bytes, missing) = self.decoder.incomplete();
+            if memory.grow(bytes, missing).await {
+                // The client was not to blame.
+                self.deadline = None;
+            }
+            tokio::select! {
+                biased;
+                more = self.fetch_more() => more?,
+                () = memory.given_up() => return Err(ReadEnd::GivenUp),
+            }
+        }
+    }
+
+    fn decode(&mut self) -> Result<Option<Frame>, ReadEnd> {
+        match self.decoder.feed(&mut self.rest) {
+            Decoded::Frame(frame) => {
+                self.deadline = None;
+                Ok(Some(frame))
+            }
+            Decoded::Malformed(error) => Err(error.into()),
+            Decoded::Incomplete => Ok(None),
+        }
+    }
+
+    /// Waits for more of the current frame.
+    async fn fetch_more(&mut self) -> Result<(), ReadEnd> {
+        let start = || Instant::now() + limits::FRAME_DEADLINE;
+        let deadline = *self.deadline.get_or_insert_with(start);
+        match timeout_at(deadline, self.fetch()).await.map_err(|_| ReadEnd::Slow)?? {
+            true => Ok(()),
+            false => Err(ReadEnd::Cut),
+        }
+    }
+
+    /// The raw bytes after the last frame, in pieces as received; None at the end of the stream.
+    pub(crate) async fn raw(&mut self) -> Result<Option<Bytes>, ReadEnd> {
+        if self.rest.is_empty() {
+            let more = timeout(limits::FRAME_DEADLINE, self.fetch()).await;
+            if !more.map_err(|_| ReadEnd::Slow)?? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(std::mem::take(&mut self.rest)))
+    }
+
+    /// Tells the client that nothing more will be read, and why.
+    pub(crate) fn stop(&mut self, code: ErrorCode) {
+        // An error: the stream has already ended.
+        let _ = self.stream.stop(VarInt::from_u32(code.number().into()));
+    }
+
+    /// Reads more bytes into `rest`, which must be empty; false at the end of the stream.
+    async fn fetch(&mut self) -> Result<bool, ReadEnd> {
+        let chunk = self.stream.read_chunk(limits::STREAM_WINDOW_BYTES as usize, true).await?;
+        Ok(chunk.map(|chunk| self.rest = chunk.bytes).is_some())
+    }
+}
+
+/// The frames that the broker sends on one stream.
+pub(crate) struct FrameWriter {
+    stream: SendStream,
+    queue: FrameBuffer,
+}
+
+impl FrameWriter {
+    pub(crate) fn new(stream: SendStream) -> Self {
+        Self { stream, queue: FrameBuffer::default() }
+    }
+
+    /// Queues a frame for the next [`flush`](Self::flush).
+    pub(crate) fn push(&mut self, frame: &Frame) {
+        if let Err(error) = self.queue.push(frame) {
+            // Only a reply can exceed the limit of its type.
+            let fault = Frame::Fault(Fault::new(ErrorCode::Internal, error.to_string()));
+            self.queue.push(&fault).expect("a fault's text is cut to its limit");
+        }
+    }
+
+    /// The queued bytes.
+    pub(crate) fn buffered(&self) -> usize {
+        self.queue.bytes()
+    }
+
+    /// Sends the queue, and waits while the client's window is full. Safe to cancel: sent data is
+    /// removed from the queue step by step.
+    pub(crate) async fn flush(&mut self) -> Result<(), WriteError> {
+        let chunks = self.queue.chunks();
+        self.stream.write_all_chunks(chunks).await?;
+        chunks.clear();
+        Ok(())
+    }
+
+    /// Waits until the client stops receiving or disconnects.
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        let stopped = self.stream.stopped();
+        async {
+            // The reason doesn't matter.
+            let _ = stopped.await;
+        }
+    }
+
+    /// Sends one frame.
+    pub(crate) async fn send(&mut self, frame: &Frame) -> Result<(), WriteError> {
+        self.push(frame);
+        self.flush().await
+    }
+
+    /// Sends a message as a reply, in pages if it is longer than a frame. Fails if the client doesn't
+    /// receive them in time.
+    pub(crate) async fn reply(&mut self, message: &impl Message) -> Result<(), WriteError> {
+        match message.to_bytes() {
+            Ok(bytes) => self.reply_bytes(bytes).await,
+            Err(error) => {
+                let fault = Fault::new(ErrorCode::Internal, error.to_string());
+                self.send(&Frame::Fault(fault)).await
+            }
+        }
+    }
+
+    /// As [`reply`](Self::reply), with an encoded message.
+    pub(crate) async fn reply_bytes(&mut self, mut bytes: Bytes) -> Result<(), WriteError> {
+        loop {
+            let is_last = bytes.len() <= REPLY_BYTES_MAX;
+            let page = bytes.split_to(bytes.len().min(REPLY_BYTES_MAX));
+            let frame = if is_last { Frame::Reply(page) } else { Frame::Page(page) };
+            let sent = timeout(limits::REPLY_DEADLINE, self.send(&frame)).await;
+            sent.map_err(|_| WriteError::ClosedStream)??;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Ends the stream and waits until the client has received everything, has disconnected, or
+    /// takes too long.
+    pub(crate) async fn finish(mut self) {
+        if self.stream.finish().is_ok() {
+            // Nothing is left to do in any of these cases.
+            let _ = timeout(limits::REPLY_DEADLINE, self.stream.stopped()).await;
+        }
+    }
+
+    /// Ends the stream with an error.
+    pub(crate) async fn refuse(mut self, fault: Fault) {
+        metrics::fault(fault.code);
+        let frame = Frame::Fault(fault);
+        let sent = timeout(limits::REPLY_DEADLINE, self.send(&frame)).await;
+        if sent.is_ok_and(|sent| sent.is_ok()) {
+            self.finish().await;
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! QUIC's settings: tight limits until the hello is accepted, wider ones afterwards.
+//!
+//! quinn's defaults suit a web server: 100 streams, unlimited windows, 65,536 waiting handshakes of
+//! 10 MiB each. Here everything is limited until a client is authenticated; then its windows come
+//! from one budget for all clients.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use quinn::crypto::rustls::QuicServerConfig;
+use quinn::{
+    Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
+    TokioRuntime, TransportConfig, VarInt,
+};
+use quinn_proto::HashedConnectionIdGenerator;
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::limits;
+
+/// Creates the endpoint on this socket, which is bound to `address`. With the `secret` of an
+/// earlier endpoint it can reset that one's connections when their clients send something.
+pub fn endpoint(
+    tls: rustls::ServerConfig,
+    secret: &hmac::Tag,
+    socket: UdpSocket,
+    address: SocketAddr,
+) -> io::Result<Endpoint> {
+    let is_loopback = address.ip().is_loopback();
+    let config = server_config(tls, is_loopback)?;
+    let mut endpoint = endpoint_config(secret);
+    if is_loopback {
+        let set = endpoint.max_udp_payload_size(limits::LOOPBACK_MTU);
+        set.expect("it is between 1,200 and 65,527");
+    }
+    Endpoint::new(endpoint, Some(config), socket, Arc::new(TokioRuntime))
+}
+
+/// Packets of unknown connections are answered with a reset. Clients accept it if it is signed with
+/// the key from when they connected. Only connection ids that this broker can have issued are
+/// answered.
+fn endpoint_config(secret: &hmac::Tag) -> EndpointConfig {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref());
+    let ids = hmac::sign(&key, b"connection ids");
+    let ids = ids.as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes);
+    let mut config = EndpointConfig::new(Arc::new(key));
+    config
+        .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)))
+        .min_reset_interval(limits::RESET_INTERVAL);
+    config
+}
+
+/// quinn's settings for new connections.
+pub fn server_config(tls: rustls::ServerConfig, is_loopback: bool) -> io::Result<ServerConfig> {
+    let crypto = QuicServerConfig::try_from(tls);
+    let crypto = crypto.map_err(io::Error::other)?;
+    let mut config = ServerConfig::with_crypto(Arc::new(crypto));
+    config
+        .transport_config(Arc::new(before_hello(is_loopback)))
+        .max_incoming(limits::INCOMING_MAX)
+        .incoming_buffer_size(limits::INCOMING_BYTES_MAX)
+        .incoming_buffer_size_total(limits::INCOMING_BYTES_TOTAL_MAX);
+    Ok(config)
+}
+
+fn before_hello(is_loopback: bool) -> TransportConfig {
+    let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
+    let mut transport = TransportConfig::default();
+    transport
+        .max_concurrent_bidi_streams(limits::HELLO_STREAMS_MAX.into())
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(None)
+        // Fixed for the connection's life; at first the connection's own window is smaller.
+        .stream_receive_window(limits::STREAM_WINDOW_BYTES.into())
+        .receive_window(limits::HELLO_WINDOW_BYTES.into())
+        .send_window(limits::HELLO_WINDOW_BYTES.into())
+        .max_idle_timeout(Some(idle))
+        .keep_alive_interval(Some(limits::KEEP_ALIVE));
+    if is_loopback {
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(limits::LOOPBACK_MTU);
+        transport.initial_mtu(limits::LOOPBACK_MTU).mtu_discovery_config(Some(discovery));
+    }
+    transport
+}
+
+/// What a client's window limits: what it sends, what it is sent, and what its subscriptions have read for it.
+const WINDOWS: usize = 3;
+
+/// The memory for windows beyond the minimum of each client.
+#[derive(Debug, Clone)]
+pub struct WindowBudget {
+    spare: Arc<Semaphore>,
+}
+
+impl WindowBudget {
+    /// A budget of these bytes for this many clients.
+    pub fn new(bytes: usize, connections_max: usize) -> Self {
+        let floor = connections_max.saturating_mul(WINDOWS * limits::WINDOW_BYTES_MIN as usize);
+        let spare = bytes.saturating_sub(floor).min(Semaphore::MAX_PERMITS);
+        Self { spare: Arc::new(Semaphore::new(spare)) }
+    }
+
+    /// The largest window that fits, and the permit for its memory.
+    fn take(&self) -> (u32, Option<OwnedSemaphorePermit>) {
+        limits::WINDOW_BYTES
+            .into_iter()
+            .find_map(|window| {
+                let extra = WINDOWS as u32 * (window - limits::WINDOW_BYTES_MIN);
+                let permit = Arc::clone(&self.spare).try_acquire_many_owned(extra).ok()?;
+                Some((window, Some(permit)))
+            })
+            .unwrap_or((limits::WINDOW_BYTES_MIN, None))
+    }
+
+    /// Widens the limits of an authenticated client. Returns its window, and what to keep as long as the
+    /// connection.
+    pub fn widen(&self, connection: &Connection) -> (u32, Option<OwnedSemaphorePermit>) {
+        let (window, permit) = self.take();
+        connection.set_receive_window(window.into());
+        connection.set_send_window(window.into());
+        connection.set_max_concurrent_bi_streams(limits::STREAMS_CREDIT.into());
+        (window, permit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn windows_shrink_with_more_clients_and_stay_within_the_budget() {
+        let (bytes, clients) = (64 << 20, 100);
+        let budget = WindowBudget::new(bytes, clients);
+        let windows: Vec<_> = (0..clients).map(|_| budget.take()).collect();
+        let total: usize = windows.iter().map(|(window, _)| WINDOWS * *window as usize).sum();
+        assert!(total <= bytes, "{total}");
+        assert_eq!(windows[0].0, limits::WINDOW_BYTES[0]);
+        assert_eq!(windows[clients - 1].0, limits::WINDOW_BYTES_MIN);
+        assert!(windows.is_sorted_by_key(|(window, _)| std::cmp::Reverse(*window)));
+        drop(windows);
+        assert_eq!(budget.take().0, limits::WINDOW_BYTES[0]);
+    }
+}

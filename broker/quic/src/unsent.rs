@@ -1,0 +1,95 @@
+//! Limits what the subscriptions of one client have read and could not send yet.
+//!
+//! A subscription that its client doesn't receive holds little, and the others go on: each reads less, the more is
+//! held. Records that don't fit are read again later.
+
+use std::sync::Mutex;
+use std::sync::PoisonError;
+
+use tokio::sync::Notify;
+
+use crate::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
+
+/// The memory of one client, in bytes.
+#[derive(Debug)]
+pub(crate) struct Unsent {
+    max: usize,
+    held: Mutex<usize>,
+    freed: Notify,
+}
+
+/// What one subscription has read, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct ReadAhead<'a> {
+    unsent: &'a Unsent,
+    bytes: usize,
+}
+
+impl Unsent {
+    pub(crate) fn new(max: usize) -> Self {
+        Self { max, held: Mutex::default(), freed: Notify::new() }
+    }
+
+    /// How much a subscription may read now.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        let held = *self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        (self.max.saturating_sub(held) / 4).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
+    }
+
+    /// Counts what a subscription has read; None if it is too much now.
+    pub(crate) fn hold(&self, bytes: usize) -> Option<ReadAhead<'_>> {
+        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        // The smallest chunks always fit, since there is a limited number of streams.
+        if *held > 0 && *held + bytes > self.max && bytes > CHUNK_BYTES_MIN {
+            return None;
+        }
+        *held += bytes;
+        Some(ReadAhead { unsent: self, bytes })
+    }
+
+    /// As [`hold`](Self::hold), and waits until it fits.
+    pub(crate) async fn reserve(&self, bytes: usize) -> ReadAhead<'_> {
+        loop {
+            let freed = self.freed.notified();
+            if let Some(held) = self.hold(bytes) {
+                return held;
+            }
+            freed.await;
+        }
+    }
+}
+
+impl ReadAhead<'_> {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl Drop for ReadAhead<'_> {
+    fn drop(&mut self) {
+        *self.unsent.held.lock().unwrap_or_else(PoisonError::into_inner) -= self.bytes;
+        self.unsent.freed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_subscriptions_leave_room_for_the_others() {
+        let unsent = Unsent::new(4 << 20);
+        let mut blocked = Vec::new();
+        for _ in 0..255 {
+            let bytes = unsent.chunk_bytes();
+            blocked.push(unsent.hold(bytes).unwrap());
+        }
+        let held: usize = blocked.iter().map(|it| it.bytes).sum();
+        assert!(held <= 8 << 20, "{held}");
+        assert!(unsent.hold(unsent.chunk_bytes()).is_some());
+        assert!(unsent.hold(1 << 20).is_none());
+        drop(blocked);
+        assert!(unsent.hold(5 << 20).is_some(), "a single larger batch");
+        assert_eq!(unsent.chunk_bytes(), CHUNK_BYTES_MAX);
+    }
+}
