@@ -17,10 +17,11 @@ mod writer;
 pub use store::SlateStore;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use logmill_log::{Error, LogHost, Objects, Stats, TimeCorrections};
 use logmill_model::{Csn, PartitionId};
+use parking_lot::Mutex;
 use slatedb::config::{FlushOptions, FlushType};
 use slatedb::{CloseReason, Db, ErrorKind};
 
@@ -67,12 +68,12 @@ struct Shared {
 
 impl Shared {
     fn newest(&self) -> (Csn, Stats) {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.newest.lock()
     }
 
     /// Counts entries that became durable together.
     fn count(&self, newest: Csn, entries: u64, bytes: u64) {
-        let (csn, stats) = &mut *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let (csn, stats) = &mut *self.newest.lock();
         *csn = newest;
         self.ownership.set_newest(newest);
         stats.syncs += 1;

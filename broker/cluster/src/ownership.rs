@@ -5,11 +5,11 @@
 //! wants the shard, is recent. After a pause, it also asks the store whether the log was taken over.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use logmill_log::Error;
 use logmill_model::Csn;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 
@@ -80,11 +80,11 @@ impl Ownership {
     }
 
     fn right(&self) -> Right {
-        *self.right.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.right.lock()
     }
 
     fn change(&self, change: impl FnOnce(Right) -> Right) {
-        let mut right = self.right.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut right = self.right.lock();
         if *right != Right::Lost {
             *right = change(*right);
             self.changes.send_modify(|changes| *changes += 1);

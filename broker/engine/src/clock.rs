@@ -15,12 +15,13 @@ mod boot_time;
 
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 #[cfg(test)]
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use logmill_model::{ClockJump, Timestamp, UnconfirmedClock};
+use parking_lot::{Mutex, MutexGuard};
 
 use boot_time::BootTime;
 
@@ -189,11 +190,11 @@ impl Clock {
     }
 
     fn guarded(&self) -> MutexGuard<'_, Guarded> {
-        self.0.guarded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.guarded.lock()
     }
 
     fn boot_time(&self) -> MutexGuard<'_, BootTime> {
-        self.0.boot_time.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.boot_time.lock()
     }
 }
 

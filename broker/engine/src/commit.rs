@@ -19,13 +19,14 @@ mod time;
 mod validator;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     Commit, CommitClass, Committed, Csn, Epoch, Offset, Outcome, PartitionId, ProducerIdentity,
     ProducerName, Refusal, TopicId,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(crate) use handle::CommitHandle;
@@ -75,7 +76,7 @@ impl Sequencer {
 
     /// Takes a turn.
     fn next<T>(&self, work: impl FnOnce(&mut CommitOrder) -> T) -> Result<T, Error> {
-        let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut order = self.order.lock();
         order.as_mut().map(work).ok_or(Error::ShuttingDown)
     }
 
@@ -151,7 +152,7 @@ impl Sequencer {
     pub(crate) async fn close(&self) -> Result<(), Error> {
         self.bytes.close();
         self.bytes_of_modules.close();
-        let order = self.order.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let order = self.order.lock().take();
         let Some(CommitOrder { journal, .. }) = order else { return Ok(()) };
         let closed = tokio::task::spawn_blocking(|| journal.close()).await;
         closed.map_err(|_| Error::ShuttingDown)?.map_err(Error::Log)
@@ -329,7 +330,7 @@ impl HeldRefusals {
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn hold(&self, depends_on: Csn, refusal: Refusal, answer: OutcomeSender) {

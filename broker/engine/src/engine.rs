@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use logmill_log::{CleanerStats, Cluster, LogStore, Objects, OpenLog, Recovered};
 use logmill_model::internal::UpgradePoint;
 use logmill_model::{Csn, Epoch, Message, ShardId, Verdict};
 use logmill_wasm::CancelFlag;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -222,7 +223,7 @@ impl Engine {
             stopping: CancelFlag::default(),
         }));
         let pauses = tokio::spawn(pause_broken(engine.weak(), alarms, stopped.clone()));
-        let mut background = engine.0.background.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut background = engine.0.background.lock();
         background.push(pauses);
         background.extend(upkeep::start(&engine, &stopped));
         drop(background);
@@ -396,8 +397,7 @@ impl Engine {
         self.0.replays.stop_all().await;
         self.0.deployments.stop().await;
         self.0.stop.send_replace(true);
-        let background =
-            std::mem::take(&mut *self.0.background.lock().unwrap_or_else(PoisonError::into_inner));
+        let background = std::mem::take(&mut *self.0.background.lock());
         for task in background {
             // A task that panicked has already logged it.
             let _ = task.await;

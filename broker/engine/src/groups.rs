@@ -13,7 +13,7 @@ mod memory;
 mod shares;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::internal::{CommittedRecord, GroupsRecord};
@@ -21,6 +21,7 @@ use logmill_model::{
     Append, Commit, CommitClass, GroupAssignment, GroupName, GroupPoll, Offset, Outcome,
     PartitionId, RecordBatch, TopicPartition,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
@@ -125,7 +126,7 @@ pub struct CommittedOffset {
 impl Groups {
     /// A group, which need not exist.
     pub(crate) fn get(&self, name: &GroupName) -> Result<Arc<Group>, Error> {
-        let mut groups = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.by_name.lock();
         if let Some(group) = groups.get(name) {
             return Ok(Arc::clone(group));
         }
@@ -144,13 +145,13 @@ impl Groups {
 
     /// A group that may have members.
     pub(crate) fn find(&self, name: &GroupName) -> Option<Arc<Group>> {
-        let groups = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.by_name.lock();
         groups.get(name).cloned()
     }
 
     /// The names of groups with members.
     pub(crate) fn names(&self) -> Vec<GroupName> {
-        let groups = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.by_name.lock();
         let active = groups.iter().filter(|(_, group)| !group.members().is_empty());
         active.map(|(name, _)| name.clone()).collect()
     }
@@ -158,7 +159,7 @@ impl Groups {
 
 impl Group {
     pub(crate) fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 }
 

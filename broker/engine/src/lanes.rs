@@ -25,11 +25,12 @@ mod traced;
 mod wait;
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{CommitClass, LaneId, LostOffsets, Offset};
 use logmill_wasm::Failure;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
 use crate::Error;

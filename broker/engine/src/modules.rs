@@ -16,13 +16,14 @@ pub(crate) mod pool;
 pub(crate) mod unused;
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_log::Objects;
 use logmill_model::{CommitClass, ModuleDescription, ModuleDigest};
 use logmill_wasm::{Module, Runtime};
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 
 use crate::limits::{COMPILED_MODULES_MAX, FOUND_KEPT, UPLOAD_KEPT};
@@ -100,7 +101,7 @@ impl Modules {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Compiled>> {
-        self.compiled.lock().unwrap_or_else(PoisonError::into_inner)
+        self.compiled.lock()
     }
 
     fn compiled(&self, digest: ModuleDigest) -> Option<Module> {

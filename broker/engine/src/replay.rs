@@ -12,8 +12,8 @@ pub(crate) mod store;
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
@@ -23,6 +23,7 @@ use logmill_model::{
     ReplayState, Timestamp, TopicName, World,
 };
 use logmill_wasm::{CancelFlag, Module};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -77,10 +78,6 @@ impl Replays {
         Self { services, modules, running, turn }
     }
 
-    fn running(&self) -> MutexGuard<'_, BTreeMap<ReplayId, (CancelFlag, JoinHandle<()>)>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Continues the replays that ran when the broker stopped.
     pub(crate) fn resume_all(&self, store_of: impl Fn(&ReplayRecord) -> Arc<DeploymentStore>) {
         let replays = self.services.views.replays();
@@ -130,7 +127,7 @@ impl Replays {
                 tracing::warn!(replay = %id, %error, "can't end a replay");
             }
         });
-        let mut running = self.running();
+        let mut running = self.running.lock();
         // Those that have ended by themselves.
         running.retain(|_, (_, task)| !task.is_finished());
         running.insert(id, (stop, task));
@@ -138,14 +135,14 @@ impl Replays {
 
     /// Stops the threads of a replay. Its progress is durable.
     pub(crate) async fn stop(&self, id: ReplayId) {
-        let Some((stop, task)) = self.running().remove(&id) else { return };
+        let Some((stop, task)) = self.running.lock().remove(&id) else { return };
         stop.cancel();
         // A task that panicked has already logged it.
         let _ = task.await;
     }
 
     pub(crate) async fn stop_all(&self) {
-        let running = std::mem::take(&mut *self.running());
+        let running = std::mem::take(&mut *self.running.lock());
         running.values().for_each(|(stop, _)| stop.cancel());
         for (_, task) in running.into_values() {
             let _ = task.await;

@@ -23,12 +23,13 @@ pub(crate) mod tokens;
 pub(crate) mod view;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use logmill_log::Log;
 use logmill_model::internal::{CursorsRecord, RecordPosition};
 use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Refusal, Timestamp};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use crate::Error;
@@ -74,7 +75,7 @@ impl Views {
         for append in internal {
             self.views.fold(append).into_iter().for_each(|change| self.change_log(change));
         }
-        let waiting = self.ends.read().unwrap_or_else(PoisonError::into_inner);
+        let waiting = self.ends.read();
         for (partition, end) in ends {
             if let Some(sender) = waiting.get(partition) {
                 sender.send_replace(*end);
@@ -86,7 +87,7 @@ impl Views {
         match change {
             LogChange::Created(_) => {}
             LogChange::Deleted(partitions) => {
-                let mut waiting = self.ends.write().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = self.ends.write();
                 for partition in partitions {
                     self.log.forget(partition);
                     // Dropping the sender wakes its receivers.
@@ -191,7 +192,7 @@ impl Views {
 
     /// Watches the durable end of a partition; the channel closes when the partition is deleted.
     pub(crate) fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
-        let mut waiting = self.ends.write().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.ends.write();
         waiting
             .entry(partition)
             .or_insert_with(|| watch::channel(self.log.end_offset(partition)).0)

@@ -2,12 +2,13 @@
 //! exists after it, byte for byte. The power is cut at one sync after another.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use logmill_engine::{Ack, Engine, Error, Options, Subscribe};
 use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{Offset, Record, RecordBatch, StartPosition, TopicPolicy};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use crate::harness::{options, topic};
@@ -36,7 +37,7 @@ async fn open(storage: &FaultyStorage, modules: &TempDir) -> Result<Engine, Erro
 
 fn describe(engine: &Engine, shown: &SharedShown) {
     // Hold the lock, so that no reader records a higher end in between.
-    let mut shown = shown.lock().unwrap();
+    let mut shown = shown.lock();
     let Ok(described) = engine.topic(&topic()) else { return };
     for it in described.partitions {
         let end = shown.ends.entry(it.partition).or_default();
@@ -51,7 +52,7 @@ async fn follow(engine: Engine, partition: u32, shown: SharedShown) {
         Subscribe { topic: topic(), partition, from: StartPosition::Earliest, filter: None };
     let Ok(mut subscription) = engine.subscribe(wanted).await else { return };
     while let Ok(chunk) = subscription.next(3000).await {
-        let mut shown = shown.lock().unwrap();
+        let mut shown = shown.lock();
         let seen = shown.ends.entry(partition).or_default();
         *seen = (*seen).max(chunk.end);
         for batch in chunk.batches {
@@ -75,7 +76,7 @@ async fn produce(engine: Engine, producer: u64, shown: SharedShown) -> Result<()
         if number % 3 == producer % 3 {
             for (partition, batch, ack) in waiting.drain(..) {
                 let Ack { base_offset, .. } = ack.await?;
-                shown.lock().unwrap().acked.push((partition, base_offset, batch));
+                shown.lock().acked.push((partition, base_offset, batch));
             }
             describe(&engine, &shown);
         }
@@ -162,7 +163,7 @@ async fn cut_everywhere(prepare: impl Fn(&FaultyStorage)) -> Result<(u64, usize)
             prepare(&storage);
             let cut = run(&storage, &modules, nth, &shown).await;
             storage.power_cut(seed << 32 | nth);
-            let shown = std::mem::take(&mut *shown.lock().unwrap());
+            let shown = std::mem::take(&mut *shown.lock());
             check(&storage, &modules, &shown)
                 .await
                 .map_err(|what| format!("seed {seed}, sync {nth}: {what}"))?;

@@ -39,13 +39,14 @@ mod sqs;
 mod warnings;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use logmill_console::{History, SAMPLE_INTERVAL};
 use logmill_service::{Phase, SecretsKey, Service, clock, metrics};
 use logmill_wire::Fault;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -85,7 +86,7 @@ impl Endpoint {
     }
 
     fn history(&self) -> Arc<History> {
-        Arc::clone(&self.history.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.history.lock())
     }
 
     /// Adds to the figures, as long as the server runs.
@@ -99,7 +100,7 @@ impl Endpoint {
                 let Some(started) = endpoint.started.get() else { return };
                 metrics::poll(&started.service);
                 let text = metrics::registry().render();
-                let mut history = endpoint.history.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut history = endpoint.history.lock();
                 Arc::make_mut(&mut history).add(clock::now(), &text);
             };
             // An error: the server is stopping.

@@ -1,14 +1,15 @@
 //! Recent warnings, for the console. All servers of a process share them, as they share the metrics.
 
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
 use logmill_console::{Event, Events};
 use logmill_service::clock;
+use parking_lot::{Mutex, MutexGuard};
 
 static EVENTS: LazyLock<Mutex<Events>> = LazyLock::new(Mutex::default);
 
 fn events() -> MutexGuard<'static, Events> {
-    EVENTS.lock().unwrap_or_else(PoisonError::into_inner)
+    EVENTS.lock()
 }
 
 /// Adds what the program's log warns of.

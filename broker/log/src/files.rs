@@ -23,9 +23,10 @@ pub(crate) use resync::find_headers;
 pub(crate) use sealed::{FileSnapshot, SealedFile, SealedFiles};
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use logmill_model::PartitionId;
+use parking_lot::Mutex;
 
 use crate::Error;
 use crate::format::{FILE_HEADER_BYTES, FileHeader};
@@ -83,7 +84,7 @@ impl Files {
 
     /// Counts a file as open, and closes the least recently used one if there are too many.
     fn close_another(&self, opened: &Arc<LogFile>) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.retain(|file| file.strong_count() > 0);
         open.push(Arc::downgrade(opened));
         if open.len() > OPEN_MAX {
@@ -111,7 +112,7 @@ impl Files {
         if let Some(points) = index_file::read_points(&*self.storage, &file.path, place) {
             return Ok(self.points.put(file.id, partition, points));
         }
-        let _making = self.making.lock().unwrap_or_else(PoisonError::into_inner);
+        let _making = self.making.lock();
         let points = match index_file::read_points(&*self.storage, &file.path, place) {
             Some(points) => points,
             None => self.rebuild_index(file, partition)?,

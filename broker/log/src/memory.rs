@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
+use parking_lot::{Condvar, Mutex};
 
 use crate::backup::BackupRequest;
 use crate::read::{ByteLimit, TimeCorrections};
@@ -60,10 +61,6 @@ impl std::fmt::Debug for Queue {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl MemoryLog {
     /// The writing end. A log has one at a time.
     #[must_use]
@@ -73,12 +70,12 @@ impl MemoryLog {
 
     /// Holds commits back from now on: they are neither durable nor visible.
     pub fn hold(&self) {
-        lock(&self.0.queue).is_held = true;
+        self.0.queue.lock().is_held = true;
     }
 
     /// Makes the commits that were held durable, and later ones at once.
     pub fn release(&self) {
-        let mut queue = lock(&self.0.queue);
+        let mut queue = self.0.queue.lock();
         queue.is_held = false;
         self.commit(&mut queue);
         self.0.queued.notify_all();
@@ -90,14 +87,12 @@ impl MemoryLog {
     }
 
     fn wait_while(&self, is_so: impl Fn(&Queue) -> bool) {
-        let queue = lock(&self.0.queue);
-        let waited = self.0.queued.wait_while(queue, |queue| is_so(queue));
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        self.0.queued.wait_while(&mut self.0.queue.lock(), |queue| is_so(queue));
     }
 
     /// Loses offsets of a partition, as a corrupt file does; the end is no lower than theirs.
     pub fn lose(&self, partition: PartitionId, offsets: Range<Offset>) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         let state = state.partitions.entry(partition).or_default();
         state.end = state.end.max(offsets.end);
         state.losses.push(Loss { offsets, is_accepted: false });
@@ -106,7 +101,7 @@ impl MemoryLog {
 
     /// The newest durable commit, and its time.
     pub(crate) fn newest(&self) -> (Csn, Timestamp) {
-        let state = lock(&self.0.state);
+        let state = self.0.state.lock();
         let time = state.envelopes.last().map_or(Timestamp(0), |(_, it)| it.append_ts);
         (state.durable_csn, time)
     }
@@ -115,7 +110,7 @@ impl MemoryLog {
         while !queue.is_held
             && let Some((NewEntry { csn, appends, .. }, done)) = queue.entries.pop_front()
         {
-            let mut state = lock(&self.0.state);
+            let mut state = self.0.state.lock();
             state.durable_csn = csn;
             state.stats.syncs += 1;
             state.stats.entries += 1;
@@ -145,7 +140,7 @@ impl MemoryLog {
 
     /// Looks at a partition; `None` for an unknown one.
     fn with<T>(&self, partition: PartitionId, look: impl FnOnce(&Partition) -> T) -> Option<T> {
-        lock(&self.0.state).partitions.get(&partition).map(look)
+        self.0.state.lock().partitions.get(&partition).map(look)
     }
 }
 
@@ -191,11 +186,11 @@ impl Partition {
 
 impl Log for MemoryLog {
     fn durable_csn(&self) -> Csn {
-        lock(&self.0.state).durable_csn
+        self.0.state.lock().durable_csn
     }
 
     fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)> {
-        let state = lock(&self.0.state);
+        let state = self.0.state.lock();
         state.partitions.iter().map(|(id, it)| (*id, it.start()..it.end)).collect()
     }
 
@@ -217,7 +212,7 @@ impl Log for MemoryLog {
     }
 
     fn stats(&self) -> Stats {
-        lock(&self.0.state).stats
+        self.0.state.lock().stats
     }
 
     fn read_tail(
@@ -274,7 +269,7 @@ impl Log for MemoryLog {
     }
 
     fn envelopes_after(&self, csn: Csn) -> LogFuture<'_, EnvelopePage> {
-        let state = lock(&self.0.state);
+        let state = self.0.state.lock();
         let later = state.envelopes.iter().filter(|(_, it)| it.csn > csn);
         let mut envelopes: Vec<(PartitionId, Envelope)> = later.copied().collect();
         envelopes.iter_mut().for_each(|(_, envelope)| self.0.times.correct(envelope));
@@ -288,7 +283,7 @@ impl Log for MemoryLog {
     fn ensure_partition(&self, _: PartitionId) {}
 
     fn trim(&self, partition: PartitionId, start: Offset) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         let partition = state.partitions.entry(partition).or_default();
         partition.trimmed_to = partition.trimmed_to.max(start);
         partition.end = partition.end.max(start);
@@ -296,7 +291,7 @@ impl Log for MemoryLog {
     }
 
     fn forget(&self, partition: PartitionId) {
-        lock(&self.0.state).partitions.remove(&partition);
+        self.0.state.lock().partitions.remove(&partition);
     }
 
     fn correct_time(&self, csn: Csn, time: Timestamp) {
@@ -314,7 +309,7 @@ impl LogWriter for MemoryWriter {
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped> {
         assert_eq!(entry.csn, self.last_csn.next(), "entries are numbered without gaps");
         self.last_csn = entry.csn;
-        let mut queue = lock(&self.log.0.queue);
+        let mut queue = self.log.0.queue.lock();
         queue.entries.push_back((entry, done));
         self.log.commit(&mut queue);
         self.log.0.queued.notify_all();
@@ -337,7 +332,7 @@ impl LogWriter for MemoryWriter {
 
 impl Drop for MemoryWriter {
     fn drop(&mut self) {
-        let entries = std::mem::take(&mut lock(&self.log.0.queue).entries);
+        let entries = std::mem::take(&mut self.log.0.queue.lock().entries);
         entries.into_iter().for_each(|(_, done)| done(Durability::Unknown));
     }
 }

@@ -1,10 +1,11 @@
 //! A sync or a write fails: the journal stops, reports it once, and acknowledges nothing more.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::{DiskStorage, SyncSite};
 use logmill_log::{Error, Settings};
+use parking_lot::Mutex;
 
 use crate::harness::{Running, mix, settings};
 
@@ -12,10 +13,7 @@ type Reported = Arc<Mutex<Vec<Error>>>;
 
 fn settings_with(reported: &Reported) -> Settings {
     let reported = Arc::clone(reported);
-    Settings {
-        on_fatal: Arc::new(move |error| reported.lock().unwrap().push(error.clone())),
-        ..settings()
-    }
+    Settings { on_fatal: Arc::new(move |error| reported.lock().push(error.clone())), ..settings() }
 }
 
 #[test]
@@ -34,7 +32,7 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_visible_is_lost() {
         assert!(running.run(5, 5).is_empty(), "nothing after a failure is acknowledged");
         assert!(running.close().is_err());
         assert_eq!(storage.syncs(), syncs, "a failed sync is never tried again");
-        let reported = reported.lock().unwrap();
+        let reported = reported.lock();
         assert_eq!(reported.len(), 1, "the failure is reported once");
         assert!(matches!(reported[0], Error::Sync { .. }), "{}", reported[0]);
 

@@ -1,11 +1,12 @@
 //! The disk runs full: the level reports it before anything is lost, nothing fails, and writes
 //! resume automatically.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Durability, Error, Log as _, NewEntry, Settings};
 use logmill_model::{Csn, DiskLevel, Offset, Timestamp};
+use parking_lot::Mutex;
 
 use DiskLevel::{Critical, Full, Normal};
 
@@ -23,11 +24,11 @@ struct Reported {
 fn open(storage: &FaultyStorage, reported: &Arc<Reported>) -> Running {
     let (space, fatal) = (Arc::clone(reported), Arc::clone(reported));
     let settings = Settings {
-        on_fatal: Arc::new(move |error| fatal.fatal.lock().unwrap().push(error.clone())),
+        on_fatal: Arc::new(move |error| fatal.fatal.lock().push(error.clone())),
         ..settings()
     };
     let running = Running::open(storage, settings).unwrap();
-    let note = move |level| space.levels.lock().unwrap().push(level);
+    let note = move |level| space.levels.lock().push(level);
     running.journal.as_ref().unwrap().watch_disk_level(Box::new(note));
     running
 }
@@ -68,16 +69,16 @@ fn disk_levels_rise_one_by_one_and_recover_automatically() {
     let mut running = open(&storage, &reported);
     let acked = fill(&storage, &mut running, CAPACITY);
     assert!(!acked.is_empty());
-    assert_eq!(*reported.levels.lock().unwrap(), [Normal, Full, Critical]);
+    assert_eq!(*reported.levels.lock(), [Normal, Full, Critical]);
 
     storage.set_capacity(None);
     assert_eq!(running.next_outcome(), (last(&running), Durability::Durable));
     wait_until(|| level(&running) == Normal);
-    let levels = reported.levels.lock().unwrap().clone();
+    let levels = reported.levels.lock().clone();
     assert!(levels.starts_with(&[Normal, Full, Critical]) && levels.ends_with(&[Full, Normal]));
     assert_eq!(running.run(50, 5).len(), 50);
     running.close().unwrap();
-    assert!(reported.fatal.lock().unwrap().is_empty());
+    assert!(reported.fatal.lock().is_empty());
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn a_journal_closed_on_a_full_disk_reports_unknown_and_is_sealed() {
     running.close().unwrap();
     assert_eq!(running.next_outcome(), (waits, Durability::Unknown));
     assert_eq!(running.next_outcome(), (waits.next(), Durability::Unknown));
-    assert!(reported.fatal.lock().unwrap().is_empty());
+    assert!(reported.fatal.lock().is_empty());
 
     let again = Running::open(&storage, settings()).unwrap();
     assert!(!again.recovered.unclean);
@@ -230,7 +231,7 @@ fn the_journal_waits_for_a_directory_without_space_for_a_name() {
     storage.refuse_renames(false);
     assert_eq!(running.run(100, 3).len(), 100);
     wait_until(|| level(&running) == Normal);
-    assert!(reported.fatal.lock().unwrap().is_empty());
+    assert!(reported.fatal.lock().is_empty());
     running.check_reads(last(&running)).unwrap();
 }
 

@@ -13,8 +13,8 @@
 //! [RFC 8878]: https://www.rfc-editor.org/rfc/rfc8878
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use zstd::bulk::{Compressor, Decompressor};
 
 /// Zstandard's default level.
@@ -35,7 +35,7 @@ impl<T> Contexts<T> {
         make: impl FnOnce() -> io::Result<T>,
         work: impl FnOnce(&mut T) -> io::Result<R>,
     ) -> io::Result<R> {
-        let idle = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || self.0.lock();
         let kept = idle().pop();
         let mut context = match kept {
             Some(context) => context,

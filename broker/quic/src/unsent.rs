@@ -3,9 +3,7 @@
 //! A subscription that its client doesn't receive holds little, and the others go on: each reads less, the more is
 //! held. Records that don't fit are read again later.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
-
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
@@ -32,13 +30,13 @@ impl Unsent {
 
     /// How much a subscription may read now.
     pub(crate) fn chunk_bytes(&self) -> usize {
-        let held = *self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = *self.held.lock();
         (self.max.saturating_sub(held) / 4).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 
     /// Counts what a subscription has read; None if it is too much now.
     pub(crate) fn hold(&self, bytes: usize) -> Option<ReadAhead<'_>> {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         // The smallest chunks always fit, since there is a limited number of streams.
         if *held > 0 && *held + bytes > self.max && bytes > CHUNK_BYTES_MIN {
             return None;
@@ -67,7 +65,7 @@ impl ReadAhead<'_> {
 
 impl Drop for ReadAhead<'_> {
     fn drop(&mut self) {
-        *self.unsent.held.lock().unwrap_or_else(PoisonError::into_inner) -= self.bytes;
+        *self.unsent.held.lock() -= self.bytes;
         self.unsent.freed.notify_waiters();
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::limits;
@@ -72,7 +73,7 @@ impl Admission {
     /// Decides about a connection attempt. `proven` says whether the client has proven its address.
     pub fn decide(&self, address: IpAddr, proven: bool) -> AdmissionDecision {
         let address = host(address);
-        if lock(&self.handshakes).len() >= limits::HANDSHAKES_BEFORE_RETRY && !proven {
+        if self.handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY && !proven {
             return AdmissionDecision::Prove;
         }
         if self.connections.available_permits() == 0 {
@@ -104,10 +105,6 @@ pub fn host(address: IpAddr) -> IpAddr {
 /// The handshakes in progress, the oldest first.
 pub type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
 
-fn lock(handshakes: &Handshakes) -> MutexGuard<'_, VecDeque<Arc<Pending>>> {
-    handshakes.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A client that has not said hello.
 #[derive(Debug)]
 pub struct Pending {
@@ -128,7 +125,7 @@ impl Handshake {
     /// If there are too many, one of the address with the most has to end: of those that could say hello, or else of
     /// all, the oldest. Clients that mean it take some round trips.
     pub fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
-        let mut queue = lock(all);
+        let mut queue = all.lock();
         if queue.len() >= max {
             let mut counts = HashMap::new();
             queue.iter().for_each(|it| *counts.entry(it.address).or_insert(0) += 1);
@@ -161,7 +158,7 @@ impl Handshake {
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        lock(&self.all).retain(|it| !Arc::ptr_eq(it, &self.pending));
+        self.all.lock().retain(|it| !Arc::ptr_eq(it, &self.pending));
     }
 }
 
@@ -189,7 +186,7 @@ impl AddressPermit {
         address: IpAddr,
         max: usize,
     ) -> Option<Self> {
-        let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = by_address.lock();
         let count = counts.entry(address).or_insert(0);
         if *count >= max {
             return None;
@@ -201,7 +198,7 @@ impl AddressPermit {
 
 impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut counts = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.by_address.lock();
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -251,7 +248,7 @@ mod tests {
         drop(first);
         handshake(&admission, address(1)).into_connection().unwrap();
         drop(second);
-        assert!(admission.by_address.lock().unwrap().is_empty());
+        assert!(admission.by_address.lock().is_empty());
     }
 
     #[test]
@@ -278,6 +275,6 @@ mod tests {
         assert!(second.as_mut().poll(&mut context).is_pending());
         newcomer.into_connection().unwrap();
         drop(handshakes);
-        assert!(lock(&admission.handshakes).is_empty());
+        assert!(admission.handshakes.lock().is_empty());
     }
 }

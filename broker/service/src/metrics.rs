@@ -3,7 +3,7 @@
 //! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use logmill_engine::Engine;
@@ -14,6 +14,7 @@ use metrics::{
     histogram,
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::limits;
@@ -157,7 +158,7 @@ pub fn poll_lags(service: &Service) {
     static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
     let lags = engines.iter().flat_map(|engine| Handle::current().block_on(engine.lags()));
     let lags: Vec<_> = lags.collect();
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     // The registry keeps old values, so reset those of deleted deployments.
     for name in std::mem::take(&mut *known) {
         if !lags.iter().any(|lag| lag.name == name) {

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
 
 use logmill_model::{ModuleDescription, ModuleDigest, Timestamp, World};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
 use wasmtime::component::{Component, InstancePre};
@@ -87,7 +87,7 @@ impl Compiler {
         digest: ModuleDigest,
         bytes: &[u8],
     ) -> Result<Component, Error> {
-        let _one_at_a_time = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.busy.lock();
         let code = if self.is_apart { compile_apart(bytes)? } else { precompile(engine, bytes)? };
         if let Some(cache) = &self.cache {
             cache.store(digest, &code);

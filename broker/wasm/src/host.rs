@@ -1,11 +1,10 @@
 //! Implements the imports of a guest: `log`, `clock`, `random`, `state`, `idempotency` and `http`.
 
-use std::sync::{MutexGuard, PoisonError};
-
 use logmill_model::limits::{
     BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
 use logmill_model::{FailureReason, Idempotency, Output, Timestamp};
+use parking_lot::MutexGuard;
 
 use crate::bindings::logmill::module::{clock, http, idempotency, log, random, state, types};
 use crate::budget::Budget;
@@ -70,7 +69,7 @@ impl Host {
     /// The state of the call, if it has one.
     fn state(&self) -> Option<MutexGuard<'_, dyn StateBackend + 'static>> {
         let state = self.state.as_ref()?;
-        Some(state.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(state.lock())
     }
 
     /// Random bytes, within the limit.

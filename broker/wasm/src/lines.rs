@@ -1,9 +1,10 @@
 //! The log lines of one call, within their limit.
 
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::LogLevel;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Bytes that a line counts besides its text, so that empty lines are limited too.
 const LINE_OVERHEAD_BYTES: u64 = 16;
@@ -54,7 +55,7 @@ impl SharedLines {
 
     /// A panic can't leave the lines in an invalid state.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,10 +3,11 @@
 //! **Nothing is stored here.** The implementation buffers the changes of a call, and discards them
 //! unless the verdict is `done`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::RecordSource;
+use parking_lot::Mutex;
 
 /// The state and the claims that one call sees.
 pub trait StateBackend: Send {

@@ -1,11 +1,12 @@
 //! A connection to a broker.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use logmill_model::{ShardId, TopicName};
 use logmill_wire::{BrokerName, Welcome};
+use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
@@ -106,7 +107,7 @@ impl Client {
         };
         let known = |first: &Self| match shard {
             ShardId::FIRST => Some(first.clone()),
-            _ => first.inner.others().get(&shard).cloned(),
+            _ => first.inner.others.lock().get(&shard).cloned(),
         };
         if let Some(known) = first.as_ref().and_then(known) {
             return Ok(known);
@@ -118,7 +119,7 @@ impl Client {
             (Arc::clone(&self.inner.closed), first.as_ref().map(|it| Arc::downgrade(&it.inner)));
         let client = Self::of(options, link, welcome, shared);
         if let Some(first) = first {
-            first.inner.others().insert(shard, client.clone());
+            first.inner.others.lock().insert(shard, client.clone());
         }
         Ok(client)
     }
@@ -187,7 +188,7 @@ impl Client {
 
     /// A client for each shard that existed when this one connected, or that it has used.
     pub(crate) async fn all_shards(&self) -> Result<Vec<Self>, Error> {
-        let used: BTreeSet<ShardId> = self.inner.others().keys().copied().collect();
+        let used: BTreeSet<ShardId> = self.inner.others.lock().keys().copied().collect();
         let mut all = vec![self.clone()];
         for shard in used.union(&self.inner.welcome.shards.iter().copied().collect()) {
             let mut retry = self.retry();
@@ -206,9 +207,9 @@ impl Client {
     pub async fn close(self) {
         // This fails if another clone was closed before.
         let _ = self.inner.closed.set(());
-        let others: Vec<Self> = self.inner.others().values().cloned().collect();
+        let others: Vec<Self> = self.inner.others.lock().values().cloned().collect();
         for client in others.into_iter().chain([self]) {
-            let endpoint = client.inner.link().endpoint.clone();
+            let endpoint = client.inner.link.lock().endpoint.clone();
             client.connection().close(VarInt::from_u32(0), b"done");
             endpoint.wait_idle().await;
         }
@@ -216,7 +217,7 @@ impl Client {
 
     /// The current connection, which may be lost.
     pub(crate) fn connection(&self) -> Connection {
-        self.inner.link().connection.clone()
+        self.inner.link.lock().connection.clone()
     }
 
     /// The connection, or a new one if it is lost.
@@ -247,9 +248,9 @@ impl Client {
         }
         match self.find_owner(&self.inner.options.reloaded()).await {
             Ok((link, welcome)) => {
-                *self.inner.brokers() = link.known_brokers(&welcome);
+                *self.inner.brokers.lock() = link.known_brokers(&welcome);
                 let connection = link.connection.clone();
-                *self.inner.link() = link;
+                *self.inner.link.lock() = link;
                 if self.inner.closed.initialized() {
                     connection.close(VarInt::from_u32(0), b"done");
                 }
@@ -271,7 +272,7 @@ impl Client {
 
     /// Asks all brokers that may own the shard, or know who does, at the same time.
     async fn find_owner(&self, options: &ConnectOptions) -> Result<(Link, Welcome), Error> {
-        let brokers = self.inner.brokers().clone();
+        let brokers = self.inner.brokers.lock().clone();
         let others = brokers.iter().filter(|it| it.address != options.address);
         let mut tries = JoinSet::new();
         for options in others.map(|it| options.at(it)).chain([options.clone()]) {
@@ -315,20 +316,6 @@ impl Client {
             Err(_) => Ok(()),
             Ok(_) => Err(Error::Options("the client was closed".to_owned())),
         }
-    }
-}
-
-impl Inner {
-    fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn brokers(&self) -> MutexGuard<'_, Vec<BrokerName>> {
-        self.brokers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn others(&self) -> MutexGuard<'_, BTreeMap<ShardId, Client>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,12 +5,13 @@ mod options;
 mod queue;
 mod sender;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::{
     BatchBuilder, Header, Idempotency, Offset, Record, RecordBatch, Timestamp, TopicName, limits,
 };
 use logmill_wire::ProduceOpen;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::admin::register_producer;
@@ -95,7 +96,7 @@ impl Drop for Handle {
 impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // A poisoned queue is consistent: no method leaves it half changed.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use logmill_log::{ByteLimit, StoredBatch};
 use logmill_model::{Offset, PartitionId};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::rows::{Chunk, Slice};
 
@@ -97,11 +97,11 @@ impl Partitions {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     /// Looks at a partition; `None` for an unknown one.

@@ -1,9 +1,9 @@
 //! The entries that wait to be written. The sequencer limits their bytes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use logmill_log::{Completion, Durability, NewEntry, StoredBatch};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The size of the entries in one write. Memory holds three times as much.
@@ -56,7 +56,7 @@ struct State {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds an entry. Returns false if the queue is closed.

@@ -1,7 +1,7 @@
 //! Opens a shard's log: takes it over from its former owner, and reads where everything lies.
 
 use std::sync::atomic::{AtomicBool, AtomicU32};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
@@ -12,6 +12,7 @@ use logmill_log::{
 use logmill_model::{Csn, DiskUsage, Epoch, ShardId, Timestamp};
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
+use parking_lot::Mutex;
 use slatedb::config::{
     CompactorOptions, GarbageCollectorDirectoryOptions, GarbageCollectorOptions, Settings,
 };

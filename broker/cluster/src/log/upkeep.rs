@@ -10,13 +10,14 @@ pub(super) use filter::KeepLive;
 pub(super) use scheduler::SliceScheduler;
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use logmill_log::{
     CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogUpkeep, NotCommitted, TaskFuture,
 };
 use logmill_model::Csn;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -54,7 +55,7 @@ impl Compactions {
     }
 
     fn keys(&self) -> Option<Arc<KeyCompaction>> {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 }
 
@@ -116,7 +117,7 @@ impl SlateUpkeep {
         if !is_copying && bytes - *read_at >= NEW_BYTES_MIN {
             let keys = self.read_keys(host).await?;
             let slot = &self.compactions.keys;
-            *slot.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(keys));
+            *slot.write() = Some(Arc::new(keys));
             *read_at = bytes;
         }
         Ok(())

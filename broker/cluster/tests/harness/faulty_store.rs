@@ -1,8 +1,8 @@
 //! An object store that loses requests and answers, or holds writes back.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// What goes wrong.
@@ -41,7 +42,7 @@ impl FaultyStore {
     }
 
     pub(crate) fn set(&self, faults: Faults) {
-        *self.faults.lock().unwrap() = faults;
+        *self.faults.lock() = faults;
     }
 
     pub(crate) fn hold(&self, hold: bool) {
@@ -63,7 +64,7 @@ impl FaultyStore {
     }
 
     async fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let faults = *self.faults.lock().unwrap();
+        let faults = *self.faults.lock();
         if self.is_one_of(faults.lost) {
             return Err(Self::lost());
         }
@@ -118,7 +119,7 @@ impl ObjectStore for FaultyStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        match self.is_one_of(self.faults.lock().unwrap().lost) {
+        match self.is_one_of(self.faults.lock().lost) {
             true => futures_util::stream::once(async { Err(Self::lost()) }).boxed(),
             false => self.inner.list(prefix),
         }

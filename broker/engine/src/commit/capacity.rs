@@ -5,10 +5,11 @@
 //! one batch, however many are in flight. Most topics have no such limit, and cost one map lookup.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_log::{Log, NewEntry};
 use logmill_model::{Commit, PartitionId, Refusal};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::views::catalog::Catalog;
 
@@ -23,7 +24,7 @@ struct InFlightBytes(Mutex<HashMap<PartitionId, u64>>);
 
 impl InFlightBytes {
     fn lock(&self) -> MutexGuard<'_, HashMap<PartitionId, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! The memory budget for the metadata and assignments of group members.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::{Right, TokenName};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::member::MemberError;
@@ -53,7 +54,7 @@ impl MemberMemory {
         if principal.allows_everywhere(Right::Consume) {
             return None;
         }
-        let mut quotas = self.quotas.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quotas = self.quotas.lock();
         // Each reservation holds a reference.
         quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
         let quota = quotas.entry(grant.name().clone());

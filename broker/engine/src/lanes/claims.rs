@@ -10,12 +10,13 @@ mod ring;
 mod table;
 
 use std::hint::black_box;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
 use logmill_model::internal::ClaimRecord;
 use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::Error;
@@ -127,7 +128,7 @@ impl Claims {
         let read = || async {
             let (log, now) = (&*services.log, services.entry_time());
             let durable = read::durable(log, partition, self.window_ms, now).await?;
-            self.known().durable = durable;
+            self.known.lock().durable = durable;
             Ok(())
         };
         self.is_read.get_or_try_init(read).await.copied()
@@ -139,7 +140,7 @@ impl Claims {
     pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
         let keys: Vec<Fingerprint> = keys.map(Fingerprint::of).collect();
         for few in keys.chunks(LOOK_AHEAD_MAX) {
-            let known = self.known();
+            let known = self.known.lock();
             for key in few {
                 black_box(known.durable.get(*key, now));
             }
@@ -148,7 +149,7 @@ impl Claims {
 
     /// Claims a key for a record, if the key is free.
     pub(crate) fn ask(&self, key: Fingerprint, by: Holder, now: Timestamp) -> ClaimLookup {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         match known.holder(key) {
             Some(holder) if holder == by => return ClaimLookup::Own,
             Some(holder) if holder.is_of_same_run(&by) => {
@@ -172,13 +173,14 @@ impl Claims {
 
     /// The offset in `_claims` of a key's durable claim, if it is within the window.
     pub(crate) fn claimed(&self, key: Fingerprint, now: Timestamp) -> Option<Offset> {
-        self.known().durable.get(key, now)
+        self.known.lock().durable.get(key, now)
     }
 
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
     pub(crate) async fn wait_until_free(&self, key: Fingerprint, source: PartitionId) {
         let is_free = |_: &()| {
-            self.known()
+            self.known
+                .lock()
                 .holder(key)
                 .is_none_or(|holder| holder.source == source && !holder.is_replayed)
         };
@@ -190,18 +192,14 @@ impl Claims {
     /// Removes a limited number of claims that have left the window; returns whether there may be
     /// more.
     pub(crate) fn expire(&self, now: Timestamp) -> bool {
-        self.known().durable.expire(now, EXPIRE_MAX)
+        self.known.lock().durable.expire(now, EXPIRE_MAX)
     }
 
     fn release(&self, keys: &[Held]) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         keys.iter().for_each(|held| known.release(held.fingerprint));
         drop(known);
         self.settled.send_replace(());
-    }
-
-    fn known(&self) -> MutexGuard<'_, ClaimIndex> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -298,11 +296,11 @@ impl HeldKeys {
         let keys = std::mem::take(&mut self.keys);
         for (offset, held) in (base.0..).map(Offset).zip(&keys) {
             // Locked for each key, so that the lane's next run can ask in between.
-            let mut known = self.claims.known();
+            let mut known = self.claims.known.lock();
             known.durable.insert(offset, time, held.fingerprint);
             known.release(held.fingerprint);
         }
-        self.claims.known().durable.expire(time, EXPIRE_MAX);
+        self.claims.known.lock().durable.expire(time, EXPIRE_MAX);
         self.claims.settled.send_replace(());
     }
 }

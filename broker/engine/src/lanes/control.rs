@@ -1,9 +1,10 @@
 //! Who may change a deployment: one request at a time, which never waits for those of other deployments.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use logmill_model::DeploymentName;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 type DeploymentLock = tokio::sync::Mutex<()>;
@@ -38,7 +39,7 @@ impl Control {
     }
 
     fn lock_of(&self, name: &DeploymentName) -> Arc<DeploymentLock> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         if let Some(lock) = locks.get(name).and_then(Weak::upgrade) {
             return lock;
         }
@@ -84,6 +85,6 @@ mod tests {
         assert!(is_ready(control.lock(&one)).await);
         assert!(control.try_lock_all().is_some());
         drop(control.lock(&other).await);
-        assert_eq!(control.locks.lock().unwrap().len(), 1, "unused locks are removed");
+        assert_eq!(control.locks.lock().len(), 1, "unused locks are removed");
     }
 }

@@ -1,10 +1,11 @@
 //! One running deployment: its module, its lanes and its log.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::{DeploymentId, DeploymentName, LaneId, Timestamp};
 use logmill_wasm::CancelFlag;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -71,27 +72,26 @@ impl Deployment {
     }
 
     pub(crate) fn condition(&self) -> ModuleStatus {
-        self.condition.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.condition.lock().clone()
     }
 
     pub(super) fn set_condition(&self, condition: ModuleStatus) {
-        *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
+        *self.condition.lock() = condition;
     }
 
     pub(crate) fn set_lanes(&self, lanes: Lanes) {
-        *self.lanes.lock().unwrap_or_else(PoisonError::into_inner) = lanes;
+        *self.lanes.lock() = lanes;
     }
 
     pub(crate) fn lane_status(&self, lane: LaneId) -> Option<LaneStatus> {
-        let lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let lanes = self.lanes.lock();
         let status = lanes.statuses.get(&lane)?;
-        Some(status.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(status.lock().clone())
     }
 
     /// The state of its lanes. A later deployment of the same name has another id, and gets a new store.
     pub(crate) fn deployment_store(&self, id: DeploymentId) -> Arc<DeploymentStore> {
-        let mut deployment_store =
-            self.deployment_store.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deployment_store = self.deployment_store.lock();
         match &*deployment_store {
             Some(it) if it.deployment() == id => Arc::clone(it),
             _ => Arc::clone(deployment_store.insert(Arc::new(DeploymentStore::of(id)))),
@@ -101,12 +101,12 @@ impl Deployment {
     /// Sends redrive requests to a lane; None if it doesn't run. While the caller holds the deployment's
     /// lock, this can't change.
     pub(crate) fn redrives(&self, lane: LaneId) -> Option<mpsc::Sender<Redrive>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).redrives.get(&lane).cloned()
+        self.lanes.lock().redrives.get(&lane).cloned()
     }
 
     /// The queue, if it is one and runs.
     pub(crate) fn queue(&self) -> Option<Arc<Queue>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).queue.clone()
+        self.lanes.lock().queue.clone()
     }
 
     /// Whether it is a queue whose records nobody has wanted for a while.
@@ -116,7 +116,7 @@ impl Deployment {
 
     /// Makes the lanes recover their claims before they start again, since the durable ones have changed.
     pub(crate) fn forget_claims(&self) {
-        let deployment_store = self.deployment_store.lock().unwrap_or_else(PoisonError::into_inner);
+        let deployment_store = self.deployment_store.lock();
         if let Some(deployment_store) = &*deployment_store {
             deployment_store.forget_claims();
         }
@@ -131,14 +131,13 @@ impl Deployment {
         }
         if !ended_well {
             // The store may lack the last commit of a lane that panicked.
-            *self.deployment_store.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.deployment_store.lock() = None;
         }
     }
 
     /// Signals the lanes to stop, and returns their tasks.
     pub(super) fn begin_stop(&self) -> Vec<JoinHandle<()>> {
-        let stopped =
-            std::mem::take(&mut *self.lanes.lock().unwrap_or_else(PoisonError::into_inner));
+        let stopped = std::mem::take(&mut *self.lanes.lock());
         if let Some(stop) = &stopped.stop {
             stop.send_replace(true);
         }

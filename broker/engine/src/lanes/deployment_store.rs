@@ -2,9 +2,10 @@
 //! of `_state` and `_claims` before its first lane starts, and stay in memory while lanes are restarted.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::{DeploymentId, PartitionId};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::Error;
@@ -55,13 +56,13 @@ impl DeploymentStore {
 
     /// The state of the lane with this source.
     pub(crate) fn lane(&self, source: PartitionId) -> Arc<SharedKeyedState> {
-        Arc::clone(self.lanes().entry(source).or_default())
+        Arc::clone(self.lanes.lock().entry(source).or_default())
     }
 
     /// The keys that its lanes have claimed within this window. If the window has changed, they must be
     /// recovered again.
     pub(crate) fn claims(&self, window_ms: u64) -> Arc<Claims> {
-        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.claims.lock();
         match &*claims {
             Some(it) if it.window_ms() == window_ms => Arc::clone(it),
             _ => Arc::clone(claims.insert(Arc::new(Claims::of(self.deployment, window_ms)))),
@@ -70,26 +71,22 @@ impl DeploymentStore {
 
     /// Drops its claims. They are recovered at their next use.
     pub(crate) fn forget_claims(&self) {
-        *self.claims.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.claims.lock() = None;
     }
 
     /// Replaces its claims.
     #[cfg(test)]
     pub(crate) fn set_claims(&self, claims: Arc<Claims>) {
-        *self.claims.lock().unwrap_or_else(PoisonError::into_inner) = Some(claims);
+        *self.claims.lock() = Some(claims);
     }
 
     /// The states of all lanes that have one, ordered by source.
     pub(crate) fn all(&self) -> Vec<(PartitionId, Arc<SharedKeyedState>)> {
-        self.lanes().iter().map(|(source, state)| (*source, Arc::clone(state))).collect()
+        self.lanes.lock().iter().map(|(source, state)| (*source, Arc::clone(state))).collect()
     }
 
     /// Drops the state of a lane that has ended, after its deletion is durable.
     pub(crate) fn forget(&self, source: PartitionId) {
-        self.lanes().remove(&source);
-    }
-
-    fn lanes(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Arc<SharedKeyedState>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes.lock().remove(&source);
     }
 }

@@ -7,11 +7,12 @@
 mod bindings;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{DeploymentName, DesiredState, LaneId, PartitionId, TopicName, World};
 use logmill_wasm::CancelFlag;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout_at;
 use tracing::Instrument;
@@ -93,17 +94,17 @@ impl Deployments {
     }
 
     pub(crate) fn get(&self, name: &DeploymentName) -> Option<Arc<Deployment>> {
-        self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        self.by_name.read().get(name).cloned()
     }
 
     fn get_or_insert(&self, name: &DeploymentName) -> Arc<Deployment> {
-        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+        let mut by_name = self.by_name.write();
         let new = || Arc::new(Deployment::new(name.clone(), self.services.entry_time()));
         Arc::clone(by_name.entry(name.clone()).or_insert_with(new))
     }
 
     pub(crate) fn remove(&self, name: &DeploymentName) {
-        self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+        self.by_name.write().remove(name);
     }
 
     /// Starts a deployment when the broker starts, unless it was deployed again or deleted in the meantime.
@@ -198,7 +199,7 @@ impl Deployments {
             let status = Arc::<Mutex<LaneStatus>>::default();
             lanes.statuses.insert(id, Arc::clone(&status));
             if let Some(why) = self.halted(&deployment.name, topic, id, &cursor) {
-                let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut status = status.lock();
                 *status = LaneStatus::corrupt(why, None);
                 continue;
             }
@@ -216,8 +217,7 @@ impl Deployments {
     /// Stops all lanes, but doesn't wait long for one: what it has not committed has not happened, and doesn't
     /// count as an attempt.
     pub(crate) async fn stop(&self) {
-        let all: Vec<_> =
-            self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+        let all: Vec<_> = self.by_name.read().values().cloned().collect();
         let stopping: Vec<_> = all.iter().map(|it| (it, it.begin_stop())).collect();
         let until = tokio::time::Instant::now() + LANES_SETTLE_MAX;
         for (deployment, tasks) in stopping {

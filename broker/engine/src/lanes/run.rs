@@ -7,7 +7,7 @@
 mod blocker;
 mod share;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
@@ -18,6 +18,7 @@ use logmill_model::{
     PlainBatch, Record, RecordBatch, RecordRef, Timestamp, TopicName,
 };
 use logmill_wasm::Failure;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::breaker::FailureStreak;
@@ -103,7 +104,7 @@ impl QueuedRun {
     }
 
     fn take(&self) -> Option<(Run, Batches)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 
     /// Handles the records; None if the lane has taken the run back.

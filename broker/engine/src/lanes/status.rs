@@ -1,7 +1,5 @@
 //! What a lane is doing, as reported to operators.
 
-use std::sync::PoisonError;
-
 use logmill_model::LostOffsets;
 
 use super::Lane;
@@ -26,12 +24,12 @@ impl LaneStatus {
 
 impl Lane {
     pub(super) fn report_in_flight(&self, in_flight: u64) {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).in_flight = in_flight;
+        self.status.lock().in_flight = in_flight;
     }
 
     /// Reports what the lane is doing. A new reason to wait also goes to the broker's log.
     pub(super) fn report(&self, in_flight: u64, waiting: Option<String>) {
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.lock();
         if let Some(why) = &waiting
             && status.waiting != waiting
         {
@@ -42,12 +40,12 @@ impl Lane {
 
     pub(super) fn report_halted(&self, why: String) {
         tracing::error!(why, "the lane is halted");
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.status.lock() =
             LaneStatus { waiting: Some(why), is_halted: true, ..LaneStatus::default() };
     }
 
     pub(super) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.lock();
         if !status.is_corrupt {
             tracing::error!(why, "the lane is halted");
         }

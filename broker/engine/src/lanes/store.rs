@@ -8,12 +8,13 @@ mod claims;
 mod state;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::internal::Decision;
 use logmill_model::{LaneId, Offset, Timestamp, TopicName};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;
 use crate::lanes::claims::{Claimants, Claims, HeldKeys, ReadClaims};
@@ -187,7 +188,7 @@ impl RunStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

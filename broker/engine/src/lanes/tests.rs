@@ -63,7 +63,7 @@ struct ScriptedInstance(Arc<Scripted>);
 
 impl Handler for ScriptedInstance {
     fn handle(&mut self, message: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
-        self.0.seen.lock().unwrap().push(message.clone());
+        self.0.seen.lock().push(message.clone());
         let offset = message.offset.expect("a consumer sees offsets").0;
         (self.0.script)(offset, message.attempt).map(Called::Verdict)
     }
@@ -252,7 +252,7 @@ impl Bench {
         };
         let cursor = self.services.views.cursor(lane).unwrap();
         let (redrives, requests) = mpsc::channel(1);
-        *self.redrives.lock().unwrap() = Some(redrives);
+        *self.redrives.lock() = Some(redrives);
         let (control, status) = ((self.stop.subscribe(), requests), Arc::clone(&self.status));
         Lane::new(Arc::clone(&self.services), Arc::new(context), (lane, cursor), control, status)
     }
@@ -534,7 +534,7 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
     let lane = tokio::spawn(bench.lane(&module).run());
     let why = soon(async {
         loop {
-            if let Some(why) = bench.status.lock().unwrap().waiting.clone() {
+            if let Some(why) = bench.status.lock().waiting.clone() {
                 break why;
             }
             tokio::task::yield_now().await;
@@ -563,7 +563,7 @@ async fn a_module_that_does_not_start_costs_no_attempt() {
     module.init_fails.store(true, Ordering::Relaxed);
     let lane = tokio::spawn(bench.lane(&module).run());
     soon(async {
-        while bench.status.lock().unwrap().waiting.is_none() {
+        while bench.status.lock().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })

@@ -1,9 +1,8 @@
 //! Counts the records for which an expression has no result.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{DeploymentName, ExpressionFailures};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The failures of a deployment's expression; by default, those of a subscription.
 #[derive(Debug, Default)]
@@ -34,6 +33,6 @@ impl FailureCounter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<ExpressionFailures>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failures.lock()
     }
 }

@@ -1,11 +1,11 @@
 //! The active version of a deployment, with its compiled module.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, PoisonError};
 
 use logmill_model::internal::VersionRecord;
 use logmill_model::{Timestamp, Unrouted};
 use logmill_wasm::{Failure, Instance};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::limits::{BATCHES_MAX, ROUTER_INSTANCES_MAX};
@@ -40,13 +40,13 @@ impl ActiveVersion {
 
     /// Takes an idle instance, or creates one.
     pub(crate) fn take_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         idle.map_or_else(|| self.guest.logged_instance(now), Ok)
     }
 
     /// Returns an instance, for the next batch.
     pub(crate) fn put_instance(&self, instance: Instance) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < ROUTER_INSTANCES_MAX {
             idle.push(instance);
         }

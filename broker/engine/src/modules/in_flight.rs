@@ -26,10 +26,10 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
 use logmill_wasm::note_fatal_signals;
+use parking_lot::Mutex;
 
 use crate::clock::{BootId, boot_id};
 use crate::modules::crash_reports::InFlight;
@@ -86,7 +86,7 @@ impl Drop for Slot<'_> {
         if let Some(open) = &self.in_flight.file {
             open.write(self.slot, &[0; NOTE_BYTES]);
         }
-        self.in_flight.free.lock().unwrap_or_else(PoisonError::into_inner).push(self.slot);
+        self.in_flight.free.lock().push(self.slot);
     }
 }
 
@@ -121,7 +121,7 @@ impl InFlightFile {
 
     /// Adds what other processes were handling when they crashed.
     pub(crate) fn with_found(self, others: InFlight) -> Self {
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = self.found.lock();
         others.into_iter().for_each(|(lane, ranges)| found.entry(lane).or_default().extend(ranges));
         drop(found);
         self
@@ -129,14 +129,14 @@ impl InFlightFile {
 
     /// Reserves a slot for a run; None if there is no file.
     pub(crate) fn slot(&self, lane: LaneId) -> Option<Slot<'_>> {
-        let slot = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
+        let slot = self.free.lock().pop()?;
         Some(Slot { in_flight: self, slot, lane })
     }
 
     /// The records of a lane that were in flight when the previous process ended; returned only
     /// once.
     pub(crate) fn take(&self, lane: LaneId) -> Vec<InFlightRanges> {
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = self.found.lock();
         found.remove(&lane).unwrap_or_default()
     }
 

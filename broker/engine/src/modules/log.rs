@@ -1,9 +1,9 @@
 //! The logs of modules: the newest lines of each deployment, bounded in bytes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
 use logmill_model::{LogLevel, Message, ModuleLogLine, Timestamp};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::limits::MODULE_LOG_BYTES_MAX;
@@ -38,7 +38,7 @@ impl ModuleLog {
 
     /// Adds a line, and removes the oldest ones if the log is too large.
     pub(crate) fn write(&self, ts: Timestamp, level: LogLevel, at: Option<&Message>, text: &str) {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         let line = ModuleLogLine {
             sequence: lines.next,
             ts,
@@ -63,7 +63,7 @@ impl ModuleLog {
     /// Returns at most `max` lines after number `after`, or from the oldest line on if that is
     /// None.
     pub(crate) fn read(&self, after: Option<u64>, max: usize) -> Vec<ModuleLogLine> {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         let first = after.map_or(0, |after| after.saturating_add(1));
         lines.kept.iter().filter(|line| line.sequence >= first).take(max).cloned().collect()
     }

@@ -2,9 +2,10 @@
 //! whose [breaker](super::breaker) is open.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use logmill_model::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use super::breaker::{Breaker, Health};
@@ -30,7 +31,7 @@ pub(crate) struct Gate {
 impl Hosts {
     /// The way to `HOST:PORT`.
     pub(crate) fn gate(&self, host: &str) -> Gate {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock();
         let known = hosts.get(host).and_then(Weak::upgrade);
         let permits = known.unwrap_or_else(|| {
             hosts.retain(|_, permits| permits.strong_count() > 0);
@@ -50,13 +51,13 @@ impl Hosts {
 
 impl Gate {
     pub(super) fn breaker(&self) -> MutexGuard<'_, Breaker> {
-        self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.breaker.lock()
     }
 
     /// The result of a request that the breaker has admitted.
     pub(super) fn report(&self, outcome: &Outcome, now: Timestamp) {
         if outcome.health != Health::Up {
-            let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failure = self.failure.lock();
             failure.clone_from(&outcome.detail);
         }
         self.breaker().report(outcome.health, now);
@@ -64,7 +65,7 @@ impl Gate {
 
     /// Why nothing is sent, for people.
     pub(super) fn describe(&self) -> String {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = self.failure.lock();
         format!("{} is down: {failure}; its records wait, and are sent when it answers", self.host)
     }
 }
@@ -80,6 +81,6 @@ mod tests {
         assert!(Arc::ptr_eq(&a.permits, &b.permits) && !Arc::ptr_eq(&a.permits, &other.permits));
         drop((a, b));
         let _c = hosts.gate("c:80");
-        assert_eq!(hosts.0.lock().unwrap().len(), 2, "a:81 and c:80");
+        assert_eq!(hosts.0.lock().len(), 2, "a:81 and c:80");
     }
 }

@@ -1,11 +1,12 @@
 //! Selects the records that a webhook sends: with an expression, then with a filter module.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use logmill_model::{
     DeploymentName, FailureReason, Message, RecordBatch, Timestamp, TopicName, WebhookSettings,
 };
+use parking_lot::Mutex;
 
 use crate::Error;
 use crate::delivery::AttemptResult;
@@ -127,7 +128,7 @@ impl Selection {
             (Arc::clone(&self.filter), self.source.clone(), services.clock.clone());
         let payer = Some(name.clone());
         let job = move || {
-            let mut filter = filter.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut filter = filter.lock();
             let filter =
                 filter.get_or_insert_with(|| Filter::new(name, Arc::clone(&active), clock));
             filter.follow(active);

@@ -3,12 +3,13 @@
 //! It takes as many records as may be sent at once, and reports each result to the lane. What it has when it
 //! ends is sent again after the next start, without an attempt being counted.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::HeaderName;
 use logmill_model::{AnswerOutcome, FailureReason};
+use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -154,7 +155,7 @@ impl Sender {
                 (breaker.wait_ms(self.clock.now()), breaker.is_closed())
             };
             let report = |waiting| {
-                let mut status = lane.status.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut status = lane.status.lock();
                 status.waiting = waiting;
             };
             if wait_ms == 0 {

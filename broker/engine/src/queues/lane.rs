@@ -5,10 +5,11 @@
 //! from the durable state, and the workers learn that their answers were not stored.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{BatchBuilder, CommitClass, LaneId, Offset, Order, TopicName};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -362,7 +363,7 @@ impl QueueLane {
 
     /// Reports why the lane waits. A new reason also goes to the broker's log.
     pub(super) fn report(&self, waiting: Option<String>) {
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.lock();
         if let Some(why) = &waiting
             && status.waiting != waiting
         {

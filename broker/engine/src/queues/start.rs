@@ -1,9 +1,10 @@
 //! Starts the lanes of deployments whose records workers handle, or a sender of this broker.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{Backoff, BuiltIn, DesiredState, LaneId, Order, TopicName, WebhookSettings};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::lane::{LaneChannels, QueueLane};
@@ -163,7 +164,7 @@ impl Deployments {
         let status = Arc::<Mutex<LaneStatus>>::default();
         lanes.statuses.insert(id, Arc::clone(&status));
         if let Some(why) = self.halted(&context.deployment, topic, id, cursor) {
-            *status.lock().unwrap_or_else(PoisonError::into_inner) = LaneStatus::corrupt(why, None);
+            *status.lock() = LaneStatus::corrupt(why, None);
             return None;
         }
         let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);

@@ -4,12 +4,13 @@
 //! deployment, so that no other record with the key is handled too.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::internal::{ClaimRecord, Decision};
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;
 use crate::lanes::claims::{
@@ -187,7 +188,7 @@ impl ReplayStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -402,7 +403,7 @@ mod tests {
 
     fn ask(store: &ReplayStore, offset: u64, key: &str) -> Claim {
         store.begin(Offset(offset), Timestamp(offset));
-        let answer = store.shared().lock().unwrap().claim(key).unwrap();
+        let answer = store.shared().lock().claim(key).unwrap();
         store.settle(Decision::Done);
         answer
     }
@@ -428,7 +429,7 @@ mod tests {
         let dry = ReplayStore::new(KeyedState::default(), source(), None, 10);
         for store in [dry, live] {
             let shared = store.shared();
-            let claim = |key: &str| shared.lock().unwrap().claim(key);
+            let claim = |key: &str| shared.lock().claim(key);
             for offset in 0..2 {
                 store.begin(Offset(offset), Timestamp(1));
                 assert_eq!(claim(&format!("{offset}")), Ok(Claim::First));

@@ -3,7 +3,7 @@
 //! **A subscription buffers nothing for a slow reader**: it reads only on request.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_log::StoredBatch;
@@ -13,6 +13,7 @@ use logmill_model::{
     RecordRef, StartPosition, TopicName, World,
 };
 use logmill_wasm::{CallContext, Instance};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::clock::Clock;
@@ -210,7 +211,7 @@ impl Subscription {
         let (topic, partition, from) = (self.topic.clone(), self.partition.index, self.next);
         let job = move || match selector {
             Selector::Module(_, filter) => {
-                let mut filter = filter.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut filter = filter.lock();
                 active.into_iter().for_each(|it| filter.follow(it));
                 view(&batches, from, |(stored, records), record, offset| {
                     let record = record.to_record(records.bytes());

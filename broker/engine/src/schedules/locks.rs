@@ -4,9 +4,10 @@
 
 use std::collections::HashSet;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::ScheduleId;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The records that are locked.
@@ -24,13 +25,9 @@ pub(crate) struct Lock {
 }
 
 impl Locks {
-    fn held(&self) -> MutexGuard<'_, HashSet<ScheduleId>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks those of these records that are free.
     pub(crate) fn try_lock(self: &Arc<Self>, ids: impl IntoIterator<Item = ScheduleId>) -> Lock {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         let ids = ids.into_iter().filter(|id| held.insert(*id)).collect();
         Lock { ids, locks: Arc::clone(self) }
     }
@@ -61,7 +58,7 @@ impl Drop for Lock {
         if self.ids.is_empty() {
             return;
         }
-        let mut held = self.locks.held();
+        let mut held = self.locks.held.lock();
         for id in &self.ids {
             held.remove(id);
         }
@@ -90,6 +87,6 @@ mod tests {
         assert!(!waits.is_finished());
         drop(first);
         assert_eq!(waits.await.unwrap(), [id(2)]);
-        assert!(locks.held().is_empty());
+        assert!(locks.held.lock().is_empty());
     }
 }

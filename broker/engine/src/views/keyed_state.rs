@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::internal::StateRecord;
 use logmill_model::{Error, PartitionId, Record, RecordRef};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -105,13 +105,13 @@ impl Default for SharedKeyedState {
 
 impl SharedKeyedState {
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, KeyedState> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     /// Applies the changes of a durable commit, which has set the lane's cursor to this revision.
     pub(crate) fn apply(&self, changes: StateChanges, revision: u64) {
         if !changes.is_empty() {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.write();
             changes.into_iter().for_each(|(key, value)| state.apply(key, value));
         }
         self.revision.send_replace(revision);
@@ -119,7 +119,7 @@ impl SharedKeyedState {
 
     /// Replaces the state with the recovered one.
     pub(crate) fn restore(&self, state: KeyedState) {
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.write() = state;
     }
 
     /// Waits until the changes up to this revision of the cursor are applied, so that a reader who

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use logmill_log::Log;
 use logmill_model::{
     Csn, Error, Offset, PartitionId, Record, RecordBatch, RecordRef, Revision, RevisionKey,
     Timestamp,
 };
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::catalog::Catalog;
 use super::recovery::{Recovered, recover};
@@ -133,7 +134,7 @@ pub(crate) struct DurableView<V>(RwLock<Arc<ViewCopy<V>>>);
 impl<V: View + Clone> DurableView<V> {
     /// For a lookup: the log's writer waits while the guard is held.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<V>>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// The current view, to keep. The next change then copies the view, so use this only for small
@@ -144,7 +145,7 @@ impl<V: View + Clone> DurableView<V> {
 
     /// Changes the view outside the order of commits, at startup.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut V) -> T) -> T {
-        let mut copy = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut copy = self.0.write();
         change(&mut Arc::make_mut(&mut copy).view)
     }
 
@@ -155,7 +156,7 @@ impl<V: View + Clone> DurableView<V> {
         end: Offset,
         records: Vec<(u32, V::Record)>,
     ) -> Vec<LogChange> {
-        let mut copy = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut copy = self.0.write();
         let copy = Arc::make_mut(&mut copy);
         copy.end = end;
         let fold = |(delta, record)| {

@@ -5,9 +5,10 @@
 
 use std::collections::HashSet;
 use std::io::IoSlice;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::ClusterId;
+use parking_lot::Mutex;
 
 use crate::Error;
 use crate::error::IoContext as _;
@@ -62,7 +63,7 @@ impl Target {
     /// exists.
     pub(super) fn add(&self, path: &str) -> Result<(), Error> {
         if self.has_older {
-            self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(path.to_owned());
+            self.waiting.lock().push(path.to_owned());
             return Ok(());
         }
         self.name(path)
@@ -108,8 +109,7 @@ impl Target {
     pub fn finish(self, files: &[String], dirs: &[&str], manifest: &[u8]) -> Result<(), Error> {
         let dirs: Vec<&str> =
             [FOLDER, SEGMENT_FOLDER].into_iter().chain(dirs.iter().copied()).collect();
-        let waiting =
-            std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         if !waiting.is_empty() {
             self.mark_incomplete()?;
             waiting.iter().try_for_each(|path| self.name(path))?;

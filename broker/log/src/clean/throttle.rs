@@ -1,7 +1,8 @@
 //! Limits the cleaner's share of the disk, and ends it when the broker stops.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
 
@@ -27,30 +28,26 @@ impl Throttle {
         Self { state: Mutex::new(State { pace, bytes: 0, stopped: false }), wake: Condvar::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the pace from the next bytes on.
     pub fn set_pace(&self, bytes_per_second: u64) {
-        self.state().pace.bytes_per_second = bytes_per_second;
+        self.state.lock().pace.bytes_per_second = bytes_per_second;
     }
 
     /// Ends the current and all later work with this throttle, waking it if it waits.
     pub fn stop(&self) {
-        self.state().stopped = true;
+        self.state.lock().stopped = true;
         self.wake.notify_all();
     }
 
     /// How many bytes were taken.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.state().bytes
+        self.state.lock().bytes
     }
 
     /// Takes bytes that are about to be read or written; waits for their turn.
     pub(crate) fn take(&self, bytes: u64) -> Result<(), Error> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.bytes += bytes;
         let now = Instant::now();
         let until = now + state.pace.take(bytes, now);
@@ -62,8 +59,7 @@ impl Throttle {
             if left.is_zero() {
                 return Ok(());
             }
-            (state, _) =
-                self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+            self.wake.wait_for(&mut state, left);
         }
     }
 }

@@ -3,10 +3,11 @@
 //! **A file with corruption is quarantined**: the cleaner never touches it, not even after the loss
 //! was accepted.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use logmill_model::internal::CsnRange;
 use logmill_model::{PartitionId, limits};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::accepted::AcceptedLosses;
 use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES};
@@ -114,7 +115,7 @@ pub(crate) struct Corruptions {
 
 impl Corruptions {
     fn lock(&self) -> MutexGuard<'_, Vec<Corruption>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Records a corruption, or extends a known one; returns whether it is new.

@@ -3,11 +3,12 @@
 //! The thread changes nothing on disk, and starts over some time after it has read everything.
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logmill_model::Csn;
+use parking_lot::{Condvar, Mutex};
 
 use super::file_check::FileCheck;
 use crate::files::LogFile;
@@ -35,9 +36,8 @@ struct Stop {
 impl Stop {
     /// Waits this long; breaks when stopped.
     fn wait(&self, time: Duration) -> ControlFlow<()> {
-        let stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.wake.wait_timeout_while(stopped, time, |stopped| !*stopped);
-        let (stopped, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut stopped = self.stopped.lock();
+        self.wake.wait_while_for(&mut stopped, |stopped| !*stopped, time);
         if *stopped { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }
@@ -68,9 +68,9 @@ impl Scrubber {
     }
 
     pub fn stop(&self) {
-        *self.stop.stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.stop.stopped.lock() = true;
         self.stop.wake.notify_all();
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread {
             // It holds nothing that a panic could break.
             let _ = thread.join();

@@ -1,9 +1,10 @@
 //! A cache of recently used indexes, limited in bytes.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::PartitionId;
+use parking_lot::Mutex;
 
 use super::index::IndexEntry;
 
@@ -34,12 +35,8 @@ impl IndexCache {
         Self { state: Mutex::default(), bytes_max }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn get(&self, file: u64, partition: PartitionId) -> Option<Arc<[IndexEntry]>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.uses += 1;
         let now = state.uses;
         let (points, used) = state.points.get_mut(&(file, partition))?;
@@ -62,7 +59,7 @@ impl IndexCache {
         if bytes > self.bytes_max {
             return points;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.uses += 1;
         let now = state.uses;
         state.bytes += bytes;
@@ -113,10 +110,10 @@ mod tests {
             assert!(cache.get(file, partition).is_some(), "{file}");
         }
         cache.put(3, partition, points(9));
-        assert_eq!(cache.state().bytes, 3 * ten - 24);
+        assert_eq!(cache.state.lock().bytes, 3 * ten - 24);
         assert_eq!(cache.put(4, partition, points(1000)).len(), 1000);
         assert!(cache.get(4, partition).is_none(), "larger than all the cache");
-        let state = cache.state();
+        let state = cache.state.lock();
         assert_eq!((state.points.len(), state.order.len()), (3, 3));
     }
 }

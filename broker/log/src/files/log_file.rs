@@ -1,7 +1,9 @@
 //! A file of the log, for everybody but its writer. Readers hold it by an `Arc`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use super::index::Seal;
 use super::index_file;
@@ -63,10 +65,6 @@ impl LogFile {
         self.obsolete.get().is_some()
     }
 
-    fn handle(&self) -> MutexGuard<'_, Option<Arc<dyn StorageFile>>> {
-        self.handle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The open file, and whether this call opened it.
     pub(crate) fn open(
         &self,
@@ -74,7 +72,7 @@ impl LogFile {
         now: u64,
     ) -> Result<(Arc<dyn StorageFile>, bool), Error> {
         self.used.store(now, Relaxed);
-        let mut handle = self.handle();
+        let mut handle = self.handle.lock();
         if let Some(file) = &*handle {
             return Ok((Arc::clone(file), false));
         }
@@ -85,7 +83,7 @@ impl LogFile {
 
     /// Closes the file after its current readers.
     pub(crate) fn close(&self) {
-        let handle = self.handle().take();
+        let handle = self.handle.lock().take();
         drop(handle);
     }
 

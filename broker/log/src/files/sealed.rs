@@ -2,9 +2,10 @@
 //! needs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use logmill_model::Csn;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::index::Summary;
 use super::log_file::LogFile;
@@ -56,7 +57,7 @@ impl FileSnapshot {
 
 impl SealedFiles {
     fn lock(&self) -> MutexGuard<'_, All> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds a file whose batches are visible.

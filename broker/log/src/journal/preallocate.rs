@@ -18,12 +18,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logmill_model::DiskLevel;
+use parking_lot::{Condvar, Mutex};
 
 use super::spare;
 use crate::error::IoContext as _;
@@ -145,17 +146,13 @@ impl fmt::Debug for FilePool {
 const LEVELS: [DiskLevel; 3] = [DiskLevel::Normal, DiskLevel::Full, DiskLevel::Critical];
 
 impl FilePool {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn level(&self) -> DiskLevel {
         LEVELS[usize::from(self.level.load(Ordering::Acquire))]
     }
 
     /// Calls `on_space` with the current level and with each new one.
     pub(crate) fn watch(&self, on_space: OnDiskLevel) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         on_space(state.level());
         state.on_space = Some(on_space);
     }
@@ -190,9 +187,9 @@ impl FilePool {
     /// Waits until it is known whether there is space for another file, so that the last one is
     /// never in use before the level reports it.
     pub(crate) fn take(&self) -> Result<Option<PreallocatedFile>, Error> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while state.ready.len() < READY_FILES && state.shortage.is_none() && !state.ended {
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
         if let Some(file) = state.ready.pop_front() {
             self.notify(&state);
@@ -210,7 +207,7 @@ impl FilePool {
 
     /// Returns a file that could not be renamed, since the disk has no space even for a name.
     pub(crate) fn put_back(&self, file: PreallocatedFile) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.ready.push_front(file);
         state.shortage = Some(Shortage::Full);
         state.pausing = true;
@@ -219,17 +216,16 @@ impl FilePool {
 
     /// Waits until there may be space; returns `false` when the journal is being closed.
     pub(crate) fn wait_for_space(&self) -> bool {
-        let state = self.state();
+        let mut state = self.state.lock();
         if state.closing {
             return false;
         }
-        let waited = self.changed.wait_timeout(state, RETRY_WAIT);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_for(&mut state, RETRY_WAIT);
         !state.closing
     }
 
     pub(crate) fn close(&self) {
-        self.state().closing = true;
+        self.state.lock().closing = true;
         self.changed.notify_all();
     }
 
@@ -244,16 +240,14 @@ impl FilePool {
 
     /// Waits until a file is needed; returns `false` when the thread must end.
     fn wait_for_demand(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if state.stopped {
                 return false;
             }
             let enough = state.ready.len() >= READY_FILES;
             if state.pausing {
-                let waited = self.changed.wait_timeout(state, RETRY_WAIT);
-                let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-                state = guard;
+                let timeout = self.changed.wait_for(&mut state, RETRY_WAIT);
                 state.pausing = !timeout.timed_out();
             } else if !enough {
                 return true;
@@ -261,7 +255,7 @@ impl FilePool {
                 // A file was returned; the next attempt shows whether it can be renamed now.
                 self.notify(&state);
             } else {
-                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut state);
             }
         }
     }
@@ -281,7 +275,7 @@ impl FilePool {
     }
 
     fn put(&self, created: Result<PreallocatedFile, Shortage>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match created {
             Ok(file) => {
                 state.ready.push_back(file);
@@ -301,7 +295,7 @@ impl FilePool {
     /// Removes the files that are ready, so that a stopped broker only keeps its journal and the
     /// spare files.
     fn remove_ready(&self) {
-        for file in self.state().ready.drain(..) {
+        for file in self.state.lock().ready.drain(..) {
             // If this fails, the next start removes it.
             let _ = self.storage.remove(&file.path);
         }
@@ -344,7 +338,7 @@ impl Preallocator {
     }
 
     fn stop(&mut self) {
-        self.pool.state().stopped = true;
+        self.pool.state.lock().stopped = true;
         self.pool.changed.notify_all();
         if let Some(thread) = self.thread.take() {
             // `take` reports a panic.
@@ -364,7 +358,7 @@ struct Ended(Arc<FilePool>);
 
 impl Drop for Ended {
     fn drop(&mut self) {
-        self.0.state().ended = true;
+        self.0.state.lock().ended = true;
         self.0.changed.notify_all();
     }
 }

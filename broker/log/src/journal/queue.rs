@@ -3,10 +3,10 @@
 //! Callers take permits for their bytes before they append: this limits the queue, which never
 //! blocks them.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use logmill_model::{Csn, Timestamp};
+use parking_lot::{Condvar, Mutex};
 
 use crate::format::Table;
 use crate::{Completion, Durability, StoredBatch};
@@ -84,13 +84,9 @@ impl Queue {
         Self { state: Mutex::new(state), wake: Condvar::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues an entry; returns it when the writer has stopped.
     pub(crate) fn push(&self, entry: Pending) -> Result<(), Pending> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.phase != Phase::Open {
             return Err(entry);
         }
@@ -109,7 +105,7 @@ impl Queue {
         taken: &mut impl Extend<Pending>,
         idle_after: Option<Duration>,
     ) -> Work {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if state.phase == Phase::Abandoned {
                 return Work::Abandon;
@@ -124,17 +120,10 @@ impl Queue {
             state.waiting = true;
             let timed_out = match idle_after {
                 None => {
-                    state = self.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
+                    self.wake.wait(&mut state);
                     false
                 }
-                Some(duration) => {
-                    let (guard, timeout) = self
-                        .wake
-                        .wait_timeout(state, duration)
-                        .unwrap_or_else(PoisonError::into_inner);
-                    state = guard;
-                    timeout.timed_out()
-                }
+                Some(duration) => self.wake.wait_for(&mut state, duration).timed_out(),
             };
             state.waiting = false;
             if timed_out && state.entries.is_empty() && state.phase == Phase::Open {
@@ -154,7 +143,7 @@ impl Queue {
     }
 
     fn end(&self, phase: Phase) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.phase == Phase::Open {
             state.phase = phase;
         }
@@ -165,7 +154,7 @@ impl Queue {
     /// The writer has stopped: queued entries are unknown. Returns whether the journal was being
     /// closed in order.
     pub(crate) fn stop(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let closing = state.phase == Phase::Closing;
         state.phase = Phase::Stopped;
         let entries = std::mem::take(&mut state.entries);

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::io::IoSlice;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{OBJECT_BYTES_MAX, OBJECT_DIRS, Objects};
 use crate::error::IoContext as _;
@@ -35,7 +36,7 @@ impl ObjectFiles {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        let mut dirs = self.dirs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dirs = self.dirs.lock();
         let dir = name.split_once('/').map_or("", |(dir, _)| dir);
         if !dirs.contains(dir) {
             self.storage.create_dir(dir).context("create", dir)?;

@@ -1,9 +1,10 @@
 //! [`Objects`] in memory, for tests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Objects;
 use crate::LogFuture;
@@ -15,7 +16,7 @@ pub struct MemoryObjects(Arc<Mutex<BTreeMap<String, Bytes>>>);
 
 impl MemoryObjects {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

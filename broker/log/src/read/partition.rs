@@ -8,9 +8,10 @@ mod lookup;
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use logmill_model::{Envelope, Offset};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::span::{ActiveSpan, FileRange, Span, points_from};
 use crate::StoredBatch;
@@ -57,11 +58,11 @@ pub(crate) struct Partition {
 
 impl Partition {
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     pub(crate) fn start(&self) -> Offset {

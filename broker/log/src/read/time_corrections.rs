@@ -7,9 +7,8 @@
 //! **An entry whose time goes back begins a file**, and no segment spans it. So times only rise
 //! within a file, and can be corrected together.
 
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
-
 use logmill_model::{Csn, Envelope, Timestamp};
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::StoredBatch;
 use crate::files::LogFile;
@@ -26,12 +25,12 @@ fn corrected(corrections: &[(Csn, Timestamp)], csn: Csn, written: Timestamp) -> 
 
 impl TimeCorrections {
     fn read(&self) -> RwLockReadGuard<'_, Vec<(Csn, Timestamp)>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// From this entry on, earlier ones with a later time count as written at `time`.
     pub fn add(&self, csn: Csn, time: Timestamp) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).push((csn, time));
+        self.0.write().push((csn, time));
     }
 
     /// The time at which entry `csn` counts as written.

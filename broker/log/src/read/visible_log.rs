@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock};
 
 use logmill_model::{Csn, Offset, PartitionId};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::partition::{CorruptRange, Partition};
 use super::span::Span;
@@ -53,7 +54,7 @@ impl VisibleLog {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Partitions> {
-        self.partitions.read().unwrap_or_else(PoisonError::into_inner)
+        self.partitions.read()
     }
 
     pub(crate) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
@@ -64,7 +65,7 @@ impl VisibleLog {
         if let Some(partition) = self.partition(id) {
             return partition;
         }
-        let mut partitions = self.partitions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut partitions = self.partitions.write();
         Arc::clone(partitions.entry(id).or_default())
     }
 
@@ -101,15 +102,11 @@ impl VisibleLog {
 
     /// Whether corruption may have contained all batches of unknown partitions.
     pub(crate) fn is_hiding(&self) -> bool {
-        !self.hiding().is_empty()
+        !self.hiding.lock().is_empty()
     }
 
     pub(crate) fn set_hiding(&self, corruptions: Vec<Corruption>) {
-        *self.hiding() = corruptions;
-    }
-
-    fn hiding(&self) -> MutexGuard<'_, Vec<Corruption>> {
-        self.hiding.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.hiding.lock() = corruptions;
     }
 
     /// A partition exists since this commit. If the log has no batch of it, later losses may have
@@ -121,7 +118,7 @@ impl VisibleLog {
         }
         let is_older =
             |corruption: &&Corruption| corruption.csns.is_some_and(|lost| lost.last < since);
-        for corruption in self.hiding().iter().filter(|corruption| !is_older(corruption)) {
+        for corruption in self.hiding.lock().iter().filter(|corruption| !is_older(corruption)) {
             let partition = self.partition_or_new(id);
             if partition.has_lost_in(corruption) {
                 continue;
@@ -146,7 +143,7 @@ impl VisibleLog {
             let same = known.iter().find(|it| it.is_at(&corruption.path, corruption.position));
             same.is_none_or(|corruption| !self.is_accepted(corruption))
         };
-        self.hiding().retain(is_open);
+        self.hiding.lock().retain(is_open);
     }
 
     /// Whether everything that a corruption has cost was accepted.
@@ -182,7 +179,7 @@ impl VisibleLog {
     }
 
     pub(crate) fn forget(&self, id: PartitionId) {
-        let partition = self.partitions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let partition = self.partitions.write().remove(&id);
         if let Some(partition) = partition {
             partition.clear();
         }
@@ -192,11 +189,11 @@ impl VisibleLog {
 
     /// Updates the counts.
     pub(crate) fn count(&self, update: impl FnOnce(&mut Stats)) {
-        update(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut self.stats.lock());
     }
 
     pub(crate) fn stats(&self) -> Stats {
-        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stats.lock()
     }
 
     pub(crate) fn count_change(&self) {

@@ -15,10 +15,11 @@ mod random;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::{Storage, StorageFile, StorageLock, SyncSite};
 use disk::Disk;
+use parking_lot::{Condvar, Mutex};
 
 /// Clones are the same directory.
 #[derive(Debug, Clone, Default)]
@@ -34,17 +35,13 @@ struct Shared {
 }
 
 impl Shared {
-    fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits while syncs are held.
     fn pass_sync(&self) {
-        let mut disk = self.disk();
+        let mut disk = self.disk.lock();
         disk.waiting_syncs += 1;
         self.syncs.notify_all();
         while disk.hold_syncs {
-            disk = self.syncs.wait(disk).unwrap_or_else(PoisonError::into_inner);
+            self.syncs.wait(&mut disk);
         }
         disk.waiting_syncs -= 1;
     }
@@ -61,13 +58,13 @@ impl FaultyStorage {
     /// Open files are dead, the lock is free, and planned faults are canceled, but syncs that were
     /// switched off stay off.
     pub fn power_cut(&self, seed: u64) {
-        self.shared.disk().power_cut(seed);
+        self.shared.disk.lock().power_cut(seed);
         self.release_syncs();
     }
 
     /// Restarts the process; the page cache stays. Otherwise like [`power_cut`](Self::power_cut).
     pub fn restart(&self) {
-        self.shared.disk().restart();
+        self.shared.disk.lock().restart();
         self.release_syncs();
     }
 
@@ -75,113 +72,113 @@ impl FaultyStorage {
     /// by the seed, other changes don't. Everything fails until [`power_cut`](Self::power_cut) or
     /// [`restart`](Self::restart).
     pub fn stop_at_operation(&self, n: u64, seed: u64) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.stop_at = Some((disk.operations + n, seed));
     }
 
     /// Whether the machine has stopped.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         disk.check_power(disk.generation).is_err()
     }
 
     /// Stops the machine at the `n`th sync from now (1 is the next one), until
     /// [`power_cut`](Self::power_cut) or [`restart`](Self::restart).
     pub fn stop_at_sync(&self, n: u64) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.stop_at_sync = Some(disk.syncs() + n);
     }
 
     /// Fails the `n`th sync from now (1 is the next one) with `EIO`. Later ones return success
     /// without effect.
     pub fn fail_sync(&self, n: u64) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.fail_sync = Some(disk.syncs() + n);
     }
 
     /// Syncs at this place succeed without effect.
     pub fn switch_off(&self, site: SyncSite) {
-        self.shared.disk().switched_off.insert(site);
+        self.shared.disk.lock().switched_off.insert(site);
     }
 
     /// Syncs of files succeed without effect.
     pub fn switch_off_data_syncs(&self) {
-        self.shared.disk().data_syncs_off = true;
+        self.shared.disk.lock().data_syncs_off = true;
     }
 
     /// Syncs of directories succeed without effect.
     pub fn switch_off_dir_syncs(&self) {
-        self.shared.disk().dir_syncs_off = true;
+        self.shared.disk.lock().dir_syncs_off = true;
     }
 
     /// Holds syncs from now on, until [`release_syncs`](Self::release_syncs).
     pub fn hold_syncs(&self) {
-        self.shared.disk().hold_syncs = true;
+        self.shared.disk.lock().hold_syncs = true;
     }
 
     pub fn release_syncs(&self) {
-        self.shared.disk().hold_syncs = false;
+        self.shared.disk.lock().hold_syncs = false;
         self.shared.syncs.notify_all();
     }
 
     /// Waits until a sync is held.
     pub fn wait_for_held_sync(&self) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         while disk.waiting_syncs == 0 || !disk.hold_syncs {
-            disk = self.shared.syncs.wait(disk).unwrap_or_else(PoisonError::into_inner);
+            self.shared.syncs.wait(&mut disk);
         }
     }
 
     /// Limits the size of all files together; more fails with `ENOSPC`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.shared.disk().capacity = bytes;
+        self.shared.disk.lock().capacity = bytes;
     }
 
     /// Refuses new names with `ENOSPC`, as a full directory does.
     pub fn refuse_renames(&self, refuse: bool) {
-        self.shared.disk().renames_refused = refuse;
+        self.shared.disk.lock().renames_refused = refuse;
     }
 
     /// How many changes were made, including syncs.
     #[must_use]
     pub fn operations(&self) -> u64 {
-        self.shared.disk().operations
+        self.shared.disk.lock().operations
     }
 
     /// How many syncs of files and directories were requested.
     #[must_use]
     pub fn syncs(&self) -> u64 {
-        self.shared.disk().syncs()
+        self.shared.disk.lock().syncs()
     }
 
     /// How many syncs were requested at each place.
     #[must_use]
     pub fn syncs_by_site(&self) -> BTreeMap<SyncSite, u64> {
-        self.shared.disk().syncs.clone()
+        self.shared.disk.lock().syncs.clone()
     }
 
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
-        self.shared.disk().names.keys().cloned().collect()
+        self.shared.disk.lock().names.keys().cloned().collect()
     }
 
     /// What a file holds in the page cache; `None` when it is missing.
     #[must_use]
     pub fn contents(&self, path: &str) -> Option<Vec<u8>> {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         let inode = disk.names.get(path)?;
         Some(disk.files[inode].read_all())
     }
 
     /// Replaces the content of a file durably, creating it and its directory if necessary.
     pub fn set_contents(&self, path: &str, bytes: &[u8]) {
-        self.shared.disk().set_contents(path, bytes);
+        self.shared.disk.lock().set_contents(path, bytes);
     }
 
     /// Removes a file durably.
     pub fn erase(&self, path: &str) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.names.remove(path);
         disk.durable_names.remove(path);
     }
@@ -193,7 +190,7 @@ impl Storage for FaultyStorage {
     }
 
     fn available(&self) -> io::Result<u64> {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         disk.check_power(disk.generation)?;
         Ok(disk.available())
     }
@@ -206,7 +203,7 @@ impl Storage for FaultyStorage {
     }
 
     fn lock(&self) -> io::Result<Box<dyn StorageLock>> {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.check_power(disk.generation)?;
         if disk.locked {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -217,36 +214,36 @@ impl Storage for FaultyStorage {
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
-        self.shared.disk().create_dir(dir)
+        self.shared.disk.lock().create_dir(dir)
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        self.shared.disk().list(dir)
+        self.shared.disk.lock().list(dir)
     }
 
     fn create(&self, path: &str) -> io::Result<Arc<dyn StorageFile>> {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         let inode = disk.create(path)?;
         Ok(self.file(&disk, inode))
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn StorageFile>> {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         let inode = disk.find(path)?;
         Ok(self.file(&disk, inode))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.shared.disk().rename(from, to)
+        self.shared.disk.lock().rename(from, to)
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        self.shared.disk().remove(path)
+        self.shared.disk.lock().remove(path)
     }
 
     fn sync_dir(&self, dir: &str, site: SyncSite) -> io::Result<()> {
         self.shared.pass_sync();
-        self.shared.disk().sync_dir(dir, site)
+        self.shared.disk.lock().sync_dir(dir, site)
     }
 }
 
@@ -268,7 +265,7 @@ impl StorageLock for FaultyLock {}
 
 impl Drop for FaultyLock {
     fn drop(&mut self) {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         if disk.generation == self.generation {
             disk.locked = false;
         }
@@ -285,13 +282,13 @@ struct FaultyFile {
 
 impl StorageFile for FaultyFile {
     fn bytes(&self) -> io::Result<u64> {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         Ok(disk.files[&self.inode].bytes())
     }
 
     fn read_at(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
-        let disk = self.shared.disk();
+        let disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         Ok(disk.files[&self.inode].read(position, length))
     }
@@ -299,26 +296,26 @@ impl StorageFile for FaultyFile {
     fn write_at(&self, parts: &[io::IoSlice<'_>], position: u64) -> io::Result<()> {
         let mut bytes = Vec::new();
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         disk.write(self.inode, &bytes, position)
     }
 
     fn preallocate(&self, end: u64) -> io::Result<()> {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         disk.preallocate(self.inode, end)
     }
 
     fn truncate(&self, bytes: u64) -> io::Result<()> {
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         disk.truncate(self.inode, bytes)
     }
 
     fn sync(&self, site: SyncSite) -> io::Result<()> {
         self.shared.pass_sync();
-        let mut disk = self.shared.disk();
+        let mut disk = self.shared.disk.lock();
         disk.check_power(self.generation)?;
         disk.sync(self.inode, site)
     }

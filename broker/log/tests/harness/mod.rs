@@ -11,8 +11,8 @@ pub(crate) mod rot;
 pub(crate) mod survivors;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use logmill_log::faulty::FaultyStorage;
@@ -22,6 +22,7 @@ use logmill_log::{
     Recovered, Repairs, Settings, StoredBatch, open_expecting,
 };
 use logmill_model::{Csn, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId};
+use parking_lot::Mutex;
 
 const PARTITIONS: u32 = 5;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -202,7 +203,7 @@ impl Running {
         let (report, log, seen) = (self.report.clone(), self.log.clone(), Arc::clone(&self.seen));
         let done = Box::new(move |durability| {
             if durability == Durability::Durable {
-                let mut seen = seen.lock().unwrap();
+                let mut seen = seen.lock();
                 for partition in touched {
                     seen.insert(partition, log.end_offset(partition));
                 }
@@ -245,7 +246,7 @@ impl Running {
     }
 
     pub(crate) fn seen(&self) -> Ends {
-        self.seen.lock().unwrap().clone()
+        self.seen.lock().clone()
     }
 
     /// Stops like a crash.

@@ -3,14 +3,15 @@
 //! A task leases the messages of the dead-letter queue like any client. It redrives each, which happens once however often it
 //! is tried, and deletes it here. The tasks are in memory: one that the broker's end has stopped is started again.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use logmill_model::{
     Answer, DeadLetter, DeadLettersMarked, DeploymentName, Idempotency, QueuePoll, Right, Timestamp,
 };
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::api::Client;
@@ -139,7 +140,7 @@ pub(crate) async fn start(
     let task_handle = task.handle.clone();
     tokio::spawn(async move {
         let end = task.run(&handle, target).await.map_err(|error| error.text);
-        *task.end.lock().unwrap_or_else(PoisonError::into_inner) = Some(end);
+        *task.end.lock() = Some(end);
     });
     Ok(Started { task_handle })
 }
@@ -147,13 +148,13 @@ pub(crate) async fn start(
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (_, queue) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
-    let tasks = moves.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let tasks = moves.0.lock();
     let tasks = tasks.iter().rev().filter(|it| it.source == queue.name).take(max);
     Ok(Tasks { results: tasks.map(|it| it.show()).collect() })
 }
 
 pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result<Canceled, Error> {
-    let tasks = moves.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let tasks = moves.0.lock();
     let running = tasks.iter().find(|it| it.handle == request.task_handle && it.end().is_none());
     let Some(task) = running else {
         let text = "no such task is running; ListMessageMoveTasks lists them";
@@ -178,7 +179,7 @@ fn source(client: &Client, arn: &str) -> Result<(Handle, Queue), Error> {
 impl Moves {
     /// Adds a task, unless one runs for the same queue.
     fn add(&self, task: Arc<Task>) -> Result<(), Error> {
-        let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.0.lock();
         if tasks.iter().any(|it| it.source == task.source && it.end().is_none()) {
             let text =
                 format!("a task already moves the messages of {}; cancel it, or wait", task.source);
@@ -197,7 +198,7 @@ impl Moves {
 
 impl Task {
     fn end(&self) -> Option<Result<(), String>> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.end.lock().clone()
     }
 
     fn show(&self) -> Shown {

@@ -1,10 +1,11 @@
 //! State and claims of a consumer reach the backend of its call, within limits.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{FailureReason, Offset, RecordSource, RetryRequest, Verdict, World};
 use logmill_wasm::{Called, Claim, StateBackend, StateLimitExceeded};
+use parking_lot::Mutex;
 
 use crate::compiled;
 use crate::support::{Guest, component, consumer, importing_text, limits, start};
@@ -84,7 +85,7 @@ fn a_consumer_uses_the_state_of_its_call() {
     ));
     let fake = Arc::new(Mutex::new(Fake { value: Some("from before"), ..Fake::new() }));
     assert_eq!(guest.call(Some(fake.clone())), Ok(dropped("from before")));
-    assert_eq!(fake.lock().unwrap().requests, ["set key value", "delete ey", "get key"]);
+    assert_eq!(fake.lock().requests, ["set key value", "delete ey", "get key"]);
     // The backend is released after the call.
     assert_eq!(Arc::strong_count(&fake), 1);
 }
@@ -117,9 +118,9 @@ fn a_claim_returns_the_owner_of_the_key() {
     let fake = Arc::new(Mutex::new(Fake::new()));
     assert_eq!(guest.call(Some(fake.clone())), Ok(Called::Verdict(Verdict::Done(vec![]))));
     let source = RecordSource { topic: "payments".to_owned(), partition: 4, offset: Offset(5) };
-    fake.lock().unwrap().claim = Claim::Seen(source);
+    fake.lock().claim = Claim::Seen(source);
     assert_eq!(guest.call(Some(fake.clone())), Ok(dropped("payments")));
-    assert_eq!(fake.lock().unwrap().requests, ["claim key", "claim key"]);
+    assert_eq!(fake.lock().requests, ["claim key", "claim key"]);
 }
 
 #[test]
@@ -168,7 +169,7 @@ fn keys_and_values_have_limits() {
         let mut guest = guest(&format!("{grow} {call} (i32.const 0)"));
         let failure = guest.call(Some(fake.clone())).unwrap_err();
         assert_eq!(failure.reason, reason, "{failure}");
-        assert_eq!(fake.lock().unwrap().requests, Vec::<String>::new());
+        assert_eq!(fake.lock().requests, Vec::<String>::new());
     }
     // The maximum is accepted.
     let fake = Arc::new(Mutex::new(Fake::new()));
@@ -177,7 +178,7 @@ fn keys_and_values_have_limits() {
          (call $claim (i32.const 600) (i32.const 1024) (i32.const 96)) (i32.const 0)"
     ));
     assert_eq!(guest.call(Some(fake.clone())), Ok(Called::Verdict(Verdict::Done(vec![]))));
-    assert_eq!(fake.lock().unwrap().requests.len(), 2);
+    assert_eq!(fake.lock().requests.len(), 2);
 }
 
 #[test]
@@ -188,7 +189,7 @@ fn an_empty_key_cannot_be_claimed() {
         let failure = guest(body).call(memory.map(|it| it as _)).unwrap_err();
         assert_eq!(failure.reason, FailureReason::MissingKey, "{failure}");
         assert!(failure.detail.contains("claims an empty key"), "{failure}");
-        assert!(requests.is_none_or(|fake| fake.lock().unwrap().requests.is_empty()));
+        assert!(requests.is_none_or(|fake| fake.lock().requests.is_empty()));
     }
 }
 

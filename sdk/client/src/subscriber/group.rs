@@ -8,13 +8,14 @@ mod reading;
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{
     GroupAssignment, GroupName, GroupPoll, Offset, StartPosition, TopicName, TopicPartition,
 };
 use logmill_wire::ErrorCode;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SetOnce, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -65,14 +66,10 @@ struct Track {
 }
 
 impl Progress {
-    fn tracks(&self) -> MutexGuard<'_, Tracks> {
-        self.tracks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that the application begins with a record or a batch that ends at `after`. Returns false if the
     /// partition has moved, so that it must not.
     pub(super) fn begin(&self, partition: u32, after: Offset, from: &Arc<ReturnedCredit>) -> bool {
-        let mut tracks = self.tracks();
+        let mut tracks = self.tracks.lock();
         let reader = tracks.by_partition.get(&partition).and_then(|it| it.reader.as_ref());
         let is_valid = reader.is_some_and(|reader| Arc::ptr_eq(reader, from));
         if is_valid {
@@ -83,7 +80,7 @@ impl Progress {
 
     /// Notes that the application has finished what it was processing.
     pub(super) fn finish(&self) {
-        let mut tracks = self.tracks();
+        let mut tracks = self.tracks.lock();
         if let Some((partition, after)) = tracks.current.take()
             && let Some(track) = tracks.by_partition.get_mut(&partition)
         {
@@ -106,7 +103,7 @@ impl Progress {
     /// Expects a reader of a partition.
     fn expect(&self, partition: u32) {
         let track = Track { reader: None, next: Offset::ZERO, committed: Some(Offset::ZERO) };
-        self.tracks().by_partition.insert(partition, track);
+        self.tracks.lock().by_partition.insert(partition, track);
     }
 
     /// Accepts the batches of a reader that begins at `next`. Without a committed offset, that is committed first.
@@ -117,7 +114,7 @@ impl Progress {
         reader: &Arc<ReturnedCredit>,
         is_committed: bool,
     ) {
-        let mut tracks = self.tracks();
+        let mut tracks = self.tracks.lock();
         let known =
             tracks.by_partition.get(&partition).filter(|it| it.committed != Some(Offset::ZERO));
         let (next, committed) = match known {
@@ -130,24 +127,25 @@ impl Progress {
 
     /// Accepts no more batches of partitions that move.
     fn stop(&self, partitions: &[u32]) {
-        let mut tracks = self.tracks();
+        let mut tracks = self.tracks.lock();
         let moved = |(it, _): &(&u32, &mut Track)| partitions.contains(it);
         tracks.by_partition.iter_mut().filter(moved).for_each(|(_, it)| it.reader = None);
     }
 
     fn forget(&self, partitions: &[u32]) {
-        self.tracks().by_partition.retain(|it, _| !partitions.contains(it));
+        self.tracks.lock().by_partition.retain(|it, _| !partitions.contains(it));
     }
 
     fn partitions(&self) -> Vec<u32> {
-        self.tracks().by_partition.keys().copied().collect()
+        self.tracks.lock().by_partition.keys().copied().collect()
     }
 
     /// Waits until the application processes nothing in these partitions.
     async fn wait_until_finished(&self, partitions: &[u32]) {
         loop {
             let changed = self.changed.notified();
-            let is_busy = self.tracks().current.is_some_and(|(it, _)| partitions.contains(&it));
+            let is_busy =
+                self.tracks.lock().current.is_some_and(|(it, _)| partitions.contains(&it));
             if !is_busy {
                 return;
             }
@@ -162,7 +160,7 @@ impl Progress {
             (it.committed != Some(it.next)).then_some((*partition, it.next))
         };
         let offsets: Vec<(u32, Offset)> =
-            self.tracks().by_partition.iter().filter_map(uncommitted).collect();
+            self.tracks.lock().by_partition.iter().filter_map(uncommitted).collect();
         if offsets.is_empty() {
             return Ok(());
         }
@@ -174,7 +172,7 @@ impl Progress {
             member.client.admin().commit_group(member.group, id, named).await
         });
         committing.await.unwrap_or_else(|error| Err(Error::Options(error.to_string())))?;
-        let mut tracks = self.tracks();
+        let mut tracks = self.tracks.lock();
         for (partition, next) in offsets {
             tracks.by_partition.entry(partition).and_modify(|it| it.committed = Some(next));
         }
@@ -255,7 +253,7 @@ impl GroupReader {
                 Err(_) => {
                     // Others have these partitions by now.
                     readers.clear();
-                    self.progress.tracks().by_partition.clear();
+                    self.progress.tracks.lock().by_partition.clear();
                     continue;
                 }
             };

@@ -4,7 +4,7 @@ mod consumer;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
@@ -15,6 +15,7 @@ use logmill_model::{
     Timestamp, TopicName, TopicPolicy, Verdict, World,
 };
 use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime, Seed};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::latency::Tail;
@@ -117,7 +118,7 @@ impl Args {
         let native: Arc<Mutex<Option<Task>>> = Arc::default();
         let current = Arc::clone(&native);
         let hooks = session.hooks.clone().consume_with(move |message| {
-            let task = *current.lock().unwrap_or_else(PoisonError::into_inner);
+            let task = *current.lock();
             task.and_then(|task| consumer::handle(task, message))
         });
         let target = Target::start_new(&hooks, self.data.clone()).await?;
@@ -185,7 +186,7 @@ async fn measure(
                     continue;
                 }
                 let is_native = handler == Handler::Native;
-                *native.lock().unwrap_or_else(PoisonError::into_inner) = is_native.then_some(task);
+                *native.lock() = is_native.then_some(task);
                 let name = format!("bench-{size}-{}-{is_native}", task.as_str());
                 let elapsed = consume(engine, component, (&payload, plan), task, &name).await?;
                 let records_per_s = plan.records as f64 / elapsed.as_secs_f64();

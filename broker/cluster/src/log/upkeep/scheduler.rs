@@ -1,9 +1,10 @@
 //! Which slices the database removes or rewrites. The rest is as SlateDB does it by default.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use slatedb::compactor::{
     CompactionRequest, CompactionScheduler, CompactionSchedulerSupplier, CompactionSpec,
     CompactorStateView, SizeTieredCompactionSchedulerSupplier, SourceId,
@@ -86,7 +87,7 @@ impl Slices {
             return drain(segment);
         }
         let runs: u64 = segment.compacted().iter().map(|run| run.estimate_size()).sum();
-        let mut rewritten = self.rewritten.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rewritten = self.rewritten.lock();
         let last = rewritten.entry(slice).or_default();
         if std::mem::take(&mut last.is_running) {
             last.runs = runs;

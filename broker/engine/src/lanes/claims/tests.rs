@@ -12,7 +12,7 @@ const NOW: Timestamp = Timestamp(1_000_000);
 
 fn claims(room: usize) -> Arc<Claims> {
     let claims = Claims::with_room(DeploymentId(3), WINDOW_MS, room);
-    claims.known().durable = Table::new(WINDOW_MS, NOW, Offset(0));
+    claims.known.lock().durable = Table::new(WINDOW_MS, NOW, Offset(0));
     Arc::new(claims)
 }
 
@@ -61,7 +61,7 @@ fn keys_of_a_call_move_to_its_run_and_are_released_once() {
     assert_eq!(ask(&mut other, "k", 1, NOW), ClaimLookup::Held);
     assert_eq!(ask(&mut other, "of a call that failed", 1, NOW), ClaimLookup::First);
     drop((run, other));
-    assert_eq!(claims.known().held.len(), 0);
+    assert_eq!(claims.known.lock().held.len(), 0);
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn one_output(offset: u64, _: u32) -> Result<Verdict, Failure> {
 
 /// Waits until the module was called for records of a second run.
 async fn handled_ahead(module: &Arc<Scripted>) {
-    until(|| module.seen.lock().unwrap().len() > RUN_RECORDS).await;
+    until(|| module.seen.lock().len() > RUN_RECORDS).await;
 }
 
 fn values(bench: &Bench) -> Vec<String> {
@@ -91,9 +91,9 @@ async fn the_commits_of_a_lane_in_flight_are_limited() {
     let lane = tokio::spawn(bench.lane(&module).run());
     // One more run is handled than there are commits in flight.
     let most = (COMMITS_AHEAD_MAX + 1) * RUN_RECORDS;
-    until(|| module.seen.lock().unwrap().len() >= most).await;
+    until(|| module.seen.lock().len() >= most).await;
     yield_often().await;
-    assert_eq!(module.seen.lock().unwrap().len(), most);
+    assert_eq!(module.seen.lock().len(), most);
     storage.log.release();
     finish(&bench, lane, INPUTS).await;
     assert_eq!(values(&bench), expected(0));
@@ -124,7 +124,7 @@ async fn a_lane_that_is_stopped_finishes_its_commits_first() {
     bench.stop.send_replace(true);
     storage.log.release();
     soon(lane).await.unwrap();
-    let seen = module.seen.lock().unwrap().len() as u64;
+    let seen = module.seen.lock().len() as u64;
     assert_eq!(
         bench.services.views.cursor(LANE).unwrap().low_watermark(),
         Offset(seen),
@@ -142,7 +142,7 @@ async fn a_commit_that_is_refused_during_the_next_run_undoes_that_run() {
     let lane = bench.lane_of(claiming(move |_, message| {
         let offset = message.offset.unwrap().0;
         if offset >= RUN_RECORDS as u64
-            && let Some(gate) = gate.lock().unwrap().take()
+            && let Some(gate) = gate.lock().take()
         {
             entered.blocking_send(()).unwrap();
             gate.recv().unwrap();
@@ -168,7 +168,7 @@ async fn count_ahead(is_refused: bool) -> Vec<String> {
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let lane = bench.lane_of(claiming(move |state, _| {
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         let before = state.get("count").map_or(0, |it| it[0]);
         state.set("count", vec![before + 1].into()).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
@@ -199,8 +199,8 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let gate = Mutex::new(Some(gate));
     let lane = bench.lane_of(claiming(move |memory, message| {
         let offset = message.offset.unwrap().0;
-        if let Some(gate) = gate.lock().unwrap().take() {
-            memory.lock().unwrap().claim("key").unwrap();
+        if let Some(gate) = gate.lock().take() {
+            memory.lock().claim("key").unwrap();
             entered.blocking_send(()).unwrap();
             gate.recv().unwrap();
         }
@@ -251,7 +251,7 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
             let (after_ms, reason) = (Some(1_000_000), "later".into());
             return Ok(Called::Verdict(Verdict::Retry(RetryRequest { after_ms, reason })));
         }
-        memory.lock().unwrap().claim(&offset.to_string()).unwrap();
+        memory.lock().claim(&offset.to_string()).unwrap();
         done(offset)
     }));
     let lane = tokio::spawn(lane.run());

@@ -59,10 +59,10 @@ async fn a_stopped_lane_does_not_wait_for_a_worker() {
     until(|| busy.load(Ordering::Relaxed) == cores).await;
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let lane = tokio::spawn(bench.lane(&module).run());
-    until(|| bench.status.lock().unwrap().in_flight > 0).await;
+    until(|| bench.status.lock().in_flight > 0).await;
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
-    assert_eq!(module.seen.lock().unwrap().len(), 0);
+    assert_eq!(module.seen.lock().len(), 0);
     drop(others);
     bench.stop.send_replace(false);
     bench.run(&module, 1).await;

@@ -45,7 +45,7 @@ fn text(message: &Message) -> &str {
 }
 
 fn claim(memory: &SharedStateBackend, key: &str) -> Claim {
-    memory.lock().unwrap().claim(key).unwrap()
+    memory.lock().claim(key).unwrap()
 }
 
 fn told(text: &str) -> Called {
@@ -214,7 +214,7 @@ fn held() -> (Arc<dyn HandlerFactory>, Receiver<LaneId>, SyncSender<bool>) {
             Claim::Busy => Ok(Called::Busy),
             Claim::Seen(by) => Ok(told(&format!("seen {}@{}", by.topic, by.offset))),
             Claim::First if lane == OTHER => Ok(told("first")),
-            Claim::First if ends.lock().unwrap().recv().unwrap() => Ok(told("done")),
+            Claim::First if ends.lock().recv().unwrap() => Ok(told("done")),
             Claim::First => Ok(Called::Verdict(Verdict::DeadLetter("told to".to_owned()))),
         }
     });
@@ -352,12 +352,12 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     let module = claiming(|_, message| Ok(told(text(message))));
     let lane = tokio::spawn(bench.lane_of(module).run());
     soon(async {
-        while bench.status.lock().unwrap().waiting.is_none() {
+        while bench.status.lock().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    let waiting = bench.status.lock().unwrap().waiting.clone().unwrap();
+    let waiting = bench.status.lock().waiting.clone().unwrap();
     assert!(waiting.contains("claims are at their limit"), "{waiting}");
     assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
     hands.pass(WINDOW_MS);

@@ -28,7 +28,7 @@ async fn no_module_gets_an_expired_record_and_its_topic_decides_what_happens_to_
             .await;
         let module = module(|_, _| Ok(Verdict::Done(vec![])));
         bench.run(&module, 4).await;
-        let seen: Vec<_> = module.seen.lock().unwrap().iter().map(|it| it.offset).collect();
+        let seen: Vec<_> = module.seen.lock().iter().map(|it| it.offset).collect();
         assert_eq!(seen, [Some(Offset(1)), Some(Offset(3))]);
         let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
         let dead = bench.read(DEAD);

@@ -115,7 +115,7 @@ impl HandlerFactory for Model {
 impl Handler for Model {
     fn handle(&mut self, message: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
         let at = message.offset.expect("a consumer sees offsets").0;
-        self.calls.lock().unwrap().push((at as usize, message.attempt));
+        self.calls.lock().push((at as usize, message.attempt));
         let failed = |reason, instance_lost| {
             Err(Failure { reason, detail: "on purpose".into(), instance_lost })
         };
@@ -144,7 +144,7 @@ impl Model {
     /// Each attempt comes after the one before it, and after the last attempt at every record that it waits for.
     /// Calls undone by a crash are repeated, so only the first of each counts.
     fn check_calls(&self) {
-        let calls = self.calls.lock().unwrap();
+        let calls = self.calls.lock();
         let mut called = BTreeSet::new();
         for &(at, attempt) in calls.iter() {
             assert!(attempt == 1 || called.contains(&(at, attempt - 1)), "{at} attempt {attempt}");

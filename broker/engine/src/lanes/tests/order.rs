@@ -127,12 +127,12 @@ async fn a_lane_at_its_limit_of_parked_records_reports_it_and_waits() {
     let module = module(fails);
     let lane = tokio::spawn(bench.lane(&module).run());
     soon(async {
-        while bench.status.lock().unwrap().waiting.is_none() {
+        while bench.status.lock().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    let waiting = bench.status.lock().unwrap().waiting.clone().unwrap();
+    let waiting = bench.status.lock().waiting.clone().unwrap();
     assert!(waiting.contains("4 records") && waiting.contains("parked"), "{waiting}");
     assert_eq!(bench.services.views.cursor(LANE).unwrap().record.next, Offset(4));
     bench.stop.send_replace(true);

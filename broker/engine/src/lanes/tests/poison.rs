@@ -21,7 +21,7 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
 }
 
 fn seen(module: &Scripted) -> Vec<Offset> {
-    module.seen.lock().unwrap().iter().map(|it| it.offset.unwrap()).collect()
+    module.seen.lock().iter().map(|it| it.offset.unwrap()).collect()
 }
 
 async fn waits_as(bench: &Bench, why: &str) {

@@ -52,7 +52,7 @@ impl Bench {
     /// Redrives dead letters of the running lane.
     async fn ask(&self, candidates: &[RedriveCandidate]) -> Result<Vec<RedriveOutcome>, Error> {
         let (redrive, answered) = Redrive::new(candidates.to_vec());
-        let redrives = self.redrives.lock().unwrap().clone().unwrap();
+        let redrives = self.redrives.lock().clone().unwrap();
         redrives.send(redrive).await.unwrap();
         answered.await.unwrap()
     }
@@ -177,7 +177,7 @@ async fn the_module_sees_the_record_as_it_was_at_its_first_attempt() {
     let again = module(healthy);
     bench.add_keyed(1).await;
     bench.drain(&again, 10).await;
-    let seen = |module: &Scripted| module.seen.lock().unwrap().clone();
+    let seen = |module: &Scripted| module.seen.lock().clone();
     let is_third =
         |it: &Message| it.offset.unwrap().0.is_multiple_of(3) && it.offset.unwrap().0 < 9;
     let before: Vec<Message> = seen(&first).into_iter().filter(is_third).collect();
@@ -208,8 +208,7 @@ async fn a_second_dead_letter_keeps_the_history_of_the_first_and_counts_attempts
     assert!(died.contains(" trap of scripted v1 at in/0@0 after 3"), "{died}");
     assert_eq!(DeadLetter { history: Vec::new(), ..second }, first);
     assert_eq!(DeadLetter::original(&dead_letter), input(0));
-    let attempts =
-        module.seen.lock().unwrap().iter().filter(|it| it.offset == Some(Offset(0))).count();
+    let attempts = module.seen.lock().iter().filter(|it| it.offset == Some(Offset(0))).count();
     assert_eq!(attempts, MAX_ATTEMPTS as usize);
     assert_eq!(bench.open_dead_letters().len(), 1, "the new one");
     bench.close().await;
@@ -362,7 +361,7 @@ async fn a_redrive_repeats_no_call_of_a_running_lane() {
     soon(ends.wait_for(|end| *end == Offset(INPUTS + live))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
-    assert_eq!(module.seen.lock().unwrap().len() as u64, live + dead_letters.len() as u64);
+    assert_eq!(module.seen.lock().len() as u64, live + dead_letters.len() as u64);
     bench.close().await;
 }
 
@@ -412,7 +411,7 @@ async fn each_redriven_record_has_one_more_outcome_across_power_cuts() {
             } else {
                 let lane = tokio::spawn(bench.lane(&module).run());
                 let (redrive, answered) = Redrive::new(some.to_vec());
-                let redrives = bench.redrives.lock().unwrap().clone().unwrap();
+                let redrives = bench.redrives.lock().clone().unwrap();
                 let _ = redrives.send(redrive).await;
                 let _ = soon(answered).await;
                 bench.stop.send_replace(true);
@@ -452,7 +451,7 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     };
     let reject = module(|_, _| Ok(Verdict::DeadLetter("bad".into())));
     bench.run(&reject, 2).await;
-    assert_eq!(reject.seen.lock().unwrap().len(), 1, "the other one has come too far");
+    assert_eq!(reject.seen.lock().len(), 1, "the other one has come too far");
     assert_eq!(bench.counts(), Counts { dead_lettered: 1, dropped: 1, ..Counts::default() });
     assert_eq!(hops(DEAD), [HOPS_MAX + 1]);
     // It is rejected once more, and then done.

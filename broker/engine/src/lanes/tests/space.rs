@@ -30,7 +30,7 @@ impl Bench {
     }
 
     pub(super) fn waits(&self) -> Option<String> {
-        self.status.lock().unwrap().waiting.clone()
+        self.status.lock().waiting.clone()
     }
 }
 
@@ -152,7 +152,7 @@ impl Handler for Silent {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
         let (offset, memory) = (message.offset.unwrap().0, call.state.unwrap());
         if offset >= 10 {
-            memory.lock().unwrap().set(&offset.to_string(), "1".into()).unwrap();
+            memory.lock().set(&offset.to_string(), "1".into()).unwrap();
         }
         Ok(Called::Verdict(Verdict::Done(vec![])))
     }

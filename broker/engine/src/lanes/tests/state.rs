@@ -19,7 +19,7 @@ impl Handler for Counting {
         let offset = message.offset.expect("a consumer sees offsets").0;
         let (key, memory) = (key_of(offset), call.state.expect("a consumer has a memory"));
         let count = count(&memory, &key) + 1;
-        memory.lock().unwrap().set(&key, count.to_string().into()).unwrap();
+        memory.lock().set(&key, count.to_string().into()).unwrap();
         match (offset % 7, message.attempt) {
             (1, _) => Ok(Called::Verdict(Verdict::Drop("dull".into()))),
             (2, _) => Ok(Called::Verdict(Verdict::DeadLetter("bad".into()))),
@@ -35,7 +35,7 @@ impl Handler for Counting {
 }
 
 fn count(memory: &SharedStateBackend, key: &str) -> u64 {
-    let value = memory.lock().unwrap().get(key);
+    let value = memory.lock().get(key);
     value.map_or(0, |value| String::from_utf8(value.to_vec()).unwrap().parse().unwrap())
 }
 
@@ -127,12 +127,12 @@ pub(super) fn damage(storage: &FaultyStorage, bytes: &[u8]) {
 /// Waits until the lane is halted, and returns the reason.
 pub(super) async fn is_corrupt(bench: &Bench) -> String {
     soon(async {
-        while !bench.status.lock().unwrap().is_corrupt {
+        while !bench.status.lock().is_corrupt {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    bench.status.lock().unwrap().waiting.clone().unwrap()
+    bench.status.lock().waiting.clone().unwrap()
 }
 
 #[tokio::test]
