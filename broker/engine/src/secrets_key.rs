@@ -65,7 +65,7 @@ impl SecretsKey {
     #[must_use]
     pub fn new(bytes: &[u8; Self::BYTES]) -> Self {
         let hash = Sha256::new().chain_update(ID_DOMAIN).chain_update(bytes).finalize();
-        let id = hash[..ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(&hash[..ID_BYTES]);
         let key = UnboundKey::new(&CHACHA20_POLY1305, bytes).expect("the length is that of a key");
         Self { id, key: LessSafeKey::new(key) }
     }

@@ -76,12 +76,7 @@ impl SecretsKeyFile {
 
 fn parse(text: &str) -> Option<[u8; SecretsKey::BYTES]> {
     let mut key = [0; SecretsKey::BYTES];
-    if text.len() != 2 * key.len() || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    for (byte, digits) in key.iter_mut().zip(text.as_bytes().chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
-    }
+    hex::decode_to_slice(text, &mut key).ok()?;
     Some(key)
 }
 

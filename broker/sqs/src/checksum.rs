@@ -17,7 +17,7 @@ use crate::attributes::Attribute;
 
 /// The sum of a body.
 pub(crate) fn of_body(body: &[u8]) -> String {
-    hex(&Md5::digest(body))
+    hex::encode(Md5::digest(body))
 }
 
 /// The sum of attributes; None if there are none.
@@ -32,15 +32,10 @@ pub(crate) fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<
         sum.update([if attribute.is_binary() { 2 } else { 1 }]);
         add(&mut sum, &attribute.value);
     }
-    Some(hex(&sum.finalize()))
+    Some(hex::encode(sum.finalize()))
 }
 
 fn add(sum: &mut Md5, part: &[u8]) {
     sum.update(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
     sum.update(part);
-}
-
-/// Lower-case hexadecimal digits.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -18,7 +18,7 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::{self, Attribute, AttributeJson, MESSAGE_ID, TRACE, TRACE_ATTRIBUTE};
-use crate::checksum::{self, hex};
+use crate::checksum;
 use crate::settings::{Queue, arn};
 use crate::{Error, Kind};
 
@@ -117,7 +117,7 @@ impl NewMessage {
             group.ok_or_else(|| missing("a message to a FIFO queue needs a MessageGroupId"))?;
         let of_content = || {
             let sum = digest::digest(&digest::SHA256, self.message_body.as_bytes());
-            queue.attributes.is_true("ContentBasedDeduplication").then(|| hex(sum.as_ref()))
+            queue.attributes.is_true("ContentBasedDeduplication").then(|| hex::encode(sum.as_ref()))
         };
         let id = id.or_else(of_content).ok_or_else(|| {
             missing("a message to this queue needs a MessageDeduplicationId, or the queue the attribute ContentBasedDeduplication")
@@ -192,7 +192,7 @@ impl MessageIds {
 
 /// Formats the first 16 bytes as a UUID of version 8, which has no rules for its content.
 pub(crate) fn as_uuid(bytes: &[u8]) -> String {
-    let mut digits = hex(&bytes[..16]);
+    let mut digits = hex::encode(&bytes[..16]);
     digits.replace_range(12..13, "8");
     digits.replace_range(16..17, "8");
     let parts = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]];

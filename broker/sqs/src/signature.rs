@@ -12,7 +12,6 @@ use logmill_model::{Secret, Timestamp};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use ring::{digest, hmac};
 
-use crate::checksum::hex;
 use crate::{Error, Kind};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -84,7 +83,8 @@ impl Signature {
             region: region.to_owned(),
             scope: scope.to_owned(),
             headers: signed,
-            signature: from_hex(field("Signature")?).ok_or_else(|| bad("it is not hexadecimal"))?,
+            signature: hex::decode(field("Signature")?)
+                .map_err(|_| bad("it is not hexadecimal"))?,
             time: time.to_owned(),
         }))
     }
@@ -94,7 +94,7 @@ impl Signature {
     /// # Errors
     /// [`Kind::BadSignature`].
     pub fn check(&self, secret: &Secret, head: &Parts, body: &[u8]) -> Result<(), Error> {
-        let request = hex(sha256(self.canonical(head, body).as_bytes()).as_ref());
+        let request = hex::encode(sha256(self.canonical(head, body).as_bytes()).as_ref());
         let text = format!("{ALGORITHM}\n{}\n{}\n{request}", self.time, self.scope);
         let mut key = [b"AWS4", secret.expose()].concat();
         for part in self.scope.split('/') {
@@ -132,7 +132,7 @@ impl Signature {
             .iter()
             .map(|name| format!("{name}:{}\n", values(&head.headers, name)))
             .collect();
-        let body = hex(sha256(body).as_ref());
+        let body = hex::encode(sha256(body).as_ref());
         let (method, query, names) = (&head.method, query.join("&"), self.headers.join(";"));
         format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}")
     }
@@ -164,13 +164,6 @@ fn sha256(bytes: &[u8]) -> digest::Digest {
 
 fn sha256_key(key: &[u8]) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, key)
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if text.len() != 64 || !text.bytes().all(|it| it.is_ascii_hexdigit()) {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
 fn bad(why: &str) -> Error {

@@ -70,6 +70,6 @@ impl KeyScope {
                 .into_bytes(),
         };
         let tag = hmac::sign(secret, &[&deployment.0.to_be_bytes()[..], &identity].concat());
-        tag.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&tag.as_ref()[..16])
     }
 }

@@ -1,9 +1,9 @@
 //! A cache of recently used indexes, limited in bytes.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use logmill_model::PartitionId;
+use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::index::IndexEntry;
@@ -13,13 +13,9 @@ const OVERHEAD_BYTES: usize = 192;
 
 type Key = (u64, PartitionId);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
-    /// With the time of their last use.
-    points: HashMap<Key, (Arc<[IndexEntry]>, u64)>,
-    /// From the least recently used one.
-    order: BTreeMap<u64, Key>,
-    uses: u64,
+    points: LruCache<Key, Arc<[IndexEntry]>>,
     bytes: usize,
 }
 
@@ -32,19 +28,11 @@ pub(crate) struct IndexCache {
 
 impl IndexCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { state: Mutex::default(), bytes_max }
+        Self { state: Mutex::new(State { points: LruCache::unbounded(), bytes: 0 }), bytes_max }
     }
 
     pub(crate) fn get(&self, file: u64, partition: PartitionId) -> Option<Arc<[IndexEntry]>> {
-        let mut state = self.state.lock();
-        state.uses += 1;
-        let now = state.uses;
-        let (points, used) = state.points.get_mut(&(file, partition))?;
-        let points = Arc::clone(points);
-        let before = std::mem::replace(used, now);
-        state.order.remove(&before);
-        state.order.insert(now, (file, partition));
-        Some(points)
+        self.state.lock().points.get(&(file, partition)).cloned()
     }
 
     /// Caches the points, if they fit, and returns them.
@@ -60,21 +48,14 @@ impl IndexCache {
             return points;
         }
         let mut state = self.state.lock();
-        state.uses += 1;
-        let now = state.uses;
         state.bytes += bytes;
-        if let Some((old, used)) =
-            state.points.insert((file, partition), (Arc::clone(&points), now))
-        {
-            state.order.remove(&used);
-            state.bytes -= cost(&old);
+        if let Some(replaced) = state.points.put((file, partition), Arc::clone(&points)) {
+            state.bytes -= cost(&replaced);
         }
-        state.order.insert(now, (file, partition));
-        while state.bytes > self.bytes_max {
-            let Some((_, key)) = state.order.pop_first() else { break };
-            if let Some((old, _)) = state.points.remove(&key) {
-                state.bytes -= cost(&old);
-            }
+        while state.bytes > self.bytes_max
+            && let Some((_, evicted)) = state.points.pop_lru()
+        {
+            state.bytes -= cost(&evicted);
         }
         points
     }
@@ -114,6 +95,6 @@ mod tests {
         assert_eq!(cache.put(4, partition, points(1000)).len(), 1000);
         assert!(cache.get(4, partition).is_none(), "larger than all the cache");
         let state = cache.state.lock();
-        assert_eq!((state.points.len(), state.order.len()), (3, 3));
+        assert_eq!(state.points.len(), 3);
     }
 }

@@ -92,7 +92,7 @@ fn by_name_of_webhook(webhook: &WebhookSettings) -> impl Iterator<Item = (String
     let WebhookSettings { url, keys, filter, expression, allow_private } = webhook;
     let keys = keys.iter().map(|key| {
         let hash = Sha256::digest(&key.secret.sealed);
-        hash[..4].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        hex::encode(&hash[..4])
     });
     let named = [
         ("url", Some(url.clone())),
