@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use logmill_client::{ProducerOptions, SubscribeOptions, World};
-use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest};
+use logmill_tests::kafka::Connection;
+use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest, metric, sqs, until};
+use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
@@ -20,7 +22,7 @@ async fn health_readiness_and_metrics_are_served_over_http() {
     assert_eq!(get(&broker, "/readyz").await.0, 200);
     let (status, metrics) = get(&broker, "/metrics").await;
     assert_eq!(status, 200);
-    assert!(metrics.contains("logmill_received_records_total 1"), "{metrics}");
+    assert!(metrics.contains(r#"logmill_received_records_total{protocol="quic"} 1"#), "{metrics}");
     assert!(metrics.contains("logmill_journal_syncs_total"), "{metrics}");
     assert_eq!(get(&broker, "/nothing").await.0, 404);
 }
@@ -112,7 +114,7 @@ async fn sigterm_stops_a_broker_under_load_cleanly_within_ten_seconds() {
             }
         }
     });
-    logmill_tests::until("some records are acked", async || {
+    until("some records are acked", async || {
         let status = broker.admin().await.status().await.unwrap();
         (status.durable_csn > 20).then_some(())
     })
@@ -189,4 +191,74 @@ async fn status_reports_topics_lag_and_free_space() {
     assert_eq!((&status["lag"], &status["open_dead_letters"]), (&0.into(), &0.into()));
     let status = broker.run("status").await.ok().stdout;
     assert!(status.contains("preallocated") && status.contains("free"), "{status}");
+}
+
+#[tokio::test]
+async fn queues_and_webhooks_have_outcome_metrics_spans_and_traces() {
+    let collector = Receiver::start(|_, _| Reply::status(200)).await;
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let flags = vec!["--otlp".to_owned(), collector.url("/")];
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
+    broker.run("queue create q --on in --max-attempts 2").await.ok();
+    broker
+        .run(&format!("webhook create w --on in --allow-private --url {}", receiver.url("/")))
+        .await
+        .ok();
+    broker.run("produce in v --header traceparent=00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01").await.ok();
+    for _ in 0..2 {
+        sqs(
+            &broker,
+            "ReceiveMessage",
+            &json!({"QueueUrl": "q", "VisibilityTimeout": 0, "WaitTimeSeconds": 20}),
+        )
+        .await;
+    }
+    broker.settled("w").await;
+    let trace = broker.run("trace in/0@0").await.ok().stdout;
+    for line in [
+        "q v1 attempt 1: retry",
+        "q v1 attempt 2: dead-letter",
+        "wrote q.dlq/0@0",
+        "w v1 attempt 1: done",
+    ] {
+        assert!(trace.contains(line), "{trace}");
+    }
+    assert!(broker.run("trace q.dlq/0@0").await.ok().stdout.contains("made from in/0@0 by q"));
+    for (name, outcome) in [("q", "retried"), ("q", "dead_lettered"), ("w", "done")] {
+        let series =
+            format!(r#"logmill_lane_records_total{{deployment="{name}",outcome="{outcome}"}}"#);
+        assert_eq!(metric(&broker, &series).await, 1, "{series}");
+        let span = format!("{name} process in");
+        until(&span, async || {
+            collector
+                .received(1)
+                .await
+                .iter()
+                .any(|request| request.body.contains(&span))
+                .then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn records_are_counted_by_protocol_and_groups_have_a_lag() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on t").await.ok();
+    broker.produce("t", &["a"]).await;
+    broker.run("consume t --group g").await.ok();
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    kafka.produce("t", &logmill_tests::kafka::record("b", &[])).await;
+    kafka.fetch("t").await;
+    sqs(&broker, "SendMessage", &json!({"QueueUrl": "q", "MessageBody": "c"})).await;
+    sqs(&broker, "ReceiveMessage", &json!({"QueueUrl": "q", "MaxNumberOfMessages": 10})).await;
+    for (protocol, sent) in [("quic", 1), ("kafka", 2), ("sqs", 3)] {
+        for (name, expected) in
+            [("received_records_total", 1), ("ack_seconds_count", 1), ("sent_records_total", sent)]
+        {
+            let series = format!(r#"logmill_{name}{{protocol="{protocol}"}}"#);
+            assert_eq!(metric(&broker, &series).await, expected, "{series}");
+        }
+    }
+    assert_eq!(metric(&broker, r#"logmill_group_lag_records{group="g",topic="t"}"#).await, 2);
 }

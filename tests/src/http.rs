@@ -41,6 +41,14 @@ pub async fn get(broker: &Connector, path: &str) -> (u16, String) {
     (answer.status, answer.body)
 }
 
+/// The value of a series such as `name{label="value"}`; 0 if it does not exist.
+pub async fn metric(broker: &Connector, series: &str) -> u64 {
+    let (_, text) = get(broker, "/metrics").await;
+    text.lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+        .unwrap_or(0)
+}
+
 /// Sends a request to the SQS API with the connector's token.
 pub async fn sqs(broker: &Connector, operation: &str, body: &Value) -> HttpAnswer {
     let target = format!("AmazonSQS.{operation}");

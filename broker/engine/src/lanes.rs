@@ -8,12 +8,12 @@ pub(crate) mod breaker;
 pub(crate) mod call;
 mod claim_wait;
 pub(crate) mod claims;
-pub(crate) mod commits;
+mod commits;
 pub(crate) mod control;
 pub(crate) mod deployment;
 pub(crate) mod deployment_store;
 pub(crate) mod deployments;
-mod measure;
+pub(crate) mod pipeline;
 mod poison;
 pub(crate) mod read;
 mod recover;
@@ -35,6 +35,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
 use crate::Error;
 use crate::delivery::{Delivery, ExpiryPolicy};
+use crate::lanes::pipeline::CommitPipeline;
 use crate::limits::{DUE_RECORDS_MAX, LANE_RETRY_WAIT};
 use crate::modules::handler::Handler;
 use crate::modules::outputs::OutputsHash;
@@ -121,6 +122,10 @@ impl Lane {
         let source = (id, context.topic.clone());
         let store = LaneStore::new(&services, &context.deployment_store, source, context.window_ms);
         let records_max = context.run_records;
+        let commits = Commits {
+            unsent: None,
+            pipeline: CommitPipeline::new(&services, id, &context.deployment),
+        };
         Self {
             services,
             context,
@@ -128,7 +133,7 @@ impl Lane {
             delivery,
             store,
             handler: None,
-            commits: Commits::default(),
+            commits,
             ends,
             stop,
             redrives,

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::delivery::AttemptResult;
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::modules::outputs::RecordWrite;
+use crate::spans::Tracer;
 
 /// A running queue, for those who ask it for records.
 pub(crate) struct Queue {
@@ -113,6 +114,7 @@ pub(crate) struct QueueLaneContext {
     /// Its only worker is a [sender](crate::outbox::sender) of this broker. That gets records at once: a start
     /// releases what it had.
     pub(crate) has_sender: bool,
+    pub(crate) tracer: Option<Arc<dyn Tracer>>,
     pub(crate) log: Arc<crate::modules::log::ModuleLog>,
     pub(crate) available: Arc<watch::Sender<()>>,
 }

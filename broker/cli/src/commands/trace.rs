@@ -208,7 +208,7 @@ async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
     }
     for it in readers {
         let (name, world) = (&it.name, it.world);
-        session.output.text(format!("{world} {name} reads this topic, and keeps no list of its attempts; `logmill module describe {name}` shows how far it is"))?;
+        session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows how far it is"))?;
     }
     Ok(())
 }

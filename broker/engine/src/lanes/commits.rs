@@ -1,7 +1,7 @@
 //! The commits of a lane: each is built, proposed, and then its outcome is handled.
 //!
 //! A commit waits for the disk, and a run for the module. So that a lane does not wait for each in turn,
-//! the next runs start while commits are in flight, up to [`COMMITS_AHEAD_MAX`] of them. The result of a
+//! the next runs start while commits are in flight, up to `COMMITS_AHEAD_MAX` of them. The result of a
 //! run is *unsent* until the next run has started, because building its commit takes time as well.
 //!
 //! Each commit requires the cursor that the one before leaves: if one is refused, so are all after it, and
@@ -10,50 +10,41 @@
 //! else that moves a cursor starts a new generation. While a result has no outcome, a lane does nothing but
 //! handle records: it does not stop, halt or wait for anything else.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
 use logmill_model::internal::StateRecord;
 use logmill_model::{
-    Append, Commit, CommitClass, Committed, FailureReason, LaneId, Outcome, PartitionId, Record,
-    RecordBatch, Refusal, TopicId,
+    Append, Commit, CommitClass, Committed, FailureReason, LaneId, PartitionId, Record, Refusal,
+    TopicId,
 };
 use logmill_wasm::Failure;
+use metrics::{counter, histogram};
 
 use super::run::{Blocker, RunResult};
 use super::store::WriteSet;
 use super::{Lane, Next};
-use crate::commit::CommitHandle;
 use crate::delivery::DeliveryChanges;
 use crate::lanes::claims::HeldKeys;
-use crate::limits::COMMITS_AHEAD_MAX;
+use crate::lanes::pipeline::{CommitPipeline, Completion};
 use crate::views::batches::batches;
 
 /// The results of runs that have no outcome yet. The lane's `Delivery` is ahead of them.
-#[derive(Default)]
 pub(super) struct Commits {
-    unsent: Option<(RunResult, DeliveryChanges)>,
-    in_flight: VecDeque<InFlightCommit>,
+    pub(super) unsent: Option<(RunResult, DeliveryChanges)>,
+    pub(super) pipeline: CommitPipeline<InFlightCommit>,
 }
 
-struct InFlightCommit {
-    handle: CommitHandle,
+pub(super) struct InFlightCommit {
     class: CommitClass,
-    proposed: Instant,
     /// The index of its first append of claims.
     claims_at: Option<usize>,
     result: RunResult,
-    changes: DeliveryChanges,
+    revision: u64,
 }
 
 impl Commits {
     pub(super) fn is_empty(&self) -> bool {
-        self.unsent.is_none() && self.in_flight.is_empty()
-    }
-
-    fn has_room(&self) -> bool {
-        self.in_flight.len() < COMMITS_AHEAD_MAX
+        self.unsent.is_none() && self.pipeline.is_empty()
     }
 }
 
@@ -68,7 +59,7 @@ impl Lane {
         self.store.ahead.push(&result.write_set.state, result.write_set.state_bytes);
         self.commits.unsent = Some((result, self.delivery.commit()));
         let finished = match may_run_ahead {
-            true if self.has_next_run() && self.commits.has_room() => Ok(Next::Continue),
+            true if self.has_next_run() && self.commits.pipeline.has_room() => Ok(Next::Continue),
             true => self.send_commit().await.map(|()| Next::Continue),
             false => self.finish_commits().await,
         };
@@ -89,34 +80,33 @@ impl Lane {
     /// Builds and proposes the commit of the unsent result. An error: it was refused, or one before it.
     pub(super) async fn send_commit(&mut self) -> Result<(), Next> {
         let Some((mut result, changes)) = self.commits.unsent.take() else { return Ok(()) };
-        while !self.commits.has_room() {
+        while !self.commits.pipeline.has_room() {
             self.next_outcome().await?;
         }
-        let commit = self.build(&mut result, &changes);
+        let commit = self.build(&mut result);
         let is_claims = |it: &Append| it.partition.topic == TopicId::CLAIMS;
         let claims_at = commit.appends.iter().position(is_claims);
-        let (class, proposed) = (commit.class, Instant::now());
-        let handle = self.services.sequencer.propose_of_module(commit).await;
-        let handle = handle.map_err(|_| Next::End)?;
-        let commit = InFlightCommit { handle, class, proposed, claims_at, result, changes };
-        self.commits.in_flight.push_back(commit);
-        Ok(())
+        let decisions = result.decisions.take();
+        let payload = InFlightCommit {
+            class: commit.class,
+            claims_at,
+            result,
+            revision: changes.after.revision,
+        };
+        self.commits
+            .pipeline
+            .propose(commit, changes, decisions, payload)
+            .await
+            .map_err(|_| Next::End)
     }
 
-    fn build(&self, result: &mut RunResult, changes: &DeliveryChanges) -> Commit {
+    fn build(&self, result: &mut RunResult) -> Commit {
         let outputs = std::mem::take(&mut result.outputs);
         let has_writes = outputs.batches() > 0 || !result.write_set.state.is_empty();
         let class = if has_writes { CommitClass::Produce } else { CommitClass::Progress };
         let mut appends: Vec<Append> = outputs.into_appends(&self.services.schedule_ids).collect();
-        appends.push(append_cursor(self.id, changes));
         appends.extend(self.append_write_set(&result.write_set));
-        if let Some(decisions) = result.decisions.take().filter(|it| !it.ranges.is_empty())
-            && let Some(partition) = PartitionId::decisions_of(self.id.deployment)
-        {
-            let batch = RecordBatch::of([&decisions.encode()]);
-            appends.push(Append::new(partition, batch.expect("the decisions of a run are small")));
-        }
-        Commit { appends, preconditions: vec![changes.precondition(self.id)], class }
+        Commit { appends, class, ..Commit::default() }
     }
 
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {
@@ -146,22 +136,19 @@ impl Lane {
     /// Waits for the outcomes of all commits in flight.
     pub(super) async fn outcomes(&mut self) -> Result<Next, Next> {
         let mut next = Next::Continue;
-        while !self.commits.in_flight.is_empty() {
+        while !self.commits.pipeline.is_empty() {
             next = self.next_outcome().await?;
         }
         Ok(next)
     }
 
     async fn next_outcome(&mut self) -> Result<Next, Next> {
-        let Some(first) = self.commits.in_flight.front_mut() else { return Ok(Next::Continue) };
-        let outcome = (&mut first.handle).await;
-        let Some(first) = self.commits.in_flight.pop_front() else { return Ok(Next::Continue) };
-        match outcome {
-            Outcome::Committed(committed) => Ok(self.complete(first, &committed)),
-            Outcome::Unknown => Err(Next::End),
-            Outcome::Refused(refusal) => {
-                // All after it are refused as well.
-                self.commits = Commits::default();
+        match self.commits.pipeline.next().await {
+            None => Ok(Next::Continue),
+            Some(Completion::Committed(first, committed)) => Ok(self.complete(first, &committed)),
+            Some(Completion::Stopped) => Err(Next::End),
+            Some(Completion::Rejected { refusal, first, .. }) => {
+                self.commits.unsent = None;
                 self.load();
                 Err(self.handle_refusal(refusal, &first))
             }
@@ -169,11 +156,16 @@ impl Lane {
     }
 
     fn complete(&mut self, commit: InFlightCommit, committed: &Committed) -> Next {
-        let InFlightCommit { proposed, claims_at, result, changes, .. } = commit;
-        self.measure(&changes, &result.times, proposed.elapsed());
+        let InFlightCommit { claims_at, result, revision, .. } = commit;
+        let labels = [("deployment", self.context.deployment.to_string())];
+        counter!("logmill_lane_calls_total", &labels).increment(result.times.calls);
+        if let Some(call) = result.times.first_call {
+            histogram!("logmill_lane_call_seconds", &labels).record(call);
+            histogram!("logmill_lane_run_seconds", &labels).record(result.times.run);
+        }
         let WriteSet { state, claims, .. } = result.write_set;
         self.store.ahead.pop(&state);
-        self.store.state.apply(Arc::unwrap_or_clone(state), changes.after.revision);
+        self.store.state.apply(Arc::unwrap_or_clone(state), revision);
         // The claims have consecutive offsets.
         let base = claims_at.and_then(|at| committed.base_offsets.get(at));
         if let Some((claims, base)) = claims.zip(base) {
@@ -205,13 +197,6 @@ impl Lane {
             refusal => Next::Wait(self.services.views.named(refusal).to_string()),
         }
     }
-}
-
-/// Writes the changes of a `Delivery` to `_cursors`.
-pub(crate) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
-    let records: Vec<Record> = changes.records(lane).map(|it| it.encode()).collect();
-    let batch = RecordBatch::of(&records).expect("a run has few records, and they are small");
-    Append::new(PartitionId::CURSORS, batch)
 }
 
 fn appends(partition: Option<PartitionId>, records: impl Iterator<Item = Record>) -> Vec<Append> {

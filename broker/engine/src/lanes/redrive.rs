@@ -7,7 +7,7 @@
 use logmill_model::{Commit, CommitClass, DeadLetterStatus, LaneId};
 use tokio::sync::oneshot;
 
-use super::commits::append_cursor;
+use super::pipeline::append_cursor;
 use super::{Lane, Next};
 use crate::Error;
 use crate::delivery::{Delivery, RedriveCandidate, RedriveOutcome};

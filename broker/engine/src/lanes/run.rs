@@ -91,8 +91,6 @@ pub(crate) struct RunResult {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Times {
     pub(crate) calls: u64,
-    /// How many records were dropped without a call, because they had come through too many modules.
-    pub(crate) too_many_hops: u64,
     /// How long the first call took. A sample: timing each of a million calls a second costs too much.
     pub(crate) first_call: Option<Duration>,
     pub(crate) run: Duration,
@@ -375,8 +373,8 @@ impl Times {
         match decision {
             Decision::Duplicate
             | Decision::Expired
+            | Decision::TooManyHops
             | Decision::DeadLettered(FailureReason::Expired) => {}
-            Decision::TooManyHops => self.too_many_hops += 1,
             _ => {
                 self.calls += 1;
                 self.first_call = self.first_call.or(duration);

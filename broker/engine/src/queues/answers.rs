@@ -1,5 +1,8 @@
 //! Settles records by what their workers answer, or because they did not answer in time.
 
+use std::time::Duration;
+
+use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::{
     Answer, AnswerOutcome, CommitClass, FailureReason, LeaseId, LogLevel, ModuleDigest, Offset,
     PartitionId, TopicName,
@@ -13,6 +16,8 @@ use super::records::StoredRecord;
 use crate::delivery::{AttemptResult, DeadLetterOrigin, FailedRecord, Settlement};
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
 use crate::modules::outputs::RecordWrite;
+use crate::seed::mix;
+use crate::spans::{Span, Work};
 
 const NO_ANSWER: &str = "its lease ended without an answer of the worker";
 
@@ -53,7 +58,8 @@ impl QueueLane {
                 let added = self.writes.add(&self.services.views.catalog(), reply, offset.0);
                 added.expect("the topic existed just before, or the commit is refused");
                 if self.writes.bytes() > QUEUE_WRITES_BYTES {
-                    self.commit().await;
+                    // At shutdown, the lane stops after this step.
+                    let _ = self.commit().await;
                 }
             }
             outcomes.push(outcome_of(settled));
@@ -116,7 +122,7 @@ impl QueueLane {
             let result = AttemptResult::Failed { reason, at: now, after_ms };
             // An error: it keeps its lease until the dead letter can be written.
             let _ = self.settle(leased, result, NO_ANSWER.to_owned()).await;
-            if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 && !self.commit().await {
+            if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 && self.commit().await.is_break() {
                 return;
             }
         }
@@ -132,6 +138,8 @@ impl QueueLane {
     ) -> Result<bool, String> {
         let Some(leased) = self.delivery.leased_record(lease, offset) else { return Ok(false) };
         let place = leased.place.as_deref().copied();
+        let attempt =
+            leased.failed.as_deref().map_or(0, |failed| failed.attempts).saturating_add(1);
         let stored = match self.delivery.is_last_leased(lease, offset, result) {
             true => {
                 self.check_dead_letters()?;
@@ -145,24 +153,71 @@ impl QueueLane {
             false => None,
         };
         let settlement = self.delivery.settle_leased(lease, offset, result);
-        if let AttemptResult::Failed { reason, .. } = result {
-            let text =
-                format!("attempt at offset {offset} of {} failed: {reason}: {detail}", self.topic);
-            self.context.log.write(self.services.clock.now(), LogLevel::Warn, None, &text);
-            if let (Some(Settlement::DeadLetter(failed)), Some(stored)) = (&settlement, &stored) {
-                let failure = Failure { reason, detail, instance_lost: false };
-                match stored {
-                    Some(stored) => self.dead_letter(offset, stored, &failure, failed),
-                    None => {
-                        tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, "a record has no dead letter: it was removed before")
+        let mut dead_letter = None;
+        let mut failure = None;
+        let decision = match result {
+            AttemptResult::Released | AttemptResult::Postponed { .. } => return Ok(true),
+            AttemptResult::Done { .. } => Decision::Done,
+            AttemptResult::Dropped => Decision::Dropped,
+            AttemptResult::Duplicate => Decision::Duplicate,
+            AttemptResult::Expired => Decision::Expired,
+            AttemptResult::Failed { reason, .. } => {
+                let text = format!(
+                    "attempt at offset {offset} of {} failed: {reason}: {detail}",
+                    self.topic
+                );
+                self.context.log.write(self.services.clock.now(), LogLevel::Warn, None, &text);
+                let failure = failure.insert(Failure { reason, detail, instance_lost: false });
+                if let Some(Settlement::DeadLetter(failed)) = &settlement {
+                    dead_letter = stored
+                        .flatten()
+                        .map(|stored| self.dead_letter(offset, &stored, failure, failed));
+                    if dead_letter.is_none() {
+                        tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, "a record has no dead letter: it was removed before");
                     }
-                }
-                if self.writes.bytes() > QUEUE_WRITES_BYTES {
-                    self.commit().await;
+                    Decision::DeadLettered(reason)
+                } else {
+                    Decision::Retried(reason)
                 }
             }
+        };
+        // A module's decisions are about its source records, not about its HTTP requests.
+        if !self.id.source.topic.is_internal() {
+            let decisions = self.decisions.get_or_insert_with(|| {
+                DecisionsRecord::new(
+                    self.id.source,
+                    self.context.version,
+                    self.services.clock.now(),
+                )
+            });
+            decisions.push(offset, attempt, decision, dead_letter.as_slice(), None);
+            decisions.redriven.extend(place.map(|_| offset));
+        }
+        self.end_span(offset, attempt, failure);
+        if dead_letter.is_some() && self.writes.bytes() > QUEUE_WRITES_BYTES {
+            // At shutdown, the lane stops after this step.
+            let _ = self.commit().await;
         }
         Ok(true)
+    }
+
+    /// Reports the time from a lease to its outcome, if the record belongs to a trace.
+    fn end_span(&mut self, offset: Offset, attempt: u32, failure: Option<Failure>) {
+        let Some(tracer) = &self.context.tracer else { return };
+        let Some((parent, started)) = self.spans.remove(&offset) else { return };
+        let version = self.context.version;
+        tracer.report(Span {
+            trace: parent.trace,
+            parent: parent.span,
+            id: mix(self.policy.seed ^ u64::from(version), offset.0, attempt).max(1),
+            work: Work::Attempt { deployment: self.context.deployment.clone(), version, attempt },
+            topic: self.topic.clone(),
+            partition: self.id.source.index,
+            offset: Some(offset),
+            failure: failure.map(|failure| format!("{}: {}", failure.reason, failure.detail)),
+            started,
+            duration: Duration::from_millis(started.ms_until(self.services.clock.now())),
+        });
     }
 
     /// Why no dead letter can be written now.
@@ -185,7 +240,7 @@ impl QueueLane {
         stored: &StoredRecord,
         failure: &Failure,
         failed: &logmill_model::internal::FailedAttempts,
-    ) {
+    ) -> PartitionId {
         let context = &self.context;
         let origin = DeadLetterOrigin {
             deployment: &context.deployment,
@@ -200,7 +255,7 @@ impl QueueLane {
         let write = origin.dead_letter(failed_record, failure, failed);
         let catalog = self.services.views.catalog();
         let added = self.writes.add(&catalog, &write, offset.0);
-        added.expect("the topic existed just before, or the commit is refused");
+        added.expect("the topic existed just before, or the commit is refused")
     }
 }
 

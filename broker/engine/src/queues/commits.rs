@@ -1,37 +1,27 @@
-//! The commits of a queue's lane, and who learns of their outcomes.
+//! The commits of a queue's lane, and the replies to its workers.
 
-use logmill_model::{AnswerOutcome, Append, Commit, CommitClass, Outcome, Timestamp};
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use logmill_model::{AnswerOutcome, Commit, CommitClass, Timestamp};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Leased;
 use super::lane::QueueLane;
-use crate::commit::CommitHandle;
 use crate::delivery::AttemptResult;
-use crate::lanes::commits::append_cursor;
+use crate::lanes::pipeline::Completion;
 use crate::limits::LANE_RETRY_WAIT;
 
-/// A commit whose outcome is not known, with the replies that wait for it.
+/// The replies that wait for a commit.
 #[derive(Default)]
-pub(super) struct InFlight {
-    handle: Option<CommitHandle>,
-    outcome: Option<Outcome>,
+pub(super) struct Replies {
     has_dead_letters: bool,
     pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
     pub(super) answered: Vec<(oneshot::Sender<Vec<AnswerOutcome>>, Vec<AnswerOutcome>)>,
 }
 
-impl InFlight {
-    /// Waits for the outcome of the first commit in flight; forever if there is none. It may be canceled.
-    pub(super) async fn wait(first: Option<&mut Self>) {
-        match first {
-            Some(Self { outcome: Some(_), .. }) => {}
-            Some(Self { handle: Some(handle), outcome, .. }) => *outcome = Some(handle.await),
-            _ => std::future::pending().await,
-        }
-    }
-
-    /// Replies to the workers. Returns the leases that nobody has got: a worker is gone, or would have no time.
+impl Replies {
+    /// Replies to the workers. Returns the leases that reached no worker: a worker is gone, or would have no time.
     fn reply(self, now: Timestamp) -> Vec<Leased> {
         for (reply, outcomes) in self.answered {
             // A worker that is gone may send its answer again: then it finds that the lease has ended.
@@ -57,49 +47,44 @@ impl InFlight {
 }
 
 impl QueueLane {
-    /// Proposes what has changed since the last commit. False: the broker stops.
-    pub(super) async fn commit(&mut self) -> bool {
+    /// Proposes what has changed since the last commit. Breaks at shutdown.
+    pub(super) async fn commit(&mut self) -> ControlFlow<()> {
         // That a sender has got records is of no interest until one has its outcome: a start gives them to it again.
         if self.context.has_sender
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
+            && self.decisions.is_none()
         {
-            return true;
+            return Continue(());
         }
         let next = std::mem::take(&mut self.next_commit);
         if !self.delivery.has_changes() {
             next.reply(self.services.clock.now());
-            return true;
+            return Continue(());
         }
         let changes = self.delivery.commit();
         let dead_letters = std::mem::take(&mut self.writes);
         let has_dead_letters = dead_letters.batches() > 0;
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };
-        let mut appends: Vec<Append> =
-            dead_letters.into_appends(&self.services.schedule_ids).collect();
-        appends.push(append_cursor(self.id, &changes));
-        let preconditions = vec![changes.precondition(self.id)];
-        let commit = Commit { appends, preconditions, class };
-        let Ok(handle) = self.services.sequencer.propose_of_module(commit).await else {
-            return false;
-        };
-        self.commits.push_back(InFlight { handle: Some(handle), has_dead_letters, ..next });
-        true
+        let appends = dead_letters.into_appends(&self.services.schedule_ids).collect();
+        let commit = Commit { appends, class, ..Commit::default() };
+        let replies = Replies { has_dead_letters, ..next };
+        self.commits
+            .propose(commit, changes, self.decisions.take(), replies)
+            .await
+            .map_or(Break(()), Continue)
     }
 
-    /// Handles the outcome of the first commit in flight. False: the broker stops.
-    pub(super) async fn next_outcome(&mut self) -> bool {
-        InFlight::wait(self.commits.front_mut()).await;
-        let Some(mut first) = self.commits.pop_front() else { return true };
-        match first.outcome.take() {
-            Some(Outcome::Committed(_)) => {
+    /// Handles the outcome of the first commit in flight. Breaks at shutdown.
+    pub(super) async fn next_outcome(&mut self) -> ControlFlow<()> {
+        match self.commits.next().await {
+            None => Continue(()),
+            Some(Completion::Committed(first, _)) => {
                 let unsent = first.reply(self.services.clock.now());
                 unsent.into_iter().for_each(|leased| self.release(leased));
-                true
+                Continue(())
             }
-            Some(Outcome::Refused(refusal)) => {
-                // All after it are refused as well, because each requires the one before.
-                let rest = std::mem::take(&mut self.commits).into_iter();
+            Some(Completion::Rejected { refusal, first, later }) => {
                 let next = std::mem::take(&mut self.next_commit);
                 let why = self.services.views.named(refusal).to_string();
                 if first.has_dead_letters {
@@ -108,24 +93,22 @@ impl QueueLane {
                     self.pause_for(why.clone());
                 }
                 self.load();
-                [first].into_iter().chain(rest).chain([next]).for_each(|it| it.fail(&why));
-                true
+                [first].into_iter().chain(later).chain([next]).for_each(|it| it.fail(&why));
+                Continue(())
             }
-            Some(Outcome::Unknown) | None => false,
+            Some(Completion::Stopped) => Break(()),
         }
     }
 
-    /// Waits for all outcomes. False: the broker stops.
-    pub(super) async fn outcomes(&mut self) -> bool {
+    /// Waits for all outcomes. Breaks at shutdown.
+    pub(super) async fn outcomes(&mut self) -> ControlFlow<()> {
         while !self.commits.is_empty() {
-            if !self.next_outcome().await {
-                return false;
-            }
+            self.next_outcome().await?;
         }
-        true
+        Continue(())
     }
 
-    /// Gives records to somebody else that nobody has got. Costs no attempt.
+    /// Releases records that reached no worker. Costs no attempt.
     pub(super) fn release(&mut self, Leased { id, records, .. }: Leased) {
         for record in records {
             self.delivery.settle_leased(id, record.offset, AttemptResult::Released);

@@ -4,25 +4,30 @@
 //! commits are in flight. If one is refused, none of the changes after it have happened: the lane continues
 //! from the durable state, and the workers learn that their answers were not stored.
 
-use std::collections::VecDeque;
+use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{BatchBuilder, CommitClass, LaneId, Offset, Order, TopicName};
+use logmill_model::internal::DecisionsRecord;
+use logmill_model::{BatchBuilder, CommitClass, LaneId, Offset, Order, Timestamp, TopicName};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::commits::InFlight;
+use super::commits::Replies;
 use super::records::DecodedBatch;
 use super::{Leased, QueueLaneContext, QueueRequest, QueuedRecord, Receive, SettledRecord};
 use crate::delivery::{AttemptResult, Delivery, DeliveryPolicy, RecordInfo, Turn};
 use crate::lanes::LaneStatus;
+use crate::lanes::pipeline::CommitPipeline;
 use crate::lanes::redrive::{Redrive, redrive};
 use crate::lanes::run::record_info;
-use crate::limits::{COMMITS_AHEAD_MAX, LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
 use crate::services::Services;
+use crate::spans;
+use crate::spans::TraceParent;
 
 pub(crate) struct QueueLane {
     pub(super) services: Arc<Services>,
@@ -34,9 +39,13 @@ pub(crate) struct QueueLane {
     /// The batch of the next new record, and the last one that an older record was read from.
     pub(super) new_batch: Option<DecodedBatch>,
     pub(super) old_batch: Option<DecodedBatch>,
-    pub(super) commits: VecDeque<InFlight>,
+    pub(super) commits: CommitPipeline<Replies>,
+    /// The outcomes for the next commit.
+    pub(super) decisions: Option<DecisionsRecord>,
+    /// The open span of each leased record that belongs to a trace.
+    pub(super) spans: HashMap<Offset, (TraceParent, Timestamp)>,
     /// What the next commit holds besides the changes of `delivery`.
-    pub(super) next_commit: InFlight,
+    pub(super) next_commit: Replies,
     /// Dead letters, and answers to requests.
     pub(super) writes: BatchAccumulator,
     /// No record is handed out before this time, after an error outside of the workers.
@@ -84,6 +93,7 @@ impl QueueLane {
         let LaneChannels { requests, redrives, stop, status } = channels;
         let ends = services.views.watch(id.source);
         let mut lane = Self {
+            commits: CommitPipeline::new(&services, id, &context.deployment),
             services,
             context,
             id,
@@ -92,8 +102,9 @@ impl QueueLane {
             delivery: Delivery::default(),
             new_batch: None,
             old_batch: None,
-            commits: VecDeque::new(),
-            next_commit: InFlight::default(),
+            decisions: None,
+            spans: HashMap::new(),
+            next_commit: Replies::default(),
             writes: BatchAccumulator::default(),
             paused_until: None,
             undeliverable: None,
@@ -118,42 +129,41 @@ impl QueueLane {
             let now = self.services.clock.now();
             self.delivery = Delivery::load(self.policy.clone(), &cursor, now);
         }
-        (self.new_batch, self.writes) = (None, BatchAccumulator::default());
+        self.new_batch = None;
+        self.writes = BatchAccumulator::default();
+        self.decisions = None;
+        self.spans.clear();
     }
 
-    /// Runs until the lane is stopped. What it was asked before is committed first.
+    /// Runs until the lane is stopped. Earlier requests are committed first.
     pub(crate) async fn run(mut self) {
-        loop {
-            if self.is_lost() {
-                return self.halt().await;
+        while self.handle_event().await.is_continue() {}
+    }
+
+    async fn handle_event(&mut self) -> ControlFlow<()> {
+        if self.is_lost() {
+            return self.halt().await;
+        }
+        self.commit().await?;
+        self.announce();
+        let event = self.next_event().await;
+        self.expire().await;
+        match event {
+            Event::Request(first) => self.step(first).await,
+            Event::Redrive(request) => {
+                self.commit().await?;
+                self.outcomes().await?;
+                self.accept_redrive(request).await;
             }
-            if !self.commit().await {
-                return;
-            }
-            self.announce();
-            let event = self.next_event().await;
-            self.expire().await;
-            match event {
-                Event::Request(first) => self.step(first).await,
-                Event::Redrive(request) => {
-                    if !self.outcomes().await {
-                        return;
-                    }
-                    self.accept_redrive(request).await;
-                }
-                Event::Outcome => {
-                    if !self.next_outcome().await {
-                        return;
-                    }
-                }
-                Event::Due => {}
-                Event::Deleted => return self.halt().await,
-                Event::Stop => {
-                    self.outcomes().await;
-                    return;
-                }
+            Event::Outcome => self.next_outcome().await?,
+            Event::Due => {}
+            Event::Deleted => return self.halt().await,
+            Event::Stop => {
+                self.outcomes().await?;
+                return ControlFlow::Break(());
             }
         }
+        ControlFlow::Continue(())
     }
 
     /// Does what workers ask, as much as may be in one commit.
@@ -261,6 +271,13 @@ impl QueueLane {
         *bytes += size;
         let attempts = self.delivery.lease(leased.id, record.offset, leased.until, || info);
         record.attempt = attempts.saturating_add(1);
+        if self.context.tracer.is_some()
+            && let Some(parent) =
+                record.record.header(spans::HEADER).and_then(|header| TraceParent::read(header))
+            && parent.is_sampled
+        {
+            self.spans.insert(record.offset, (parent, self.services.clock.now()));
+        }
         leased.records.push(record);
         true
     }
@@ -290,10 +307,10 @@ impl QueueLane {
                 None => std::future::pending().await,
             }
         };
-        let may_commit = self.commits.len() < COMMITS_AHEAD_MAX;
+        let may_commit = self.commits.has_room();
         tokio::select! {
             biased;
-            () = InFlight::wait(self.commits.front_mut()) => Event::Outcome,
+            () = self.commits.ready() => Event::Outcome,
             Some(request) = self.requests.recv(), if may_commit => Event::Request(request),
             Some(request) = self.redrives.recv() => Event::Redrive(request),
             _ = self.stop.wait_for(|stop| *stop) => Event::Stop,
@@ -336,10 +353,8 @@ impl QueueLane {
     }
 
     /// Waits until the lane is stopped: its topic was deleted, or has lost records that an operator must skip.
-    async fn halt(&mut self) {
-        if !self.outcomes().await {
-            return;
-        }
+    async fn halt(&mut self) -> ControlFlow<()> {
+        self.outcomes().await?;
         tracing::error!(queue = %self.context.deployment, next = %self.delivery.cursor().next, start = %self.start, "a queue is halted: records without an outcome are gone");
         // Nobody else replies to them.
         std::mem::take(&mut self.next_commit).fail("the queue is halted; it has lost records");
@@ -349,6 +364,7 @@ impl QueueLane {
         while self.redrives.try_recv().is_ok() {}
         // An error: the deployment is gone.
         let _ = self.stop.wait_for(|stop| *stop).await;
+        ControlFlow::Break(())
     }
 
     async fn accept_redrive(&mut self, request: Redrive) {

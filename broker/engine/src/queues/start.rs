@@ -172,6 +172,7 @@ impl Deployments {
         lanes.redrives.insert(id, redrive);
         let channels = LaneChannels { requests, redrives, stop: stopped.clone(), status };
         let services = Arc::clone(&self.services);
+        let context = QueueLaneContext { tracer: self.lane_parts().tracer.clone(), ..context };
         let lane = QueueLane::new(services, context, (id, topic.clone()), policy, channels);
         lanes.tasks.push(tokio::spawn(lane.run()));
         Some(request)
@@ -189,6 +190,7 @@ fn context(
         lease_ms: 0,
         is_paused: record.state != DesiredState::Running,
         has_sender: false,
+        tracer: None,
         log: Arc::clone(&deployment.log),
         available,
     }

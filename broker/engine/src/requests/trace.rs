@@ -9,7 +9,7 @@ use logmill_model::internal::{AttemptOutcome, DecisionsRecord};
 use logmill_model::{
     Csn, DecisionQuery, DecisionsPage, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset,
     PartitionId, Timestamp, TopicId, TopicName, Trace, TracedAttempt, TracedDecision, TracedOutput,
-    TracedSource, World,
+    TracedSource,
 };
 
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
@@ -81,7 +81,7 @@ impl Engine {
         let commit = (envelope.csn, envelope.append_ts);
         let Some(first) = written(services, partition, commit, 0).await? else { return Ok(None) };
         let catalog = services.views.catalog();
-        for (name, record) in catalog.deployments().filter(|(_, it)| it.world == World::Consumer) {
+        for (name, record) in catalog.deployments().filter(|(_, it)| it.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
             let Some(at) = written(services, decisions, commit, 0).await? else { continue };
             let batches = services.read(decisions, at, 1).await?;
@@ -110,7 +110,7 @@ impl Engine {
         let catalog = services.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
-        let Some(partition) = partition.filter(|_| deployment.world == World::Consumer) else {
+        let Some(partition) = partition.filter(|_| deployment.world.has_lanes()) else {
             return Ok(DecisionsPage::default());
         };
         let next = match query.next {

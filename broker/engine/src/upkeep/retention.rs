@@ -142,7 +142,7 @@ impl Retention {
         now: Timestamp,
     ) -> Option<Limited> {
         let decisions = PartitionId::decisions_of(deployment.id)?;
-        if deployment.world != World::Consumer {
+        if !deployment.world.has_lanes() {
             return None;
         }
         let is_due = self.cutoff(decisions, Some(DECISIONS_CHECK_MS), now).is_some();

@@ -122,8 +122,10 @@ pub struct UpgradePoint {
 impl DeploymentRecord {
     /// Its own partitions of internal topics; only consumers have any.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let has_some = self.world == World::Consumer;
-        PartitionId::of_consumer(self.id).filter(move |_| has_some)
+        let world = self.world;
+        PartitionId::of_consumer(self.id).filter(move |partition| {
+            world == World::Consumer || (world.has_lanes() && partition.topic == TopicId::DECISIONS)
+        })
     }
 }
 

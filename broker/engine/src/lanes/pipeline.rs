@@ -1,0 +1,183 @@
+//! Pipelines the commits of a lane and reports their outcomes, for modules, queues and webhooks.
+//!
+//! Each commit requires the cursor that the previous one leaves. If one is rejected, so are all later ones,
+//! and the lane reloads its durable state.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use logmill_model::internal::{Decision, DecisionsRecord};
+use logmill_model::{
+    Append, Commit, Committed, DeploymentName, FailureReason, LaneId, Outcome, PartitionId, Record,
+    RecordBatch, Refusal,
+};
+use metrics::{counter, histogram};
+
+use crate::Error;
+use crate::commit::CommitHandle;
+use crate::delivery::DeliveryChanges;
+use crate::limits::COMMITS_AHEAD_MAX;
+use crate::services::Services;
+
+/// The commits of a lane that have no outcome yet. `T` is what the lane needs to complete one.
+pub(crate) struct CommitPipeline<T> {
+    services: Arc<Services>,
+    lane: LaneId,
+    deployment: DeploymentName,
+    in_flight: VecDeque<InFlight<T>>,
+}
+
+struct InFlight<T> {
+    handle: CommitHandle,
+    outcome: Option<Outcome>,
+    proposed: Instant,
+    changes: DeliveryChanges,
+    too_many_hops: u64,
+    payload: T,
+}
+
+/// The outcome of the oldest commit.
+pub(crate) enum Completion<T> {
+    Committed(T, Committed),
+    /// Neither it nor any later commit took effect, and the pipeline is empty.
+    Rejected {
+        refusal: Refusal,
+        first: T,
+        later: Vec<T>,
+    },
+    /// The broker is shutting down.
+    Stopped,
+}
+
+impl<T> CommitPipeline<T> {
+    pub(crate) fn new(services: &Arc<Services>, lane: LaneId, deployment: &DeploymentName) -> Self {
+        Self {
+            services: Arc::clone(services),
+            lane,
+            deployment: deployment.clone(),
+            in_flight: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        self.in_flight.len() < COMMITS_AHEAD_MAX
+    }
+
+    /// Adds the cursor and the decisions to a commit, and proposes it.
+    pub(crate) async fn propose(
+        &mut self,
+        mut commit: Commit,
+        changes: DeliveryChanges,
+        decisions: Option<DecisionsRecord>,
+        payload: T,
+    ) -> Result<(), Error> {
+        commit.appends.push(append_cursor(self.lane, &changes));
+        commit.preconditions.push(changes.precondition(self.lane));
+        let ranges = decisions.iter().flat_map(|decisions| &decisions.ranges);
+        let too_many_hops = ranges
+            .filter(|range| range.decision == Decision::TooManyHops)
+            .map(|range| u64::from(range.count))
+            .sum();
+        if let Some(decisions) = decisions.filter(|decisions| !decisions.ranges.is_empty())
+            && let Some(partition) = PartitionId::decisions_of(self.lane.deployment)
+        {
+            let batch = RecordBatch::of([&decisions.encode()])
+                .expect("the decisions of a commit are small");
+            commit.appends.push(Append::new(partition, batch));
+        }
+        let proposed = Instant::now();
+        let handle = self.services.sequencer.propose_of_module(commit).await?;
+        self.in_flight.push_back(InFlight {
+            handle,
+            outcome: None,
+            proposed,
+            changes,
+            too_many_hops,
+            payload,
+        });
+        Ok(())
+    }
+
+    /// Waits until the oldest commit has its outcome; forever if there is none. Cancel safe.
+    pub(crate) async fn ready(&mut self) {
+        match self.in_flight.front_mut() {
+            Some(InFlight { outcome: Some(_), .. }) => {}
+            Some(InFlight { handle, outcome, .. }) => *outcome = Some(handle.await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits for the oldest commit and removes it; None if there is none. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<Completion<T>> {
+        self.in_flight.front()?;
+        self.ready().await;
+        let mut first = self.in_flight.pop_front()?;
+        Some(match first.outcome.take()? {
+            Outcome::Committed(committed) => {
+                self.measure(&first);
+                Completion::Committed(first.payload, committed)
+            }
+            Outcome::Refused(refusal) => {
+                let later = self.in_flight.drain(..).map(|commit| commit.payload).collect();
+                Completion::Rejected { refusal, first: first.payload, later }
+            }
+            Outcome::Unknown => Completion::Stopped,
+        })
+    }
+
+    fn measure(&self, commit: &InFlight<T>) {
+        // The lane of a module's HTTP requests would count each record twice.
+        if self.lane.source.topic.is_internal() {
+            return;
+        }
+        let before = &commit.changes.before.counts;
+        let after = &commit.changes.after.counts;
+        let too_many_hops = commit.too_many_hops;
+        let deployment = || self.deployment.to_string();
+        for (outcome, count) in [
+            ("done", after.done - before.done),
+            ("dropped", after.dropped - before.dropped - too_many_hops),
+            ("duplicates", after.duplicates - before.duplicates),
+            ("retried", after.retried - before.retried),
+            ("dead_lettered", after.dead_lettered - before.dead_lettered),
+            ("lost", after.lost - before.lost),
+            ("expired", after.expired - before.expired),
+        ] {
+            if count > 0 {
+                counter!("logmill_lane_records_total", "deployment" => deployment(), "outcome" => outcome)
+                    .increment(count);
+            }
+        }
+        if too_many_hops > 0 {
+            let reason = FailureReason::Hops.as_str();
+            counter!("logmill_lane_records_total", "deployment" => deployment(), "outcome" => "dropped", "reason" => reason)
+                .increment(too_many_hops);
+        }
+        for (cause, count) in [
+            ("error", after.errors - before.errors),
+            ("trap", after.trapped - before.trapped),
+            ("deadline", after.timed_out - before.timed_out),
+        ] {
+            if count > 0 {
+                counter!("logmill_lane_failed_attempts_total", "deployment" => deployment(), "cause" => cause)
+                    .increment(count);
+            }
+        }
+        counter!("logmill_lane_outputs_total", "deployment" => deployment())
+            .increment(after.outputs - before.outputs);
+        histogram!("logmill_lane_commit_seconds", "deployment" => deployment())
+            .record(commit.proposed.elapsed());
+    }
+}
+
+/// Writes the changes of a `Delivery` to `_cursors`.
+pub(crate) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
+    let records: Vec<Record> = changes.records(lane).map(|it| it.encode()).collect();
+    let batch = RecordBatch::of(&records).expect("a run has few records, and they are small");
+    Append::new(PartitionId::CURSORS, batch)
+}
