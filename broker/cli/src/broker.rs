@@ -17,10 +17,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{Hooks, Output, Result, cluster, usage};
 
-/// What a broker of a cluster leaves in its data directory.
+/// Marks a data directory as belonging to a cluster member.
 const CLUSTER_FILE: &str = "cluster.json";
 
-/// The warning of a binary from the dev profile, for commands whose speed matters.
+/// Printed by performance-sensitive commands in debug builds.
 pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     Some(
         "this build is unoptimized and many times slower; for production and benchmarks, run target/release/logmill from `cargo build --release`",
@@ -29,7 +29,7 @@ pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     None
 };
 
-/// What happens when a client uses a topic that doesn't exist.
+/// Policy for requests that name a nonexistent topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingTopics {
     /// The request is refused, so that a typo doesn't create a topic.
@@ -110,7 +110,7 @@ fn options(
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
         state_history: Duration::from_secs(u64::from(settings.state_history_days) * 24 * 3600),
         cluster: None,
-        // The server reads it.
+        // Loaded by the server.
         secrets_key: None,
         http_client: None,
         tracer: None,
@@ -118,7 +118,7 @@ fn options(
     }
 }
 
-/// Says where the broker listens.
+/// Prints the `ready` line with the broker's listen addresses.
 pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> Result<()> {
     let (quic, http) = (server.address(), server.http_address());
     let kafka = server.connection().kafka;
@@ -135,7 +135,7 @@ pub(crate) struct Stop {
 }
 
 impl Stop {
-    /// Handles both signals from now on.
+    /// Installs handlers for both signals.
     pub(crate) fn on_signals() -> Result<Self> {
         let listen = |kind| signal(kind).context("can't handle signals");
         let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());

@@ -47,21 +47,21 @@ struct Global {
     connect: Option<String>,
     /// Trust the certificate authorities in this PEM file
     ///
-    /// Default: LOGMILL_CA, then the machine's trusted authorities. A certificate that the broker
-    /// created needs none: its fingerprint is in the connection file or in LOGMILL_FINGERPRINT.
+    /// Default: LOGMILL_CA, then the system trust store. Not needed for a broker's self-signed
+    /// certificate, whose fingerprint is in the connection file or in LOGMILL_FINGERPRINT.
     #[arg(long, global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Commands {
-    /// Show Logmill at work: webhooks through modules, a broker killed in the middle, nothing lost
+    /// Run a demo: process webhooks through modules and survive a broker crash without data loss
     ///
-    /// Builds the modules of examples/github-triage and starts a broker with temporary data.
-    /// Produces the 329 deliveries of the example for each of 20 repositories, some of them twice,
-    /// and some that can't be handled. Kills the broker in the middle of the work and starts it
-    /// again. Then fixes a bug of the module, redrives the dead letters of that bug, and reads
-    /// everything back. Fails if an input has no outcome, several, or one out of order.
+    /// Builds the modules in examples/github-triage and starts a broker with temporary data.
+    /// Produces the example's 329 deliveries for each of 20 repositories, including duplicates and
+    /// malformed records. Kills and restarts the broker during processing. Then fixes a bug in the
+    /// module, redrives the affected dead letters, and reads everything back. Fails unless every
+    /// input has exactly one outcome, in order.
     #[command(after_help = "Example:\n  cargo run -- demo")]
     Demo,
     Dev(dev::Args),
@@ -69,12 +69,12 @@ enum Commands {
     /// Show broker status: disk, topics, lag, halted lanes, dead letters
     #[command(after_help = "Example:\n  logmill status")]
     Status,
-    /// Show the broker's state live: problems, rates and lag
+    /// Monitor the broker live: problems, rates and lag
     #[command(after_help = "Example:\n  logmill top")]
     Top,
-    /// Print the link to the broker's console, for a browser
+    /// Print a link to the broker's web console
     ///
-    /// The link signs its user in, with the token that this command uses.
+    /// The link signs you in with the token that this command uses.
     #[command(after_help = "Example:\n  logmill console")]
     Console,
     Backup(backup::Args),
@@ -121,7 +121,7 @@ impl Cli {
         cli.map_err(|error| {
             let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
             if is_help || !error.use_stderr() {
-                // A closed stdout is no failure here.
+                // Ignore a closed stdout.
                 let _ = error.print();
                 return Failure::HelpShown(u8::try_from(error.exit_code()).unwrap_or(2));
             }
@@ -134,7 +134,7 @@ impl Cli {
     /// Runs the command.
     pub(crate) async fn run(self, hooks: Hooks) -> Result<()> {
         logging::start(match self.command {
-            // Also the life cycle.
+            // Include lifecycle events.
             Commands::Serve(_) => "info,quinn=warn,object_store=warn,slatedb=warn",
             _ => "warn,quinn=error",
         })?;
@@ -166,7 +166,7 @@ pub(crate) async fn run_setup(lines: &[String], session: &mut Session) -> Result
     Ok(())
 }
 
-/// Runs a command line of a project file. Its words have no spaces.
+/// Runs one `setup` command. Arguments are split at whitespace, without quoting.
 async fn run_line(line: &str, session: &mut Session) -> Result<()> {
     let words = ["logmill"].into_iter().chain(line.split_whitespace());
     let matches = command().try_get_matches_from(words).and_then(|it| Cli::from_arg_matches(&it));
@@ -174,7 +174,7 @@ async fn run_line(line: &str, session: &mut Session) -> Result<()> {
 }
 
 impl Commands {
-    /// Boxed, so that it is compiled once, and not for each way to wait for it.
+    /// Boxed, so that the future is compiled once instead of once per caller.
     fn run(self, session: &mut Session) -> Pin<Box<dyn Future<Output = Result<()>> + '_>> {
         Box::pin(self.run_unboxed(session))
     }
@@ -223,8 +223,8 @@ fn command() -> Command {
     allow_negative_numbers(Cli::command())
 }
 
-/// How to pass a value that clap took for a flag, if there is a way. Clap's own tip names only the
-/// first letter of the value, and doesn't cover values of options.
+/// Suggests how to pass a value that clap mistook for a flag. Clap's own tip shows only the first
+/// letter of the value and does not cover option values.
 fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let is_similar = error.get(ContextKind::SuggestedArg).is_some();
@@ -244,7 +244,7 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     works(last).then(|| format!("; if it is a value, end the command with -- {value}"))
 }
 
-/// Clap's message on one line: the error and its suggestions.
+/// Joins clap's error and suggestions into one line.
 fn on_one_line(text: &str) -> String {
     let text = text.strip_prefix("error: ").unwrap_or(text);
     let message = text.split("Usage:").next().unwrap_or(text);

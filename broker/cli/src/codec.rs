@@ -3,16 +3,16 @@
 use logmill_client::Compression;
 use serde::Serialize;
 
-/// A compression by name.
+/// A compression codec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Codec {
     /// No compression.
     #[default]
     None,
-    /// Fast.
+    /// LZ4: faster.
     Lz4,
-    /// Smaller.
+    /// Zstandard: better compression ratio.
     Zstd,
 }
 

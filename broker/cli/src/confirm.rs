@@ -1,4 +1,4 @@
-//! Asks for confirmation before destroying data: on a terminal, or with `--yes`.
+//! Confirmation of destructive actions, by prompt or with `--yes`.
 
 use anyhow::anyhow;
 use logmill_client::{Error, ErrorCode};
@@ -32,7 +32,7 @@ impl ConfirmFlag {
         Ok(request(true).await?)
     }
 
-    /// Fails if there is neither the flag nor a terminal to ask on. Called before connecting.
+    /// Fails if `--yes` is absent and there is no terminal to prompt on. Called before connecting.
     /// `what` is the action, as in `delete topic orders`.
     pub(crate) fn check(self, what: &str) -> Result<()> {
         if self.yes || terminal::is_interactive() {

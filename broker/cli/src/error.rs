@@ -1,14 +1,13 @@
-//! Why a command failed: the line on stderr, and the exit code.
+//! Command errors: their stderr message and exit code.
 
 use std::fmt::Display;
 
 use crate::terminal::escaped;
 
-/// A failure with an exit code of its own. Any other error has 1: the command could not do what was
-/// requested.
+/// A failure with a dedicated exit code. Any other error exits with 1.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The command line is wrong.
+    /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
     /// The command ran, and the result is negative.
@@ -17,17 +16,18 @@ pub(crate) enum Failure {
     /// Help or the version was printed, and this is clap's exit code.
     #[error("help was printed")]
     HelpShown(u8),
-    /// The reader of stdout has ended, as in `logmill consume … | head`.
+    /// The reader closed stdout, as in `logmill consume … | head`.
     #[error("stdout was closed")]
     StdoutClosed,
 }
 
-/// The error of a wrong command line.
+/// Creates a usage error.
 pub(crate) fn usage(what: impl Display) -> anyhow::Error {
     Failure::Usage(what.to_string()).into()
 }
 
-/// The exit code: 1 failed, 2 wrong usage, 3 negative result. A closed stdout is a success.
+/// Returns the exit code: 1 failure, 2 usage error, 3 negative result. A closed stdout is a
+/// success.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
         None => 1,
@@ -38,8 +38,8 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// The line for stderr, if there is anything to say: the error with its causes, except those that
-/// its text already includes.
+/// Returns the line for stderr, if any: the error and those causes that its text does not already
+/// include.
 pub(crate) fn message(error: &anyhow::Error) -> Option<String> {
     if let Some(Failure::HelpShown(_) | Failure::StdoutClosed) = error.downcast_ref() {
         return None;

@@ -1,8 +1,8 @@
 //! Reads records from a file or stdin, on its own thread.
 //!
-//! Records come in groups: what the thread has read without waiting. So a slow pipe is forwarded
-//! line by line, and a file in large pieces. The queue is bounded in bytes, since groups and lines
-//! are.
+//! Records arrive in groups of whatever the thread could read without blocking, so a slow pipe is
+//! forwarded line by line and a file in large chunks. Groups and lines are size-limited, which
+//! bounds the queue in bytes.
 //!
 //! Each pointer to a key or header must match one of the first lines: a misspelled pointer is an
 //! error before anything is produced.
@@ -29,7 +29,7 @@ const GROUP_BYTES: usize = 64 << 10;
 const GROUPS_MAX: usize = 8;
 /// Number of lines in which each pointer to a key or header must match once.
 const CHECKED_LINES_MAX: u64 = 1000;
-/// How much of these lines stays in memory; the rest goes to a temporary file.
+/// Bytes of these lines kept in memory; the rest spills to a temporary file.
 const CHECKED_BYTES_IN_MEMORY: usize = 16 << 20;
 
 /// Why reading stopped before the end.
@@ -83,7 +83,7 @@ impl Records {
             let checked = checked(bytes, &mapping);
             let read = checked.and_then(|bytes| Reader::new(bytes, mapping).forward(&sender));
             read.unwrap_or_else(|stop| {
-                // An error: the receiver was dropped.
+                // An error means that the receiver was dropped.
                 let _ = sender.blocking_send(Err(stop));
                 PointerMisses::default()
             })
@@ -98,7 +98,7 @@ impl Records {
 
     /// Unmatched pointers, after the end of the source.
     pub(crate) async fn misses(self) -> PointerMisses {
-        // An error: the program is exiting.
+        // An error means that the process is exiting.
         self.reading.await.unwrap_or_default()
     }
 }
@@ -169,8 +169,8 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Forwards all records until the receiver is dropped. A group has what can be read without
-    /// waiting.
+    /// Forwards all records until the receiver is dropped. A group holds the lines that can be read
+    /// without blocking.
     fn forward(
         mut self,
         to: &mpsc::Sender<Result<Vec<Line>, Stop>>,

@@ -41,12 +41,13 @@ use error::{Failure, usage};
 use output::Output;
 use session::Session;
 
-/// Buffers are freed by other threads than those that allocated them, for which the system's allocator is slow.
+/// Buffers are often freed on a different thread than they were allocated on, which the system
+/// allocator handles slowly.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Runs the command line `args` (program name first). Exit codes: 0 success, 1 failed, 2 wrong
-/// usage, 3 negative result.
+/// Runs the command line `args` (program name first). Exit codes: 0 success, 1 failure, 2 usage
+/// error, 3 negative result.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     let args: Vec<_> = args.into_iter().collect();
@@ -62,7 +63,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     error::exit_code(&error).into()
 }
 
-/// Not generic, so that the commands are compiled once, and not for each program.
+/// Not generic, so that the commands are compiled once instead of once per binary.
 fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     let cli = cli::Cli::read(args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

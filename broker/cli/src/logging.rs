@@ -26,12 +26,12 @@ pub(crate) fn start(default: &str) -> Result<()> {
         _ => EnvFilter::new(default),
     };
     let log = log(filter, std::io::stderr, std::io::stderr().is_terminal()).with(Warnings);
-    // An error: a test runs several commands in one process.
+    // Fails if a test runs several commands in one process.
     let _ = tracing::subscriber::set_global_default(log);
     Ok(())
 }
 
-/// Shows warnings and errors in the console too.
+/// Forwards warnings and errors to the web console.
 struct Warnings;
 
 impl<S: Subscriber> Layer<S> for Warnings {

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use crate::Result;
 use crate::pointer_misses::PointerMisses;
 
-/// What a line of input is.
+/// The format of an input line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum LineFormat {
     /// Any bytes: the value, unless pointers select parts of it.
@@ -61,7 +61,7 @@ impl Mapping {
     }
 
     /// The record of a line without its newline; None for a blank line, except in format `lines`.
-    /// Without a create time in the line, the record gets that of its sending. Pointers to key and
+    /// A record without a create time is stamped when it is sent. Pointers to the key and
     /// headers that have no match are counted in `misses`.
     pub(crate) fn record(
         &self,

@@ -1,7 +1,7 @@
-//! Writes to stdout: lines and tables for people, or one JSON object per line for scripts.
+//! Writes to stdout: human-readable lines and tables, or one JSON object per line.
 //!
-//! Nothing else writes to stdout, so `-o json` prints only JSON, and a closed pipe is an ordinary
-//! end and not a panic.
+//! Nothing else writes to stdout, so `-o json` prints only JSON, and a closed pipe causes a normal
+//! exit instead of a panic.
 
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
@@ -15,10 +15,10 @@ use crate::{Failure, Result};
 /// The format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -39,7 +39,7 @@ impl Output {
         self.format == OutputFormat::Json
     }
 
-    /// Prints an object with `-o json`, else a line for people.
+    /// Prints `value` with `-o json`, and `line` otherwise.
     pub(crate) fn show(&mut self, value: &impl Serialize, line: impl Display) -> Result<()> {
         self.json(value)?;
         self.text(line)
@@ -51,12 +51,12 @@ impl Output {
         self.lines(lines)
     }
 
-    /// Prints a line for people; nothing with `-o json`. Line breaks in it are escaped.
+    /// Prints a line of text, escaping line breaks; nothing with `-o json`.
     pub(crate) fn text(&mut self, line: impl Display) -> Result<()> {
         if self.is_json() { Ok(()) } else { self.raw(escaped(&line.to_string())) }
     }
 
-    /// Prints several lines for people.
+    /// Prints multi-line text; nothing with `-o json`.
     pub(crate) fn lines(&mut self, text: impl Display) -> Result<()> {
         text.to_string().lines().try_for_each(|line| self.text(line))
     }
@@ -70,7 +70,7 @@ impl Output {
         self.raw(escaped_json(&line))
     }
 
-    /// Prints a table for people; nothing with `-o json` or without rows.
+    /// Prints a table; nothing with `-o json` or without rows.
     pub(crate) fn table(&mut self, head: &[&str], rows: Vec<Vec<String>>) -> Result<()> {
         if self.is_json() || rows.is_empty() {
             return Ok(());

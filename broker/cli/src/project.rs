@@ -107,7 +107,7 @@ fn build(module: &Module) -> Result<Built> {
     built.map_err(failure)
 }
 
-/// Announces an installation, and asks for confirmation on a terminal.
+/// Announces an installation, and prompts for confirmation on a terminal.
 fn may_install(command: &str) -> bool {
     if terminal::is_interactive() {
         return terminal::ask(&format!("This will run `{command}`.")).unwrap_or(false);

@@ -37,7 +37,7 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string()
 }
 
-/// Formats a time in UTC, in milliseconds.
+/// Formats a time in UTC, with millisecond precision.
 pub(crate) fn format_time(time: Timestamp) -> String {
     match UNIX_EPOCH.checked_add(Duration::from_millis(time.0)) {
         // The format ends with the year 9999, but producers may set any time.
@@ -48,7 +48,7 @@ pub(crate) fn format_time(time: Timestamp) -> String {
     }
 }
 
-/// Formats a duration, in seconds.
+/// Formats a duration, truncated to seconds unless it is shorter than one.
 pub(crate) fn format_duration(ms: u64) -> String {
     if ms < 1000 {
         format!("{ms}ms")

@@ -1,4 +1,4 @@
-//! Dead letters, outputs and states of modules as JSON, next to the records themselves.
+//! JSON representations of records, dead letters, module outputs and module state.
 
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;

@@ -1,4 +1,4 @@
-//! Formats a record on one line, for people.
+//! Formats a record as one human-readable line.
 
 use bytes::Bytes;
 use logmill_model::Record;
@@ -40,7 +40,7 @@ fn line(record: &Record, text: fn(&Bytes) -> String, headers_max: usize) -> Stri
     line
 }
 
-/// The beginning of a long text, with its size.
+/// Truncates a long value and appends its size.
 pub(crate) fn excerpt_of(bytes: &Bytes) -> String {
     if bytes.len() <= EXCERPT_BYTES_MAX {
         return text(bytes);

@@ -22,7 +22,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// The connection to the broker of --connect, else to the nearest. Opened by the first call.
+    /// Returns the client for the `--connect` or discovered broker, connecting on first use.
     pub(crate) async fn client(&mut self) -> Result<Client> {
         match &self.client {
             Some(client) => Ok(client.clone()),
@@ -30,7 +30,7 @@ impl Session {
         }
     }
 
-    /// The same for a command that follows something: it reconnects for as long as it takes.
+    /// Connects a client that reconnects indefinitely, for long-running commands.
     pub(crate) async fn follower(&mut self) -> Result<Client> {
         self.open(self.discover()?.retry_for(Duration::MAX)).await
     }
@@ -40,7 +40,7 @@ impl Session {
         Ok(self.client.insert(client).clone())
     }
 
-    /// How to connect to the broker of --connect, else to the nearest.
+    /// Returns the connection options for the `--connect` or discovered broker.
     pub(crate) fn discover(&self) -> Result<ConnectOptions, logmill_client::Error> {
         ConnectOptions::discover_with_ca(self.connect.as_deref(), self.ca.as_deref())
     }
@@ -50,10 +50,10 @@ impl Session {
         Ok(self.client().await?.admin())
     }
 
-    /// Disconnects, so that the broker frees what it holds for this client.
+    /// Disconnects, so that the broker releases this client's resources.
     pub(crate) async fn close(self) {
         if let Some(client) = self.client {
-            // The close is sent at once; more time would only repeat it.
+            // The close frame is sent immediately; waiting longer would only retransmit it.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Talks to the user on the terminal, besides stdout.
+//! Terminal interaction outside stdout: prompts, notes and progress.
 
 use std::borrow::Cow;
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
@@ -12,8 +12,8 @@ use crate::Result;
 /// How often a progress line is redrawn.
 const TICK: Duration = Duration::from_millis(120);
 
-/// Escapes control characters, line breaks and characters that change the writing direction, so
-/// that text from records, logs or errors stays one harmless line.
+/// Escapes control characters, line breaks and bidirectional overrides, so that untrusted text from
+/// records, logs or errors stays on one harmless line.
 pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
     escaped_as(text, |it| it.escape_default().to_string())
 }
@@ -44,7 +44,7 @@ fn is_unsafe(character: char) -> bool {
     character.is_control() || ends_line || turns
 }
 
-/// Whether the user can answer questions.
+/// Whether the user can be prompted.
 pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
@@ -62,12 +62,12 @@ pub(crate) fn ask(what: &str) -> Result<bool> {
     Ok(is_yes(&answer))
 }
 
-/// A counter on stderr; hidden if that is no terminal.
+/// A counter on stderr; hidden if stderr is not a terminal.
 pub(crate) fn counter(noun: &'static str) -> ProgressBar {
     spinner("{spinner} {human_pos} {prefix} ({per_sec})").with_prefix(noun)
 }
 
-/// An animated line on stderr; hidden if that is no terminal.
+/// A spinner on stderr; hidden if stderr is not a terminal.
 pub(crate) fn spinner(template: &str) -> ProgressBar {
     let style =
         ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());

@@ -1,18 +1,18 @@
-//! The consumer of `logmill bench module`. It is built as a module, and is part of the command as well.
+//! The consumer for `logmill bench module`, built both as a module and into the command.
 
 use logmill_module::prelude::*;
 use serde::Deserialize;
 
-/// What the consumer does with a record.
+/// The benchmark consumer.
 pub(crate) struct Bench(Task);
 
 #[derive(Clone, Copy)]
 enum Task {
-    /// Copies it to the output.
+    /// Copies the record to the output.
     Copy,
-    /// The same, and sets a key of its state.
+    /// Copies the record and sets a state key.
     Remember,
-    /// Parses its JSON, and writes some of it to the output.
+    /// Parses the JSON value and outputs some of its fields.
     Parse,
 }
 

@@ -1,7 +1,7 @@
-//! A consumer: gives each record of its topics a verdict.
+//! A consumer: returns a verdict for each record of its topics.
 //!
-//! The broker commits the verdict's outputs together with the progress past the record. A record
-//! that can't be handled is retried, then dead-lettered.
+//! The broker commits the verdict's outputs atomically with the consumer's cursor. A record
+//! that cannot be handled is retried, then dead-lettered.
 
 use logmill_module::prelude::*;
 

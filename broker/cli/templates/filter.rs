@@ -13,7 +13,7 @@ impl Filter for Mentions {
     }
 
     fn matches(&mut self, message: Message) -> Result<bool> {
-        // Binary data contains no word; an error would end the subscription.
+        // Binary data contains no word; an error would close the subscription.
         Ok(message.value_text().is_ok_and(|text| text.contains(&self.word)))
     }
 }

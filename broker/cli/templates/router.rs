@@ -1,6 +1,6 @@
 //! A router: copies produced records to additional topics.
 //!
-//! The record and its copies are committed together.
+//! The record and its copies are committed atomically.
 
 use logmill_module::prelude::*;
 

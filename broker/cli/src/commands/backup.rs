@@ -10,17 +10,17 @@ use logmill_model::{BackupReport, ShardId};
 use crate::quantity::format_bytes;
 use crate::{Result, Session, cluster, terminal, usage};
 
-/// How often to request the progress.
+/// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Back up a running broker to a directory
 ///
 /// The broker writes and verifies the copy, so TO is a directory on the broker's machine. It must
-/// be empty or hold an earlier backup; then only changes are copied. If interrupted, run it again
-/// to continue. To restore, serve a copy of the directory: the broker creates a new certificate and
-/// token there. The log of a cluster is copied whole each time, to an empty directory on its owner's
-/// machine. With the URL of an object store, the log becomes that of a new cluster, which
-/// `logmill serve --store URL` continues; run that on the broker's machine.
+/// be empty or contain an earlier backup, in which case the backup is incremental. If interrupted,
+/// run it again to resume. To restore, serve a copy of the directory; the broker creates a new
+/// certificate and token there. A cluster's log is always copied in full, to an empty directory on
+/// its owner's machine. If TO is an object store URL, the log seeds a new cluster, which `logmill
+/// serve --store URL` starts; run the backup on the broker's machine.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill backup /mnt/backups/logmill\n\nTo restore:\n  cp -r /mnt/backups/logmill /var/lib/logmill\n  logmill serve --data /var/lib/logmill"
@@ -28,7 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Args {
     /// Target directory, created if missing; or s3://BUCKET/PREFIX, gs:// or az://, as for `logmill serve --store`
     to: PathBuf,
-    /// Shard of the cluster to copy, if it has several
+    /// Shard to back up, if the cluster has several
     #[arg(long, value_name = "S")]
     shard: Option<u16>,
 }
@@ -82,13 +82,13 @@ impl Args {
     }
 }
 
-/// Shows the progress for as long as it is polled.
+/// Shows progress until the future is dropped.
 async fn show_progress(admin: &Admin) -> std::convert::Infallible {
     let line = terminal::spinner("{spinner} copied {msg}");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         ticks.tick().await;
-        // A failed request is repeated at the next tick.
+        // A failed request is retried on the next tick.
         if let Ok(status) = admin.status().await
             && let Some(backup) = status.backup
         {

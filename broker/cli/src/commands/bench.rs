@@ -1,4 +1,4 @@
-//! `logmill bench`: measures a broker, and its raw disk and raw QUIC for comparison.
+//! `logmill bench`: benchmarks a broker against raw disk and raw QUIC baselines.
 
 mod latency;
 mod load;
@@ -21,31 +21,31 @@ use run::Work;
 
 pub(crate) use pace::Pace;
 
-/// Measure a broker's throughput and latency next to those of its raw disk and raw QUIC
+/// Benchmark a broker's throughput and latency against raw disk and raw QUIC baselines
 ///
-/// Measures the broker that other commands would use. If none is running, or with --data, it starts one in this
-/// process. The records go to temporary topics, which are deleted afterwards. For comparison, it also writes the
-/// same chunks to the same disk with an fdatasync after each, and sends them over QUIC on loopback.
+/// Uses the same broker as other commands. If none is running, or with --data, starts one
+/// in-process. Records go to temporary topics, which are deleted afterward. The baselines write the
+/// same chunks to the same disk with an fdatasync after each, and send them over loopback QUIC.
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Example:\n  logmill bench produce\n  logmill bench produce --rate 20000/s -o json"
 )]
 pub(crate) enum Commands {
-    /// Measure how fast a broker accepts records
+    /// Benchmark produce throughput and latency
     ///
-    /// Latency is measured from send to ack; with --rate, from when the record was due, so that a pause counts
-    /// for every record it delayed.
+    /// Latency is measured from send to ack. With --rate, it is measured from the scheduled send
+    /// time, so a stall counts against every record it delays.
     #[command(after_help = "Example:\n  logmill bench produce\n  \
         logmill bench produce --records 200000 --size 100 --batch 500 --connections 4\n  \
         logmill bench produce --rate 20000/s --batch 10 -o json")]
     Produce(run::Args),
-    /// Measure how fast subscribers get records
+    /// Benchmark consume throughput and latency
     ///
-    /// First they read existing records (from earliest), then new ones while these are produced (from latest).
+    /// Subscribers first read existing records (from earliest), then tail new ones (from latest).
     #[command(after_help = "Example:\n  logmill bench consume\n  \
         logmill bench consume --size 100 --batch 500 --connections 4 -o json")]
     Consume(run::Args),
-    /// Measure how long a record takes from its producer to a subscriber
+    /// Benchmark end-to-end latency from producer to subscriber
     #[command(
         mut_arg("records", |it| it.default_value("10000")),
         mut_arg("batch", |it| it.default_value("1")),

@@ -11,17 +11,17 @@ use crate::confirm::ConfirmFlag;
 use crate::quantity::parse_assignment;
 use crate::{Result, Session, usage};
 
-/// Copy records to additional topics, by their keys, headers or values
+/// Route records to additional topics by key, header or value
 ///
-/// Records are copied when they are produced, in the same commit. They stay in their own topic in any case. A binding is
-/// a deployment without a module: `logmill module` describes, pauses and resumes it.
+/// Records are copied at produce time, in the same commit, and always remain in their source topic.
+/// A binding is a deployment without a module: `logmill module` describes, pauses and resumes it.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'")]
 pub(crate) enum Commands {
-    /// Create a binding, or change the one of this name
+    /// Create or update a binding
     ///
-    /// Without a condition, each record is copied. Several conditions must all hold.
+    /// Without conditions, every record is copied. With several, all must match.
     #[command(after_help = "Example:\n  \
         logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'\n  \
         logmill binding create large --on orders --to audit --where 'value.amount > 1000'")]
@@ -49,24 +49,26 @@ pub(crate) struct Create {
     /// Destination topics; created if missing, with as many partitions as the largest source
     #[arg(long, num_args = 1.., required = true, value_name = "TOPIC")]
     to: Vec<TopicName>,
-    /// Copy records whose key has these words, separated by dots: * is one word, # any number
+    /// Copy records whose key matches this dot-separated pattern: * matches one word, # any number
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     pattern: Option<String>,
     /// Copy records with this header; may be repeated
     #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
     header: Vec<(String, String)>,
-    /// One of the headers is enough
+    /// Match any of the headers instead of all
     #[arg(long, requires = "header")]
     any: bool,
     /// Copy records for which this expression is true, e.g. 'value.amount > 100'
     ///
-    /// It is in CEL, and can use key, headers, value (as JSON) and topic. A record that lacks a field doesn't match.
+    /// The CEL expression can use key, headers, value (as JSON) and topic. Missing fields do not
+    /// match.
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
-    /// What to do with a record that no binding of its topic matches: keep it, or refuse its batch [default: keep]
+    /// Policy for records that match no binding of their topic: keep them, or refuse the batch
+    /// [default: keep]
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
     unrouted: Option<Unrouted>,
-    /// Copy a record that no binding of its topic matches to this topic; created if missing
+    /// Topic for records that match no binding of their topic; created if missing
     #[arg(long, value_name = "TOPIC", conflicts_with = "unrouted")]
     alternate: Option<TopicName>,
 }

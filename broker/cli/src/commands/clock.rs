@@ -8,9 +8,9 @@ use crate::{Result, Session};
 pub(crate) enum Commands {
     /// Accept the system clock after a jump of more than an hour
     ///
-    /// Until then the broker keeps its own time, so that a wrong clock doesn't make retention
-    /// remove records. `logmill status` shows both times. Records with a later timestamp count as
-    /// written when this command runs.
+    /// Until then, the broker keeps its own time, so that a wrong clock cannot trigger retention.
+    /// `logmill status` shows both times. Records with a later timestamp are treated as written
+    /// when this command runs.
     #[command(after_help = "Example:\n  logmill clock accept")]
     Accept,
 }

@@ -1,16 +1,16 @@
-//! `logmill cluster status`: shows the brokers that share a log.
+//! `logmill cluster status`: shows the members of a cluster.
 
 use logmill_model::BrokerDescription;
 
 use crate::{Result, Session};
 
-/// Show the brokers that share a log
+/// Show the brokers of a cluster
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  logmill cluster status")]
 pub(crate) enum Commands {
-    /// Show which brokers are alive, and which shards they own
+    /// Show live brokers and the shards they own
     ///
-    /// A broker on its own has no cluster. `logmill serve --store` starts one.
+    /// A standalone broker has no cluster; `logmill serve --store` starts one.
     #[command(after_help = "Example:\n  logmill cluster status")]
     Status,
 }

@@ -16,8 +16,8 @@ const BUFFER_TIME: Duration = Duration::from_millis(20);
 
 /// Read a topic
 ///
-/// Records of one partition are in order; those of different partitions are mixed. With more than
-/// 256 partitions, one is read after the other.
+/// Records are ordered within a partition; partitions are interleaved. Topics with more than 256
+/// partitions are read one partition at a time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill consume orders --from latest -f\n  \
     logmill consume orders --partition 0 --from 100 --to 200 -o json\n  \
@@ -30,15 +30,14 @@ pub(crate) struct Args {
     /// Read only this partition
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
-    /// Where to start: earliest, latest, an offset, @TIME or -DURATION
+    /// Start position: earliest, latest, an offset, @TIME or -DURATION
     ///
-    /// @TIME is the first record appended at or after that time, with its time zone:
-    /// @2026-07-01T12:00:00Z or @2026-07-01T14:00:00+02:00. -DURATION is that long ago by the
-    /// broker's clock: -15m (units: ms, s, m, h, d). All records of a batch have the same append
-    /// time.
+    /// @TIME is the first record appended at or after that time, including a time zone:
+    /// @2026-07-01T12:00:00Z or @2026-07-01T14:00:00+02:00. -DURATION is relative to the broker's
+    /// clock: -15m (units: ms, s, m, h, d). All records in a batch have the same append time.
     #[arg(long, default_value = "earliest", value_name = "POSITION", allow_hyphen_values = true)]
     from: StartPosition,
-    /// Where to stop: before this offset or append time
+    /// Stop before this offset or append time
     #[arg(long, value_name = "OFFSET|@TIME", value_parser = parse_end, allow_hyphen_values = true)]
     to: Option<StartPosition>,
     /// Maximum number of records
@@ -47,9 +46,10 @@ pub(crate) struct Args {
     /// Keep printing new records
     #[arg(short, long)]
     follow: bool,
-    /// Share the partitions with the other members of this group, and continue where it was
+    /// Join this consumer group, and resume from its committed offsets
     ///
-    /// A record is committed once it is printed. --from only counts where the group has not been yet.
+    /// A record is committed once it is printed. --from applies only to partitions without a
+    /// committed offset.
     #[arg(long, value_name = "G", conflicts_with_all = ["partition", "to"])]
     group: Option<GroupName>,
     /// Print only records that match this deployed filter
@@ -57,7 +57,8 @@ pub(crate) struct Args {
     filter: Option<DeploymentName>,
     /// Print only records for which this expression is true, e.g. 'value.amount > 100 && key != "test"'
     ///
-    /// It is in CEL, and can use key, headers, value (as JSON) and topic. A record that lacks a field doesn't match.
+    /// The CEL expression can use key, headers, value (as JSON) and topic. Missing fields do not
+    /// match.
     #[arg(long = "where", value_name = "CEL", conflicts_with = "filter")]
     expression: Option<String>,
 }
@@ -148,7 +149,8 @@ impl Args {
     }
 }
 
-/// Waits for Ctrl-C or SIGTERM if this is a member of a group, so that it can commit and leave. Others just end.
+/// For a group member, waits for Ctrl-C or SIGTERM so that it can commit and leave. Otherwise never
+/// completes, and the signal terminates the process.
 async fn interrupted(is_member: bool) -> Result<()> {
     if !is_member {
         return std::future::pending().await;
@@ -157,7 +159,7 @@ async fn interrupted(is_member: bool) -> Result<()> {
     Ok(())
 }
 
-/// The next record. Writes the output before a longer wait.
+/// Returns the next record, flushing the output before a longer wait.
 async fn next(
     output: &mut Output,
     subscriber: &mut Subscriber,
@@ -169,8 +171,8 @@ async fn next(
     Ok(subscriber.next().await)
 }
 
-/// Opens the subscription. A broker that creates topics on demand does so when a partition is read,
-/// not when their number is requested.
+/// Opens the subscription. On-demand topic creation is triggered by reading a partition, not by
+/// requesting the partition count.
 async fn open(client: &Client, options: SubscribeOptions) -> Result<Subscriber> {
     match client.subscribe(options.clone()).await {
         Err(Error::Refused { code: ErrorCode::UnknownTopic, .. }) => {

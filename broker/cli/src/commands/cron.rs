@@ -1,4 +1,4 @@
-//! `logmill cron`: records that the broker produces at certain times.
+//! `logmill cron`: produces records on a recurring schedule.
 
 use clap::Subcommand;
 use logmill_model::{CronDescription, CronEntry, CronName, Header, Record, TopicName};
@@ -9,7 +9,7 @@ use crate::quantity::format_time;
 use crate::record_json::CronJson;
 use crate::{Result, Session};
 
-/// Produce a record at certain times, again and again
+/// Produce records on a recurring schedule
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Example:\n  logmill cron create nightly --on jobs '0 3 * * *' cleanup\n  logmill cron ls"
@@ -17,8 +17,8 @@ use crate::{Result, Session};
 pub(crate) enum Commands {
     /// Create a cron entry
     ///
-    /// Each time has one record, whatever happens to the broker. After a long stop, only the newest time that was
-    /// missed has one.
+    /// Each scheduled time produces exactly one record, even across broker failures. After a long
+    /// outage, only the most recent missed time produces one.
     #[command(
         after_help = "Example:\n  logmill cron create nightly --on jobs '0 3 * * *' cleanup\n  \
         logmill cron create report --on jobs '0 9 * * MON' weekly --timezone Europe/Vienna"
@@ -26,7 +26,8 @@ pub(crate) enum Commands {
     Create {
         /// Name of the entry
         name: CronName,
-        /// When: minute, hour, day, month and weekday, as in '*/5 * * * *'; perhaps seconds before them
+        /// Cron expression: minute, hour, day, month and weekday, e.g. '*/5 * * * *'; optionally
+        /// preceded by seconds
         expression: String,
         /// The record's value [default: empty]
         value: Option<String>,
@@ -43,7 +44,7 @@ pub(crate) enum Commands {
         #[arg(long, value_name = "TZ", default_value = "UTC")]
         timezone: String,
     },
-    /// List cron entries and their next times
+    /// List cron entries and their next run times
     #[command(after_help = "Example:\n  logmill cron ls")]
     Ls,
     /// Delete a cron entry

@@ -29,11 +29,11 @@ use check::{Outcomes, Wait};
 use child::Broker;
 use example::{Example, FIX, delivery_id};
 
-/// How long the consumer may take for each part of its work.
+/// Timeout for each phase of the consumer's work.
 const WORK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often to request the counts: often, so that the kill comes in the middle of the work.
+/// Interval for polling the counts; short, so that the kill happens during processing.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How the consumer reports its bug.
+/// Suffix of the error caused by the consumer's bug.
 const BUG: &str = "has no author";
 
 const NEXT: &str = "Where to look next:
@@ -71,7 +71,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
 #[derive(Debug, Serialize)]
 struct Report {
     sent: usize,
-    /// Repeated deliveries among them.
+    /// Duplicate deliveries among those sent.
     sent_again: usize,
     outcomes_before_kill: u64,
     outcomes: Outcomes,
@@ -160,7 +160,7 @@ impl Demo<'_> {
         Ok(consumer)
     }
 
-    /// Produces all deliveries and waits for their acks. Returns how many were repeated.
+    /// Produces all deliveries and waits for their acks. Returns the number of duplicates.
     async fn produce(&mut self, client: &Client, sent: &[Record]) -> Result<usize> {
         let started = Instant::now();
         let producer = client.producer(self.example.input.topic.clone()).await?;
@@ -182,7 +182,7 @@ impl Demo<'_> {
         Ok(sent_again)
     }
 
-    /// Deploys the consumer without its bug, and redrives the dead letters of the bug. Returns their
+    /// Deploys the fixed consumer and redrives the dead letters caused by the bug. Returns their
     /// number.
     async fn fix(
         &mut self,
@@ -270,7 +270,7 @@ async fn outcomes(client: &Client, name: &DeploymentName) -> Result<u64> {
     Ok(counts.done + counts.dropped + counts.dead_lettered + counts.duplicates)
 }
 
-/// The number of records by topic. All that were sent must be in their topic.
+/// Returns the record count per topic, after checking that `source` has all sent records.
 async fn topics(
     client: &Client,
     source: &TopicName,

@@ -1,4 +1,4 @@
-//! `logmill dev`: runs a broker for development, and a project on it.
+//! `logmill dev`: runs a development broker and, optionally, a project.
 
 mod development;
 mod watch;
@@ -21,13 +21,12 @@ use crate::{Result, Session};
 /// Small, since a journal takes the space of at least three files.
 const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 
-/// Run a broker for development, and a project on it
+/// Run a development broker, optionally with a project
 ///
 /// Runs the same broker as `serve`, on loopback, and creates topics on demand. Commands in this
-/// directory and below find it automatically. With DIR, it also builds and deploys the modules of
-/// that directory, feeds them the input once, and shows their logs and verdicts. When a file of the
-/// directory changes, it builds and deploys them again. Type r and Enter to feed the input again; press
-/// Ctrl-C to stop.
+/// directory and below find it automatically. With DIR, it also builds and deploys that directory's
+/// modules, feeds them the input once, and shows their logs and verdicts. It rebuilds and redeploys
+/// them when a file changes. Type r and Enter to feed the input again; press Ctrl-C to stop.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {
@@ -110,7 +109,7 @@ async fn refuse_second(here: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Develops the project, if any. Runs until an error occurs.
+/// Runs the project, if any, until an error occurs.
 async fn work(
     session: &mut Session,
     server: &Server,

@@ -1,4 +1,4 @@
-//! `logmill group`: lists, describes, resets and deletes groups of subscribers.
+//! `logmill group`: lists, describes, resets and deletes consumer groups.
 
 use clap::Subcommand;
 use logmill_model::{GroupDescription, GroupName, GroupReset, StartPosition, TopicName};
@@ -7,7 +7,7 @@ use crate::confirm::ConfirmFlag;
 use crate::quantity::format_duration;
 use crate::{Output, Result, Session};
 
-/// See how far groups of subscribers are, and move them
+/// Inspect consumer groups and manage their offsets
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Example:\n  logmill consume orders --group mailers -f\n  logmill group describe mailers"
@@ -16,13 +16,13 @@ pub(crate) enum Commands {
     /// List groups
     #[command(after_help = "Example:\n  logmill group ls")]
     Ls,
-    /// Show a group's members, and how far it is in each partition
+    /// Show a group's members, and its offset and lag per partition
     #[command(after_help = "Example:\n  logmill group describe mailers")]
     Describe {
         /// The group
         group: GroupName,
     },
-    /// Move a group's offsets, to process records again or to skip some
+    /// Reset a group's offsets to reprocess or skip records
     ///
     /// The group must have no members: stop them first.
     #[command(after_help = "Example:\n  \

@@ -37,17 +37,16 @@ pub(crate) enum Commands {
         /// Data directory
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Only this topic; it may be an internal one
+        /// Only this topic, which may be internal
         #[arg(long)]
         topic: Option<String>,
     },
-    /// Accept the loss of data that can't be read
+    /// Accept the loss of unreadable data
     ///
-    /// Lost offsets become gaps, and deployments that were halted by them continue. A deployment
-    /// whose cursor was lost restarts from its last known cursor, and handles some records again.
-    /// If the catalog was damaged, topics and deployments that are no longer known are gone, with
-    /// their records. Damaged bytes stay as they are. If you can, restore a backup or the missing
-    /// file instead.
+    /// Lost offsets become gaps, and deployments halted by them resume. A deployment whose cursor
+    /// was lost restarts from its last known cursor and reprocesses some records. If the catalog
+    /// was damaged, topics and deployments missing from it are lost, along with their records.
+    /// Damaged bytes are left unchanged. If possible, restore a backup or the missing file instead.
     #[command(after_help = "Example:\n  logmill inspect repair /var/lib/logmill --accept-loss")]
     Repair {
         /// Data directory
@@ -119,7 +118,7 @@ struct Directory {
     storage: Arc<dyn Storage>,
     /// The names of topics, by their ids.
     topics: BTreeMap<TopicId, String>,
-    /// What other files of the directory say about the log.
+    /// The state of the log that the directory's other files imply.
     known: ExpectedState,
 }
 
@@ -134,7 +133,7 @@ impl Directory {
         }
         entries.with_context(|| format!("can't read {}", journal.display()))?;
         let storage: Arc<dyn Storage> = Arc::new(storage);
-        // Also of a disk that can't be written to, so that the repair itself reports that.
+        // Read-only, so that on an unwritable disk the repair itself reports the error.
         let objects = ObjectFiles::new(Arc::new(DiskStorage::read_only(dir)?));
         let known = logmill_engine::known(&objects).await;
         logmill_log::require_journal(&*storage, &known).map_err(failed)?;

@@ -64,14 +64,14 @@ pub(crate) enum Commands {
     Diff {
         /// The deployment
         name: DeploymentName,
-        /// The version before
+        /// Old version
         from: u32,
-        /// The version after
+        /// New version
         to: u32,
     },
-    /// Activate an earlier version at once
+    /// Activate an earlier version immediately
     ///
-    /// It continues where the active one stops. A paused deployment runs again.
+    /// It continues from the active version's cursors. A paused deployment is resumed.
     #[command(
         after_help = "Example:\n  logmill module rollback triage\n  logmill module rollback triage --to 2"
     )]
@@ -86,7 +86,7 @@ pub(crate) enum Commands {
     },
     /// Show or change the limits of a deployment's instances
     ///
-    /// They change at once, without a new version.
+    /// Changes take effect immediately, without a new version.
     #[command(
         after_help = "Example:\n  logmill module limits triage --memory 128MiB --deadline 2s"
     )]
@@ -99,7 +99,7 @@ pub(crate) enum Commands {
         /// Time limit per call, e.g. 1s
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         deadline: Option<u64>,
-        /// Limit on the module state of a lane, e.g. 64MiB; a lane halts there. Consumers only
+        /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only
         #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
         max_state: Option<u64>,
     },

@@ -25,10 +25,10 @@ pub(crate) use sending::{Sent, send_all};
 
 /// Produce a record, or the lines of a file
 ///
-/// Returns when all records are durable. JSON pointers select the parts of a line: a string gives
-/// its text, null is absent, anything else gives its exact source bytes. A line without the value
-/// is an error. Lines without the key or a header are counted; if the first 1000 lines all lack
-/// one, nothing is produced.
+/// Returns when all records are durable. JSON pointers select parts of a line: a string yields its
+/// text, null is absent, and anything else yields its exact source bytes. A missing value is an
+/// error. Lines without the key or a header are counted; if the first 1000 lines all lack one,
+/// nothing is produced.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill produce orders '{\"total\":12}' --key customer-7\n  \
     logmill produce github.events --file webhooks.jsonl --value-from /payload --header-from event=/event\n  \
@@ -79,7 +79,7 @@ pub(crate) struct Args {
     /// JSON pointer to the value of the header idempotency-key in a line
     #[arg(long, value_name = "/POINTER")]
     idempotency_key_from: Option<Pointer>,
-    /// Compression of batches, which are stored and served compressed; a batch that would not
+    /// Batch compression codec. Batches are stored and served compressed; a batch that would not
     /// shrink is sent uncompressed
     #[arg(long, value_enum, value_name = "none|lz4|zstd", default_value_t)]
     compression: Codec,
@@ -87,7 +87,7 @@ pub(crate) struct Args {
     delay: DelayFlags,
 }
 
-/// Parses `NAME=VALUE`, and warns of a name that only resembles a control.
+/// Parses `NAME=VALUE`, and warns if the name differs from a control header only in case.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = parse_assignment(text)?;
     let name = Header::typed_name(&name);

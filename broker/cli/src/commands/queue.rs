@@ -1,4 +1,4 @@
-//! `logmill queue`: creates queues, and handles their records one by one.
+//! `logmill queue`: manages queues, and leases and settles their records.
 
 mod work;
 
@@ -17,16 +17,16 @@ use crate::quantity::parse_ms;
 use crate::record_json::PlacedRecord;
 use crate::{Output, Result, Session, record_text};
 
-/// Hand records to workers: each to one at a time, until it is done
+/// Manage work queues, which deliver each record to one worker at a time
 ///
-/// A worker leases records and answers for each. A record whose lease ends without an answer is given to
-/// another worker. After its last attempt it is in the queue's dead letters (`logmill dlq`).
+/// A worker leases records and settles each one. If a lease expires, the record is redelivered to
+/// another worker. After its last attempt, it is dead-lettered (see `logmill dlq`).
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill queue create mails --on signups\n  \
     logmill queue receive mails")]
 pub(crate) enum Commands {
-    /// Create a queue, or change the settings of one
+    /// Create or update a queue
     #[command(
         after_help = "Example:\n  logmill queue create mails --on signups --lease 1m --max-attempts 3"
     )]
@@ -34,13 +34,13 @@ pub(crate) enum Commands {
     /// List queues
     #[command(after_help = "Example:\n  logmill queue ls")]
     Ls,
-    /// Show a queue's settings, and how far it is in each partition
+    /// Show a queue's settings and its progress per partition
     #[command(after_help = "Example:\n  logmill queue describe mails")]
     Describe {
         /// The queue
         queue: DeploymentName,
     },
-    /// Delete a queue; its topics stay
+    /// Delete a queue, but not its topics
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
         /// The queue
@@ -52,10 +52,10 @@ pub(crate) enum Commands {
     #[command(after_help = "Example:\n  logmill queue receive mails --max 10 --wait 20s")]
     Receive(Receive),
     Work(work::Args),
-    /// Answer that a record is done
+    /// Acknowledge a record as processed
     #[command(after_help = "Example:\n  logmill queue ack mails LEASE")]
     Ack(Leased),
-    /// Answer that an attempt has failed, and the record is to be tried again
+    /// Report a failed attempt, so that the record is retried
     #[command(after_help = "Example:\n  logmill queue retry mails LEASE --after 5m")]
     Retry {
         #[command(flatten)]
@@ -67,19 +67,19 @@ pub(crate) enum Commands {
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
     },
-    /// Keep a record for longer
+    /// Extend a record's lease
     #[command(after_help = "Example:\n  logmill queue extend mails LEASE 5m")]
     Extend {
         #[command(flatten)]
         leased: Leased,
-        /// The new time from now
+        /// New lease duration, from now
         #[arg(value_name = "D", value_parser = parse_ms)]
         time: u64,
     },
-    /// Give a record back that was not tried; this costs no attempt
+    /// Return an unprocessed record to the queue, without counting an attempt
     #[command(after_help = "Example:\n  logmill queue release mails LEASE")]
     Release(Leased),
-    /// Answer that a record can't be processed: it becomes a dead letter
+    /// Reject a record, which dead-letters it
     #[command(after_help = "Example:\n  logmill queue reject mails LEASE 'no such user'")]
     Reject {
         #[command(flatten)]
@@ -93,13 +93,14 @@ pub(crate) enum Commands {
 pub(crate) struct Create {
     /// Name of the queue
     queue: DeploymentName,
-    /// Its topics; created if missing
+    /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     on: Vec<TopicName>,
-    /// Where a new queue starts: earliest, latest, an offset, @TIME or -DURATION [default: earliest]
+    /// Start position of a new queue: earliest, latest, an offset, @TIME or -DURATION [default:
+    /// earliest]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<StartPosition>,
-    /// How long a worker has a record [default: 30s]
+    /// Lease duration [default: 30s]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
     /// Failed attempts before a record is dead-lettered [default: 5]
@@ -125,20 +126,20 @@ pub(crate) struct Receive {
     /// Maximum number of records
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     max: u32,
-    /// How long to wait for a record, at most 30s [default: not at all]
+    /// How long to wait for a record, at most 30s [default: do not wait]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     wait: Option<u64>,
-    /// How long to have the records [default: the queue's]
+    /// Lease duration [default: the queue's]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
 }
 
-/// A record that was received.
+/// Identifies a leased record.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Leased {
     /// The queue
     queue: DeploymentName,
-    /// The lease that came with the record
+    /// Lease ID, as printed by `queue receive`
     lease: LeaseId,
 }
 

@@ -1,4 +1,4 @@
-//! `logmill replay`: handles records again, and shows what would change.
+//! `logmill replay`: reprocesses records and shows what would change.
 
 mod difference;
 
@@ -16,19 +16,20 @@ use crate::quantity::{counted, format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal};
 
-/// How many differences the end of a replay shows to people.
+/// Number of differences shown in text output when a replay finishes.
 pub(crate) const EXAMPLES_SHOWN: usize = 10;
-/// How often to request the progress.
+/// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Handle records of a deployment again, and show what changes
+/// Reprocess a deployment's records, and show what changes
 ///
 /// A dry run reports which outcomes and outputs would differ, and writes nothing. A shadow replay
-/// writes to topics of its own, named TOPIC.replay-ID. A live replay writes to the deployment's
-/// topics. It handles the records that have an open dead letter, and closes it if they succeed.
+/// writes to separate topics, named TOPIC.replay-ID. A live replay writes to the deployment's
+/// topics. It reprocesses records that have an open dead letter, and closes the dead letter on
+/// success.
 ///
-/// The command waits for the end. Ctrl-C ends only the command: the replay continues. Exits with 3
-/// if a dry run or a shadow replay finds differences.
+/// Waits until the replay finishes. Ctrl-C stops only this command; the replay continues. Exits
+/// with 3 if a dry run or shadow replay finds differences.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -44,7 +45,7 @@ pub(crate) struct Args {
     /// First record: earliest, latest, an offset, @TIME or -DURATION
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true, required = true)]
     from: Option<StartPosition>,
-    /// Position after the last record; default: all that exist now
+    /// Exclusive end position [default: the current end]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: Option<StartPosition>,
     /// Only this topic
@@ -53,22 +54,22 @@ pub(crate) struct Args {
     /// Only this partition; required for an offset if there are several
     #[arg(long)]
     partition: Option<u32>,
-    /// Version that handles the records; default: the active one
+    /// Version to run [default: the active one]
     #[arg(long)]
     version: Option<u32>,
-    /// What to do with the outputs: dry-run, shadow or live
+    /// Replay mode: dry-run, shadow or live
     #[arg(long, default_value = "dry-run")]
     mode: ReplayMode,
-    /// What to compare with: the recorded outcomes, or another version
+    /// Baseline for the comparison: the recorded outcomes, or another version
     #[arg(long, default_value = "recorded", value_name = "recorded|VERSION")]
     compare: ReplayBaseline,
     /// Maximum number of records per second
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// In a live replay, also handle records without an open dead letter
+    /// In a live replay, also reprocess records without an open dead letter
     #[arg(long)]
     again: bool,
-    /// Only records with an open dead letter, as a live replay does: shows what it would do
+    /// Only records with an open dead letter, to preview a live replay
     #[arg(long, conflicts_with = "again")]
     failed: bool,
     #[command(flatten)]
@@ -98,7 +99,7 @@ enum Commands {
         /// The replay
         replay: ReplayId,
     },
-    /// End a replay; what it has written stays
+    /// Cancel a replay; outputs already written are kept
     #[command(after_help = "Example:\n  logmill replay cancel 3")]
     Cancel {
         /// The replay
@@ -168,7 +169,7 @@ impl Commands {
     }
 }
 
-/// Waits for the end of a replay, and returns it with its differences; None after Ctrl-C.
+/// Waits for a replay to finish and returns it with its differences, or `None` after Ctrl-C.
 pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<ReplayDescription>> {
     let line = terminal::spinner("{spinner} {msg}");
     loop {
@@ -190,7 +191,7 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
     }
 }
 
-/// Fails if a replay has failed, or if it was to find differences and has found some.
+/// Fails if the replay did not complete, or if a dry run or shadow replay found differences.
 pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
     let id = replay.replay;
     if replay.state == ReplayState::Failed {
@@ -206,7 +207,7 @@ pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
     Ok(())
 }
 
-/// What would change, in numbers.
+/// Summarizes the number of changed verdicts and outputs.
 fn differences(replay: &ReplayDescription) -> String {
     let counts = &replay.counts;
     let verdicts = counts.changes.iter().filter(|it| it.before != it.after);

@@ -27,15 +27,15 @@ pub(crate) enum Commands {
     /// Show a delayed record
     #[command(after_help = "Example:\n  logmill schedule describe 7-41")]
     Describe {
-        /// Its id, as `produce` or `schedule ls` show it
+        /// Schedule ID, as printed by `produce` or `schedule ls`
         id: ScheduleId,
     },
     /// Cancel a delayed record
     ///
-    /// Exits with 3 if that is too late: it was delivered or canceled before, or never existed.
+    /// Exits with 3 if the record was already delivered or canceled, or never existed.
     #[command(after_help = "Example:\n  logmill schedule cancel 7-41")]
     Cancel {
-        /// Its id, as `produce` or `schedule ls` show it
+        /// Schedule ID, as printed by `produce` or `schedule ls`
         id: ScheduleId,
     },
 }
@@ -52,7 +52,7 @@ pub(crate) struct DelayFlags {
         conflicts_with_all = ["file", "compression"]
     )]
     delay: Option<u64>,
-    /// Deliver the record at this time, e.g. 2026-07-01T12:00:00Z; a time in the past is now
+    /// Deliver the record at this time, e.g. 2026-07-01T12:00:00Z; immediately if it is in the past
     #[arg(
         long,
         value_name = "RFC3339",
@@ -68,7 +68,7 @@ impl DelayFlags {
     }
 }
 
-/// A negative delay is none.
+/// Parses a delay, clamping negative values to zero.
 fn parse_delay(text: &str) -> Result<u64, String> {
     match text.strip_prefix('-') {
         Some(past) => parse_ms(past).map(|_| 0),

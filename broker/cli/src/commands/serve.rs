@@ -18,19 +18,18 @@ use settings::Flags;
 
 /// Run a broker
 ///
-/// Prints a line `ready …` when clients can connect, and writes connection.json to the data
-/// directory. SIGTERM and Ctrl-C stop it: it finishes running work, seals the journal and exits
-/// within 10 s. With --store, several brokers share a log on object storage and replace one another;
-/// else, the log is on this machine's disk alone.
+/// Prints a `ready …` line when clients can connect, and writes connection.json to the data
+/// directory. On SIGTERM or Ctrl-C, it finishes in-flight work, seals the journal and exits within
+/// 10 s. With --store, several brokers share a log on object storage and fail over to one another;
+/// otherwise, the log is only on the local disk.
 ///
 /// Settings come from flags, then environment variables (LOGMILL_JOURNAL_FILE_BYTES), then the TOML
 /// file of --config (journal_file_bytes). LOGMILL_LOG sets the log level, e.g. info or
 /// logmill_engine=debug.
 ///
-/// On loopback, the broker creates a certificate and a token. To --listen for clients on other
-/// machines, it needs --tls-cert, --tls-key and --token-file. SIGHUP reloads these files: open
-/// connections continue, except those of removed tokens. A bad file is named in the log and changes
-/// nothing.
+/// On loopback, the broker generates a certificate and a token. To --listen for remote clients, it
+/// requires --tls-cert, --tls-key and --token-file. SIGHUP reloads these files: open connections
+/// continue, except those whose token was removed. An invalid file is logged and changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill serve --data /var/lib/logmill")]
 pub(crate) struct Args {
@@ -98,8 +97,8 @@ fn reload(reloader: &Reloader) {
     }
 }
 
-/// Allows the user's other commands to find this broker, unless it chose its port itself: such a
-/// broker is private.
+/// Makes this broker discoverable by the user's other commands, unless it listens on an ephemeral
+/// port, which makes it private.
 fn announce(server: &Server, listen: SocketAddr) -> Option<ConnectionFileGuard> {
     let connection = server.connection();
     if listen.port() != 0 {

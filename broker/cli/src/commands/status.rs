@@ -13,7 +13,7 @@ use crate::{Output, Result, Session};
 struct Report<'a> {
     #[serde(flatten)]
     status: &'a BrokerStatus,
-    /// Unhandled records of all consumers.
+    /// Total lag of all consumers.
     lag: u64,
 }
 
@@ -53,7 +53,7 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
 fn disk(status: &BrokerStatus) -> String {
     let DiskUsage { used_bytes, preallocated_bytes, cleanable_bytes, reserved_bytes } = status.disk;
     let records = status.journal_bytes;
-    // A log on a disk always has some.
+    // Only a cluster has no disk reserve.
     if reserved_bytes == 0 {
         return format!("log {}, in the store of the cluster", format_bytes(records));
     }

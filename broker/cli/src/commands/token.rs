@@ -10,11 +10,12 @@ use crate::confirm::ConfirmFlag;
 use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
 use crate::{Result, Session, usage};
 
-/// Create, list and revoke tokens: what clients may do
+/// Create, list and revoke access tokens
 ///
-/// A client connects with a token in LOGMILL_TOKEN and the broker's address in LOGMILL_CONNECT=quic://HOST:PORT; a connection
-/// file has a token of its own. Kafka's clients send the name as user and the secret as password. Without a token, a client has
-/// the rights of the token `anonymous`, if that exists.
+/// A client connects with a token in LOGMILL_TOKEN and the broker's address in
+/// LOGMILL_CONNECT=quic://HOST:PORT; a connection file contains its own token. Kafka clients send
+/// the name as the username and the secret as the password. Clients without a token have the rights
+/// of the `anonymous` token, if it exists.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill token create shop --allow produce --allow consume --topic 'orders.*'")]
@@ -25,14 +26,14 @@ pub(crate) enum Commands {
         logmill token create anonymous --allow consume --topic 'public.*'\n  \
         logmill token create mailer --allow admin --topic 'mails*' --aws")]
     Create {
-        /// Name of the token; `anonymous` stands for clients without one
+        /// Name of the token; `anonymous` applies to clients without a token
         name: TokenName,
         #[command(flatten)]
         rights: RightsFlags,
         /// Expire after this time, e.g. 30d
         #[arg(long, value_name = "D", value_parser = parse_ms)]
         expires: Option<u64>,
-        /// Also print an access key and its secret, for clients of the SQS API
+        /// Also print an access key and secret key for SQS clients
         #[arg(long)]
         aws: bool,
         /// Revoke the existing token of this name, and disconnect its clients
@@ -71,7 +72,7 @@ pub(crate) struct RightsFlags {
     /// Right on the topics of --topic: produce, consume, deploy or admin (all of them); may be repeated
     #[arg(long, value_name = "RIGHT", required_unless_present = "grant")]
     allow: Vec<Right>,
-    /// The topics of --allow, as one pattern: * matches any text [default: *]
+    /// Topic pattern for --allow; * matches any text [default: *]
     #[arg(long, value_name = "PATTERN", requires = "allow")]
     topic: Option<TopicPattern>,
     /// Right on a topic, group, deployment or producer, e.g. 'consume:group:billing.*'; may be repeated

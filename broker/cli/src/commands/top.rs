@@ -18,12 +18,12 @@ use crate::terminal::escaped;
 use crate::{Result, Session};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How often to look for a key.
+/// Interval for polling key presses.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
-/// Lines of problems.
+/// Maximum problems shown.
 const PROBLEMS_MAX: usize = 10;
 
-/// The totals that rates come from, at one time.
+/// A snapshot of the counters that rates are computed from.
 #[derive(Default)]
 struct Totals {
     produced: u64,

@@ -39,12 +39,11 @@ pub(crate) enum Commands {
     },
     /// Change a topic's retention, or add partitions
     ///
-    /// Only the given settings change, and records that exceed a new limit are removed within
-    /// seconds; that needs confirmation if the topic has such records. `unlimited` removes a limit.
-    /// With more partitions, later records of a key may be in
-    /// another one than earlier records. So this needs --yes if a module that reads the topic keeps
-    /// state, or the order of keys. Groups read new partitions at once; producers and other subscribers do
-    /// once they connect again.
+    /// Only the given settings change. Records that exceed a new limit are removed within seconds,
+    /// which requires confirmation if there are any. `unlimited` removes a limit. Adding partitions
+    /// can move a key to a different partition, so it requires --yes if a module reading the topic
+    /// keeps state or relies on key order. Groups read new partitions immediately; producers and
+    /// other subscribers use them after reconnecting.
     #[command(after_help = "Example:\n  logmill topic alter orders --retention-time 7d\n  \
         logmill topic alter orders --retention-time unlimited --retention-bytes 10GiB\n  \
         logmill topic alter orders --partitions 8\n  \
@@ -67,8 +66,9 @@ pub(crate) enum Commands {
     },
     /// Move a topic to another shard of the cluster
     ///
-    /// For modules whose topics are in several shards. The records keep their offsets, and groups continue. Producers and
-    /// subscribers go on; producers wait for a few seconds in the end. If it is interrupted, run it again.
+    /// Use this to colocate a module's topics. Records keep their offsets, and groups keep their
+    /// positions. Producers and subscribers continue; producers block for a few seconds during the
+    /// final handoff. If interrupted, run it again.
     #[command(after_help = "Example:\n  logmill topic move clicks --shard 1")]
     Move {
         /// The topic

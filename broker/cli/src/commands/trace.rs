@@ -1,4 +1,4 @@
-//! `logmill trace`: prints what consumers did with a record, and where it came from.
+//! `logmill trace`: prints a record's lineage and each consumer's attempts.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ use crate::{Output, Result, Session, terminal, usage};
 
 /// Trace a record: each consumer's attempts and their outputs
 ///
-/// Shows the records that it was made from, and follows its outputs through other consumers. Also shows
-/// consumers that still have to handle it. Routers and filters leave no trace.
+/// Shows the records it was derived from, and follows its outputs through other consumers. Also
+/// shows consumers that have not processed it yet. Routers and filters are not traced.
 ///
 /// With --of, lists all records that a deployment has handled.
 #[derive(Debug, clap::Args)]
@@ -42,12 +42,12 @@ pub(crate) struct Args {
     /// With --of, only those that failed for this reason, such as trap
     #[arg(long, requires = "of")]
     reason: Option<FailureReason>,
-    /// With --of, where to begin: earliest, @TIME or -DURATION
+    /// With --of, the start position: earliest, @TIME or -DURATION
     #[arg(long, requires = "of", value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<StartPosition>,
 }
 
-/// The most outputs that are followed.
+/// Maximum outputs to follow.
 const FOLLOWED_MAX: usize = 100;
 
 impl Args {
@@ -85,7 +85,7 @@ impl Args {
     }
 }
 
-/// Lists what a deployment has handled.
+/// Lists the records that a deployment has processed.
 async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     let admin = session.admin().await?;
     loop {
@@ -108,7 +108,7 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     }
 }
 
-/// Shows what other consumers did with the outputs of a record, and with theirs.
+/// Follows a record's outputs transitively through other consumers.
 async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     let admin = session.admin().await?;
     let outputs = |trace: &Trace| {
@@ -199,7 +199,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     Ok(())
 }
 
-/// Says who reads a topic without a trace.
+/// Lists the readers of `topic`, for a record that has no trace.
 async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
     let mut readers = session.admin().await?.deployments().await?;
     readers.retain(|it| it.sources.contains(topic) && it.world.has_lanes());

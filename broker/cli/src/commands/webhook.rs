@@ -10,10 +10,11 @@ use crate::confirm::ConfirmFlag;
 use crate::quantity::format_time;
 use crate::{Result, Session, usage};
 
-/// Send the records of topics to URLs
+/// Deliver records to HTTP endpoints
 ///
-/// Each record is the body of a POST request, signed as Standard Webhooks defines it, and sent until the receiver answers 2xx.
-/// What it refuses is in `logmill dlq show NAME`; `logmill module logs NAME` says why.
+/// Each record is sent as the body of a POST request, signed according to Standard Webhooks, and
+/// retried until the receiver returns 2xx. `logmill dlq show NAME` lists rejected records; `logmill
+/// module logs NAME` shows why.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill webhook create billing --on orders --url https://example.com/hooks/orders")]
@@ -24,13 +25,13 @@ pub(crate) enum Commands {
     Ls,
     /// Replace the secret of a webhook, and print the new one once
     ///
-    /// For a day, requests are signed with both.
+    /// For one day, requests are signed with both secrets.
     #[command(after_help = "Example:\n  logmill webhook rotate billing")]
     Rotate {
         /// The webhook
         name: DeploymentName,
     },
-    /// Delete a webhook with its cursors; its topics stay
+    /// Delete a webhook and its cursors, but not its topics
     #[command(after_help = "Example:\n  logmill webhook delete billing --yes")]
     Delete {
         /// The webhook
@@ -47,10 +48,10 @@ pub(crate) enum Commands {
 pub(crate) struct CreateArgs {
     /// Name of the webhook
     name: DeploymentName,
-    /// A topic whose records it sends; may be repeated
+    /// Source topic; may be repeated
     #[arg(long, value_name = "TOPIC", required = true)]
     on: Vec<TopicName>,
-    /// Where it sends them
+    /// Destination URL
     #[arg(long)]
     url: String,
     /// Send only the records that this filter selects
@@ -59,19 +60,19 @@ pub(crate) struct CreateArgs {
     /// Send only the records for which this expression is true, e.g. 'value.amount > 100'
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
-    /// Where to start [default: latest]
+    /// Start position [default: latest]
     #[arg(long, value_name = "POSITION")]
     from: Option<StartPosition>,
-    /// Failed attempts until a record is dead-lettered [default: 16]
+    /// Failed attempts before a record is dead-lettered [default: 16]
     #[arg(long, value_name = "N")]
     max_attempts: Option<u32>,
-    /// How long a failed record waits for its next attempt [default: exp:1s..1h]
+    /// Delay before a retry [default: exp:1s..1h]
     #[arg(long)]
     backoff: Option<Backoff>,
-    /// What a record awaiting retry blocks: its partition, or only its key [default: key]
+    /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default: key]
     #[arg(long, value_parser = parse_order)]
     order: Option<Order>,
-    /// Allow a URL that leads to a private, loopback or link-local address
+    /// Allow a URL that resolves to a private, loopback or link-local address
     #[arg(long)]
     allow_private: bool,
 }

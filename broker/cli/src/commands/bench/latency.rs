@@ -17,10 +17,10 @@ impl Latencies {
         Self(Histogram::new(DIGITS).expect("three digits are between 0 and 5"))
     }
 
-    /// Records this latency `times` times.
+    /// Records `latency` with a count of `times`.
     pub(super) fn record(&mut self, latency: Duration, times: u64) {
         let ns = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        // The histogram grows as needed, so this can't fail.
+        // The histogram grows as needed, so this cannot fail.
         let _ = self.0.record_n(ns, times);
     }
 

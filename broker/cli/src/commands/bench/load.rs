@@ -29,15 +29,15 @@ pub(super) struct Load {
 /// The result of a run.
 #[derive(Debug, Clone)]
 pub(super) struct LoadResult {
-    /// Latencies of records.
+    /// Per-record latencies.
     pub(super) latencies: Latencies,
     /// From the first send to the last ack.
     pub(super) elapsed: Duration,
 }
 
-/// A batch in flight. Its slot is free again after its ack.
+/// A batch in flight. Its ack releases the permit.
 struct Sent {
-    /// When it was due; without a rate, when it was sent.
+    /// The scheduled send time, or the actual one without a rate limit.
     since: Instant,
     records: u32,
     delivery: DeliveryHandle,
@@ -67,8 +67,8 @@ impl Load {
         let bounds = ProducerOptions {
             in_flight: plan.in_flight as usize,
             buffer_bytes: plan.in_flight as usize * bytes,
-            // The broker keeps a limited number of a producer's last batches per partition. With
-            // more in flight, retries are not safe, so these batches have no sequences.
+            // The broker deduplicates only a producer's most recent batches per partition. With
+            // more in flight, retries are unsafe, so idempotence is disabled.
             idempotent: plan.in_flight as usize <= PRODUCER_BATCHES_MAX,
             ..ProducerOptions::default()
         };
@@ -81,7 +81,7 @@ impl Load {
         Ok(Self { plan, payload, connections })
     }
 
-    /// Sends everything, and returns with the last ack or the first failure.
+    /// Sends all records. Returns after the last ack or the first failure.
     pub(super) async fn run(
         self,
         sent_at: Option<Arc<SendTimes>>,
@@ -124,7 +124,7 @@ impl Load {
     }
 }
 
-/// Closes connections, all at once: each waits until the broker had time to answer.
+/// Closes connections concurrently, because each close waits for the broker's response.
 pub(super) async fn close(clients: impl IntoIterator<Item = Client>) {
     let closing: JoinSet<()> = clients.into_iter().map(Client::close).collect();
     closing.join_all().await;
@@ -151,7 +151,7 @@ impl LoadConnection {
             }
             let delivery = self.producer.send_batch(partition, batch).await?;
             if sent.send(Sent { since, records, delivery, _slot: slot }).await.is_err() {
-                // The receiving side has failed, and reports why.
+                // The ack task failed and reports the error.
                 return Ok(());
             }
         }
@@ -161,7 +161,7 @@ impl LoadConnection {
     /// Waits until a batch is due, and returns that time; None without a rate.
     async fn turn(&mut self, number: u64) -> Option<Instant> {
         let (pace, due) = self.beat.as_mut()?;
-        // An error: all batches are due, and the pace thread has ended.
+        // An error means that all batches are due and the pacing thread has exited.
         let _ = due.wait_for(|due| *due > number).await;
         Some(self.started + pace.due(number))
     }

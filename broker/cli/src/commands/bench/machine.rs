@@ -1,4 +1,4 @@
-//! Describes the machine of a benchmark: its processors and file system.
+//! Describes the benchmark machine: its CPU and file system.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde::Serialize;
 pub(super) struct Machine {
     pub(super) cores: usize,
     pub(super) cpu: Option<String>,
-    /// The file system of the broker's data, where that is on this machine.
+    /// The file system of the broker's data directory, if it is local.
     pub(super) fs: Option<String>,
 }
 
@@ -31,7 +31,7 @@ pub(super) fn file_system_of(dir: &Path) -> Option<String> {
     kind_in(&mounts, &dir.canonicalize().ok()?)
 }
 
-/// Whether a file system is in memory, where a sync costs nothing.
+/// Whether a file system is memory-backed, which makes syncs free.
 pub(super) fn is_memory(file_system: &str) -> bool {
     matches!(file_system, "tmpfs" | "ramfs")
 }
@@ -60,7 +60,7 @@ fn unescaped(text: &str) -> String {
     escapes.iter().fold(text.to_owned(), |text, (escape, plain)| text.replace(escape, plain))
 }
 
-/// Processor time since boot, in ticks.
+/// CPU time since boot, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CpuTicks {
     busy: u64,
@@ -84,7 +84,7 @@ impl CpuTicks {
         Some(Self { busy: all - idle, all })
     }
 
-    /// The busy share of all processors since `earlier`, from 0 to 1.
+    /// Returns the utilization of all CPUs since `earlier`, from 0 to 1.
     pub(super) fn busy_since(self, earlier: Self) -> Option<f64> {
         let all = self.all.checked_sub(earlier.all).filter(|all| *all > 0)?;
         Some(self.busy.saturating_sub(earlier.busy) as f64 / all as f64)

@@ -1,4 +1,4 @@
-//! `logmill bench module`: measures how fast a consumer handles records, in a broker of its own.
+//! `logmill bench module`: benchmarks consumer throughput on an in-process broker.
 
 mod consumer;
 
@@ -37,15 +37,15 @@ const ALONE: Duration = Duration::from_millis(700);
 const IN_FLIGHT: usize = 16;
 /// Records per batch, if they fit.
 const BATCH: u32 = 500;
-/// How often the counts are read.
+/// Interval for polling the deployment's counts.
 const POLL: Duration = Duration::from_millis(2);
 
-/// Measure how fast a consumer handles records
+/// Benchmark consumer module throughput
 ///
-/// One consumer handles a partition that is full of records: it copies them to another topic, or also sets a key
-/// of its state, or parses their JSON. Once as a Wasm module and once as native code in the broker. For
-/// comparison, the module is also called alone, without a broker. Starts a broker in this process. The module is
-/// built first, which needs Rust.
+/// One consumer processes a prefilled partition: it copies the records to another topic, also sets
+/// a state key, or parses their JSON. Each task runs as a Wasm module and as native code in the
+/// broker. As a baseline, the module is also called without a broker. Starts an in-process broker.
+/// Requires a Rust toolchain to build the module.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill bench module\n  \
     logmill bench module --records 1000000 --size 100 -o json")]
@@ -53,13 +53,13 @@ pub(crate) struct Args {
     /// Number of records
     #[arg(long, value_name = "N", default_value_t = 300_000, value_parser = value_parser!(u64).range(1..))]
     records: u64,
-    /// Sizes of a record's value, e.g. 100 or 1KiB
+    /// Record value sizes, e.g. 100 or 1KiB
     #[arg(long, value_name = "B,…", default_value = "100,1KiB", value_delimiter = ',', value_parser = parse_size)]
     size: Vec<usize>,
     /// Records per batch [default: 500, or as many as fit]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     batch: Option<u32>,
-    /// The directory for the broker's data [default: a temporary one]
+    /// Data directory for the broker [default: temporary]
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
 }
@@ -71,7 +71,7 @@ enum Handler {
     Native,
 }
 
-/// The JSON report of a handler. Its names are stable.
+/// The JSON report for one handler. Field names are stable.
 #[derive(Debug, Serialize)]
 struct Report {
     work: &'static str,
@@ -91,7 +91,7 @@ struct Report {
 
 #[derive(Debug, Clone, Serialize)]
 struct Raw {
-    /// How often the module is called alone, in the same run.
+    /// Baseline call rate without a broker, measured in the same run.
     calls_per_s: f64,
     disk_mb_s: f64,
     fdatasync_us: Option<Tail>,
@@ -262,7 +262,7 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
     Ok(calls as f64 / started.elapsed().as_secs_f64())
 }
 
-/// Fills a topic, and measures how long a consumer takes for it.
+/// Fills a topic and measures how long a consumer takes to process it.
 async fn consume(
     engine: &Engine,
     component: &[u8],

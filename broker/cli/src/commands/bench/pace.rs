@@ -1,17 +1,17 @@
 //! Schedules batches at a fixed rate.
 //!
-//! A batch's latency counts from when it was due, even if it was sent later. So a broker that
-//! stalls for a second pays for each batch that was due in that second, as its users would, and not
-//! only for the one in flight (coordinated omission).
+//! Latency is measured from a batch's scheduled time, even if it was sent later. A one-second stall
+//! therefore counts against every batch due in that second, not only the one in flight. This avoids
+//! coordinated omission.
 
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// A rate, as the time of one batch.
+/// A fixed-rate batch schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pace {
-    /// Nanoseconds of a second, times records of a batch.
+    /// Records per batch, multiplied by nanoseconds per second.
     batch_ns: u128,
     /// Records per second.
     rate: u128,
@@ -29,16 +29,16 @@ impl Pace {
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
     }
 
-    /// How many batches are due after this time.
+    /// Returns the number of batches due after `since_start`.
     pub(crate) fn due_by(&self, since_start: Duration) -> u64 {
-        // The last whole nanosecond in which a batch can have become due counts.
+        // Round up to the end of the nanosecond, because `due` truncates.
         let batches = ((since_start.as_nanos() + 1) * self.rate - 1) / self.batch_ns;
         u64::try_from(batches).unwrap_or(u64::MAX).saturating_add(1)
     }
 }
 
-/// Publishes how many batches are due, until all are or no receiver is left. Blocks: it needs its
-/// own thread, since the runtime's timers have a resolution of a millisecond.
+/// Publishes the number of due batches until all are due or no receiver is left. Blocks, and needs
+/// a dedicated thread because Tokio's timers have millisecond resolution.
 pub(super) fn beat(pace: Pace, batches: u64, started: Instant, due: &watch::Sender<u64>) {
     loop {
         let elapsed = started.elapsed();

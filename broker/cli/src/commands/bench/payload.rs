@@ -1,5 +1,5 @@
-//! Generates the records: keyed JSON events, the same in every run. They compress to about two
-//! thirds, as real events do, so that disk and compression look no better than they are.
+//! Generates deterministic keyed JSON events. Like real events, they compress to about two thirds,
+//! so disk and compression results are realistic.
 
 use bytes::Bytes;
 use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
@@ -7,10 +7,10 @@ use logmill_model::{BatchBuilder, Record, RecordBatch, Timestamp};
 
 use crate::Result;
 
-/// Number of different values, which a run repeats, and their maximum total size.
+/// Maximum number and total size of the distinct values that a run cycles through.
 const VALUES_MAX: usize = 4096;
 const VALUES_BYTES: usize = 8 << 20;
-/// From this size on, values are valid JSON.
+/// Minimum size at which values are valid JSON.
 pub(super) const JSON_BYTES_MIN: usize = 257;
 const KEYS: usize = 1000;
 const SEED: u64 = 0x6c6f_676d_696c_6c00;
@@ -53,7 +53,7 @@ impl Payload {
         (room / Self::record_bytes(size)).min(BATCH_RECORDS_MAX)
     }
 
-    /// A batch of so many records, of which the first has this number in the run.
+    /// Builds a batch of `records` records, starting at record number `first` of the run.
     pub(super) fn batch(
         &self,
         first: u64,
@@ -78,7 +78,7 @@ fn key(number: usize) -> String {
     format!("customer-{number:04}")
 }
 
-/// An event of `size` bytes. A small one is cut off and not valid JSON.
+/// Generates an event of `size` bytes. Small events are truncated and not valid JSON.
 fn value(size: usize, random: &mut Random) -> Vec<u8> {
     let action = ACTIONS[(random.next() % ACTIONS.len() as u64) as usize];
     let (id, number) = (random.next(), random.next() % 100_000);

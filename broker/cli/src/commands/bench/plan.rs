@@ -12,7 +12,7 @@ use crate::{Result, usage};
 /// Maximum bytes in flight over all connections: they are held in memory.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
 
-/// What to produce, and how. The JSON report has the same names.
+/// The benchmark workload. The JSON report uses the same field names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args, Serialize)]
 pub(super) struct Plan {
     /// Number of records
@@ -30,10 +30,10 @@ pub(super) struct Plan {
     /// Maximum unacknowledged batches per connection
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u32).range(1..=1024))]
     pub(super) in_flight: u32,
-    /// Compression of batches
+    /// Batch compression codec
     #[arg(long, value_enum, value_name = "none|lz4|zstd", default_value_t)]
     pub(super) compression: Codec,
-    /// Records per second over all connections [default: no limit]
+    /// Records per second across all connections [default: no limit]
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     pub(super) rate: Option<u64>,
 }
@@ -83,7 +83,7 @@ impl Plan {
         u32::try_from(left).unwrap_or(self.batch)
     }
 
-    /// The batches that a connection sends: they take turns.
+    /// Returns the batches assigned to a connection, round-robin.
     pub(super) fn batches_of(&self, connection: u32) -> impl Iterator<Item = u64> + use<> {
         (u64::from(connection)..self.batches()).step_by(self.connections as usize)
     }

@@ -1,5 +1,5 @@
-//! Measures raw QUIC: sends chunks of the broker's size over loopback to a receiver in this process
-//! that discards them, with the settings of broker and client.
+//! Measures raw QUIC: sends broker-sized chunks over loopback to an in-process receiver that
+//! discards them, using the broker's and client's transport settings.
 
 use std::time::{Duration, Instant};
 
@@ -86,7 +86,7 @@ async fn flow(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
     Ok(bytes as f64 / 1e6 / started.elapsed().as_secs_f64())
 }
 
-/// Sends one chunk at a time and waits for its answer.
+/// Sends one chunk at a time and waits for its response.
 async fn echo(connection: &RawConnection, chunk: &Bytes) -> Result<Latencies> {
     let (mut send, mut receive) = open(connection).await?;
     let (mut latencies, started) = (Latencies::new(), Instant::now());

@@ -15,7 +15,7 @@ use super::load::{LoadResult, close};
 use super::plan::Plan;
 use crate::Result;
 
-/// When each batch of a run was sent, or due.
+/// The actual or scheduled send time of each batch.
 #[derive(Debug)]
 pub(super) struct SendTimes {
     started: Instant,
@@ -63,7 +63,7 @@ impl Readers {
         Ok(Self { plan, subscribers })
     }
 
-    /// Reads all records. Measures latencies if the batches are sent meanwhile.
+    /// Reads all records, measuring latency if they are being produced concurrently.
     pub(super) async fn run(
         self,
         started: Instant,

@@ -1,4 +1,4 @@
-//! The report of a run: JSON, a table, and what limited the throughput.
+//! The report of a run, as JSON or a table, including the bottleneck.
 
 use logmill_model::StartPosition;
 use serde::Serialize;
@@ -14,9 +14,9 @@ use super::target::Target;
 use crate::quantity::{counted, format_bytes};
 use crate::{Output, Result};
 
-/// From this share of its raw throughput on, a resource counts as the limit.
+/// Utilization at which a resource counts as the bottleneck.
 const SATURATED: f64 = 0.8;
-/// From this share of the requested rate on, the rate counts as reached.
+/// Fraction of the requested rate at which it counts as reached.
 const REACHED: f64 = 0.98;
 
 /// The measurements of one run.
@@ -29,7 +29,7 @@ pub(super) struct Measured {
     /// The raw disk in chunks of a batch, if the data directory is on this machine.
     pub(super) disk: Option<RawDisk>,
     pub(super) synced: Option<Synced>,
-    /// The busy share of this machine's processors, from 0 to 1.
+    /// CPU utilization of this machine, from 0 to 1.
     pub(super) cpu: Option<f64>,
 }
 
@@ -40,13 +40,13 @@ pub(super) struct Synced {
     pub(super) disk: RawDisk,
 }
 
-/// The JSON report. Its names are stable.
+/// The JSON report. Field names are stable.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     #[serde(skip)]
     description: String,
     work: &'static str,
-    /// Where subscribers started.
+    /// The subscribers' start position.
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<StartPosition>,
     #[serde(flatten)]
@@ -56,7 +56,7 @@ pub(super) struct Report {
     records_per_s: f64,
     /// Throughput of values.
     mb_per_s: f64,
-    /// None if the records were there before.
+    /// `None` for catch-up reads.
     latency_us: Option<Percentiles>,
     raw: Raw,
     ratio: Ratio,
@@ -238,7 +238,7 @@ impl Report {
     }
 }
 
-/// What limited the throughput.
+/// The bottleneck of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Limit {

@@ -1,4 +1,4 @@
-//! Measures clients that produce to or read a temporary topic.
+//! Benchmarks clients that produce to or consume from a temporary topic.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use crate::{Result, Session, terminal};
 pub(crate) struct Args {
     #[command(flatten)]
     plan: Plan,
-    /// Start a broker in this process on this data directory
+    /// Start an in-process broker on this data directory
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
 }
 
-/// What is measured.
+/// The kind of workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
     Produce,
@@ -42,7 +42,7 @@ pub(super) enum Work {
 }
 
 impl Work {
-    /// The command.
+    /// Returns the subcommand name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Produce => "produce",
@@ -51,7 +51,7 @@ impl Work {
         }
     }
 
-    /// Where subscribers start; None without any.
+    /// Returns the subscribers' start position, or `None` if there are no subscribers.
     pub(super) fn from(self) -> Option<StartPosition> {
         match self {
             Self::Produce => None,
@@ -152,7 +152,7 @@ async fn transfer(
     Ok(read)
 }
 
-/// Measures the raw disk in chunks of what the broker wrote per sync.
+/// Measures the raw disk at the broker's average write size per sync.
 async fn synced(
     (bytes_before, syncs_before): (u64, u64),
     (bytes, syncs): (u64, u64),

@@ -19,13 +19,13 @@ pub(super) struct Target {
     pub(super) options: ConnectOptions,
     /// The broker that was started for the run, and its directory if that is temporary.
     own: Option<(Server, Option<TempDir>)>,
-    /// Its data directory, or why that is unknown.
+    /// The data directory, or the reason it is unavailable.
     pub(super) data: Result<PathBuf, &'static str>,
 }
 
 impl Target {
-    /// The broker of --connect, else the nearest one, else a new one. With `data`, always a new one
-    /// on that directory.
+    /// Uses the broker given by `--connect`, a discovered one, or a new one, in that order. With
+    /// `data`, always starts a new broker on that directory.
     pub(super) async fn find(session: &Session, data: Option<PathBuf>) -> Result<Self> {
         if let Some(data) = data {
             if let Some(named) = &session.connect {
@@ -48,7 +48,7 @@ impl Target {
         }
     }
 
-    /// A new broker, on `data` or else on a temporary directory.
+    /// Starts a new broker on `data` or a temporary directory.
     pub(super) async fn start_new(hooks: &Hooks, data: Option<PathBuf>) -> Result<Self> {
         if let Some(data) = data {
             return Self::start(hooks, data, None).await;
@@ -69,7 +69,7 @@ impl Target {
         Some(self.own.as_ref()?.0.engine())
     }
 
-    /// Describes the broker for people.
+    /// Returns a human-readable description of the broker.
     pub(super) fn describe(&self) -> String {
         let address = self.options.address();
         match (&self.own, &self.data) {
@@ -80,7 +80,7 @@ impl Target {
         }
     }
 
-    /// Names the broker for scripts.
+    /// Returns the broker's name for the JSON report.
     pub(super) fn name(&self) -> String {
         if self.own.is_some() { "in-process".to_owned() } else { self.options.address().to_owned() }
     }
@@ -111,15 +111,15 @@ impl Target {
         Ok(())
     }
 
-    /// Stops a broker that was started.
+    /// Shuts down the broker if it was started for this run.
     pub(super) async fn end(self) -> Result<()> {
         let Some((server, _temporary)) = self.own else { return Ok(()) };
         Ok(server.shutdown().await?)
     }
 }
 
-/// A temporary directory; if those are in memory, one in the current directory, since the benchmark
-/// needs a disk.
+/// Creates a temporary directory, in the current directory if the system's is memory-backed,
+/// because the benchmark needs a disk.
 fn temporary_dir() -> Result<TempDir> {
     let dir = std::env::temp_dir();
     let dir = match file_system_of(&dir) {

@@ -63,7 +63,7 @@ struct Handled {
     is_redriven: bool,
 }
 
-/// What was found in the topics.
+/// The data read back from the topics.
 #[derive(Default)]
 struct Found {
     outcomes: Outcomes,
@@ -122,7 +122,7 @@ impl Found {
         Ok(())
     }
 
-    /// Adds the outputs of a topic, which must all be different.
+    /// Adds the outputs of a topic, which must be distinct.
     fn add_outputs(&mut self, outputs: &[ConsumedRecord]) -> Result<()> {
         let mut seen = HashSet::new();
         for it in outputs {

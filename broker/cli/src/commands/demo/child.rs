@@ -1,4 +1,4 @@
-//! The broker as a child process: started, killed, stopped.
+//! Runs the broker as a child process.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -21,14 +21,14 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 const STOPPED_WITHIN: Duration = Duration::from_secs(15);
 const LOG_FILE: &str = "broker.log";
 
-/// A broker of this program's own executable. It is killed when this is dropped.
+/// A broker running the current executable. Killed on drop.
 pub(super) struct Broker {
     process: Child,
     log: PathBuf,
 }
 
 impl Broker {
-    /// Starts a broker on ports of its own choice, with its data and its log in `dir`.
+    /// Starts a broker on free ports, with its data and log in `dir`.
     pub(super) async fn start(dir: &Path) -> Result<(Self, Client)> {
         let data = dir.join("data");
         let log = dir.join(LOG_FILE);
@@ -60,7 +60,7 @@ impl Broker {
         Ok((broker, client))
     }
 
-    /// Waits for the line that says so.
+    /// Waits for the `ready` line.
     async fn ready(&mut self) -> Result<()> {
         let stdout = self.process.stdout.take().context("the broker has no stdout")?;
         let line = BufReader::new(stdout).lines().next_line().await;
@@ -76,12 +76,12 @@ impl Broker {
         anyhow!("the broker {what}: {last}")
     }
 
-    /// Ends it in the middle of whatever it does: SIGKILL.
+    /// Kills the broker with SIGKILL.
     pub(super) async fn kill(mut self) -> Result<()> {
         self.process.kill().await.context("can't kill the broker")
     }
 
-    /// Asks it to end, and checks that it does so in order.
+    /// Sends SIGTERM and checks that the broker shuts down cleanly.
     pub(super) async fn stop(mut self) -> Result<()> {
         let pid = self.process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         let pid = pid.context("the broker has ended by itself")?;
@@ -95,7 +95,7 @@ impl Broker {
     }
 }
 
-/// Settings in the environment are meant for the user's own broker: its addresses, or its store.
+/// Whether `variable` configures the user's own broker, such as its addresses or store.
 fn is_broker_setting(variable: &OsStr) -> bool {
     variable.as_encoded_bytes().starts_with(b"LOGMILL_") && variable != crate::logging::VARIABLE
 }

@@ -34,7 +34,7 @@ pub(super) struct Example {
 }
 
 impl Example {
-    /// Searches the current directory and those above, then the repository of the build.
+    /// Searches the current directory and its ancestors, then the source tree of this build.
     pub(super) fn find() -> Result<Self> {
         let here = std::env::current_dir().unwrap_or_default();
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -62,7 +62,7 @@ impl Example {
         module
     }
 
-    /// All records to produce, in order. The odd ones are in the middle.
+    /// Returns all records to produce, in order, with the edge cases in the middle.
     pub(super) async fn deliveries(&self) -> Result<Vec<Record>> {
         let originals = read(&self.input.file, self.input.mapping.clone()).await?;
         let mut all = Vec::with_capacity(originals.len() * (REPOSITORIES + REPOSITORIES / 6));

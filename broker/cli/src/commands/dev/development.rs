@@ -25,7 +25,7 @@ use crate::input::Records;
 use crate::project::{self, ProjectInput};
 use crate::{Output, Result, Session, cli, terminal};
 
-/// How long the broker waits for log lines before it answers.
+/// Long-poll timeout for module logs.
 const LOG_WAIT: Duration = Duration::from_secs(10);
 /// How often to request the counts.
 const COUNTS_EVERY: Duration = Duration::from_millis(500);
@@ -99,7 +99,7 @@ async fn redeploy(
     Ok((deploy_all(session, project.modules, &Flags::default()).await?, input))
 }
 
-/// Shows the outcomes of records, but not thousands at once.
+/// Shows record outcomes, up to `DECISIONS_SHOWN` at a time.
 fn show_decisions(
     output: &mut Output,
     name: &DeploymentName,
@@ -159,7 +159,7 @@ fn show(
     Ok(())
 }
 
-/// Starts a task for each source of events. They end when the receiver is dropped.
+/// Spawns a task for each event source. The tasks exit when the receiver is dropped.
 fn watch(
     client: &Client,
     names: &[DeploymentName],
@@ -240,7 +240,7 @@ async fn poll_counts(admin: Admin, events: mpsc::Sender<Result<Event>>) {
     }
 }
 
-/// Reads stdin. Its end is ignored, since there may be no terminal.
+/// Reads stdin. EOF is ignored, because there may be no terminal.
 fn read_keys(events: &mpsc::Sender<Result<Event>>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { return };

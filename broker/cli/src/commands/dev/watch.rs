@@ -1,4 +1,4 @@
-//! Notices when a file of a project has changed.
+//! Watches a project's files for changes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 const EVERY: Duration = Duration::from_millis(300);
 /// The most files that are watched.
 const FILES_MAX: usize = 10_000;
-/// Directories that builds write to, or that others wrote.
+/// Build output and third-party directories.
 const IGNORED: [&str; 4] = ["target", "node_modules", "vendor", "__pycache__"];
 
 type Files = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
@@ -26,13 +26,13 @@ impl Watched {
         Self { dir, known }
     }
 
-    /// Waits until a file was written, created or removed, and until that is over.
+    /// Waits until a file is written, created or removed, and the changes have settled.
     pub(super) async fn changed(&mut self) {
         let mut is_changed = false;
         loop {
             tokio::time::sleep(EVERY).await;
             let dir = self.dir.clone();
-            // An error: the program is exiting.
+            // An error means that the process is exiting.
             let Ok(now) = tokio::task::spawn_blocking(move || files(&dir)).await else { continue };
             if now != self.known {
                 (self.known, is_changed) = (now, true);

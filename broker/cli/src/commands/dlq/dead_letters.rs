@@ -21,8 +21,8 @@ pub(crate) struct DeadLetterEntry {
     pub(crate) status: DeadLetterStatus,
 }
 
-/// The dead letters that the topic holds now, in order. Skips those of other deployments, and
-/// records that are no dead letters.
+/// Reads the dead letters currently in the topic, in order. Skips those of other deployments and
+/// records that are not dead letters.
 #[derive(Debug)]
 pub(crate) struct DeadLetterPages {
     deployment: DeploymentName,

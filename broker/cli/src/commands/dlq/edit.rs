@@ -66,7 +66,7 @@ impl Args {
     }
 }
 
-/// Reads a value; at most one byte more than a record may have.
+/// Reads a value, up to one byte beyond the record size limit.
 fn read(path: &Path) -> Result<Bytes> {
     let what = || format!("can't read {}", path.display());
     let file = File::open(path).with_context(what)?;

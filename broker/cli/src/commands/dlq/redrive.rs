@@ -1,8 +1,8 @@
 //! `logmill dlq redrive`: sends dead letters back to their deployment.
 //!
-//! Dead letters go to the broker in batches, in the order of their source. A lane accepts as many
-//! as it has room for; the rest is sent later, while other lanes continue. A redriven dead letter
-//! stays redriven, so an interrupted command continues when it is run again.
+//! Dead letters are sent to the broker in batches, in source order. A lane accepts as many as it
+//! has capacity for; the rest are sent later, while other lanes continue. The redriven status is
+//! durable, so rerunning an interrupted command resumes it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -28,9 +28,9 @@ const BUSY_WAIT: Duration = Duration::from_millis(500);
 
 /// Send dead letters back to their deployment
 ///
-/// The module gets the original record as a first attempt, before later unhandled records of the
-/// same key. Each dead letter that exists when the command starts is redriven once. If interrupted,
-/// run it again to continue. A paused deployment handles them after it is resumed.
+/// The module receives the original record as a first attempt, before later unprocessed records
+/// with the same key. Each dead letter that exists when the command starts is redriven once. If
+/// interrupted, run it again to resume. A paused deployment processes them once it is resumed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq redrive triage\n  \
     logmill dlq redrive triage --reason rejected --dry-run\n  \
@@ -55,11 +55,11 @@ struct Report {
     redriven: u64,
     /// Dead letters that were already redriven or purged.
     not_open: u64,
-    /// Dead letters that can't be redriven.
+    /// Dead letters that cannot be redriven.
     skipped: u64,
     /// Dead letters left for a later run.
     left: u64,
-    /// The reasons for skipped and left dead letters, with their numbers.
+    /// Counts of skipped and remaining dead letters, by reason.
     reasons: BTreeMap<String, u64>,
     dry_run: bool,
 }
@@ -72,7 +72,7 @@ struct Work {
     progress: ProgressBar,
     /// Dead letters whose records are in flight, by partition.
     busy: BTreeMap<u32, Vec<DeadLetterSummary>>,
-    /// Whether the command has reported that it waits.
+    /// Whether the waiting notice has been printed.
     has_noted: bool,
 }
 

@@ -13,7 +13,7 @@ const TRIES_MAX: usize = 100;
 /// Delay between attempts.
 const WAIT: Duration = Duration::from_millis(50);
 
-/// Repeats a request until it doesn't conflict with another change of dead letters.
+/// Retries a request until it no longer conflicts with another dead-letter change.
 pub(super) async fn retry_conflicts(
     mut request: impl AsyncFnMut() -> Result<DeadLettersMarked, Error>,
 ) -> Result<DeadLettersMarked> {
@@ -42,7 +42,7 @@ impl Rate {
         Self { pace: rate.map(|rate| Pace::new(rate, 1)), started: None, done: 0 }
     }
 
-    /// Waits until one is due, and returns how many are, at most `max`.
+    /// Waits until at least one item is due and returns how many are, at most `max`.
     pub(super) async fn due(&mut self, max: usize) -> usize {
         let Some(pace) = self.pace else { return max };
         let started = *self.started.get_or_insert_with(Instant::now);
@@ -50,18 +50,18 @@ impl Rate {
         self.due_by(started.elapsed(), max)
     }
 
-    /// How many are due after this time: from 1 to `max`.
+    /// Returns the number of items due after `elapsed`, from 1 to `max`.
     fn due_by(&self, elapsed: Duration, max: usize) -> usize {
         let due = self.pace.map_or(u64::MAX, |pace| pace.due_by(elapsed));
         usize::try_from(due.saturating_sub(self.done)).unwrap_or(max).clamp(1, max)
     }
 
-    /// Counts those that were sent.
+    /// Counts sent items.
     pub(super) fn count(&mut self, done: u64) {
         self.done += done;
     }
 
-    /// Starts again, so that no burst follows a wait.
+    /// Resets the schedule, so that no burst follows a wait.
     pub(super) fn restart(&mut self) {
         (self.started, self.done) = (None, 0);
     }

@@ -46,9 +46,9 @@ pub(super) struct Selection {
     /// The dead-letter topic.
     pub(super) topic: TopicName,
     filter: Filter,
-    /// The ranges that are left to search.
+    /// The ranges that remain to be searched.
     rest: VecDeque<(u32, Range<Offset>)>,
-    /// The named dead letters that are not open.
+    /// The number of explicitly selected dead letters that are not open.
     pub(super) not_open: u64,
 }
 
@@ -103,7 +103,8 @@ impl Selection {
         Ok(None)
     }
 
-    /// Whether a dead letter is open and has the reason. Fails if it is named and has another one.
+    /// Whether a dead letter is open and matches the reason. Fails if it was selected by offset but
+    /// has a different reason.
     fn selects(&mut self, partition: u32, dead_letter: &DeadLetterSummary) -> Result<bool> {
         let DeadLetterSummary { offset, reason, status, .. } = dead_letter;
         let is_named = self.filter.names_offsets();

@@ -9,7 +9,7 @@ use crate::{Output, Result, Session, record_text};
 
 /// Show a deployment's open dead letters
 ///
-/// Long keys, headers and values are cut off; -o json prints them in full.
+/// Long keys, headers and values are truncated; -o json prints them in full.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq show triage --reason rejected --max 10")]
 pub(crate) struct Args {

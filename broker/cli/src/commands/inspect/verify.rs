@@ -83,7 +83,7 @@ impl Sum {
         self
     }
 
-    /// The result without findings.
+    /// The summary if there are no findings.
     fn summary(&self) -> String {
         let but = [(self.accepted, "accepted losses"), (self.torn, "torn ends")];
         let but = but.iter().filter(|(count, _)| *count > 0);
@@ -91,7 +91,7 @@ impl Sum {
         format!("everything is intact{but}")
     }
 
-    /// The result with findings, and what to do.
+    /// The summary if there are findings, with remediation advice.
     fn advice(&self, dir: &str) -> String {
         let repair = format!("`logmill inspect repair {dir} --accept-loss`");
         let what = match self {

@@ -132,7 +132,7 @@ async fn report_inherited_hosts(admin: &Admin, name: &DeploymentName) -> Result<
     Ok(())
 }
 
-/// Deploys, and asks for confirmation if the broker requires it.
+/// Deploys, prompting for confirmation if the broker requires it.
 pub(crate) async fn deploy_confirmed(
     admin: &Admin,
     request: DeployRequest,
@@ -143,7 +143,7 @@ pub(crate) async fn deploy_confirmed(
         .await
 }
 
-/// Whether `--on`, which takes all words up to the next flag, also took the module's path.
+/// Whether `--on`, which consumes all words up to the next flag, also consumed the module's path.
 fn took_path(words: &[String], on: &[String]) -> bool {
     let Some(last) = on.last() else { return false };
     match words {
@@ -187,7 +187,7 @@ fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
     Ok(modules)
 }
 
-/// Rejects flags that don't fit the module's world. If it exports several worlds, the broker
+/// Rejects flags that do not apply to the module's world. If it exports several, the broker
 /// decides.
 fn check_fit(flags: &Flags, module: &Module, component: &Component) -> Result<()> {
     let exported = component.built.worlds.iter().copied();
@@ -228,8 +228,8 @@ async fn request(
 ) -> Result<DeployRequest> {
     let name: DeploymentName = module.name.parse().map_err(usage)?;
     let mut file = module.deploy.clone();
-    // `from` in the file is for the first deployment. The broker refuses the flag `--from` for
-    // later ones.
+    // `from` in the file applies only to the first deployment. The broker rejects `--from`
+    // afterward.
     if file.from.is_some() {
         match admin.deployment(name.clone()).await {
             Ok(_) => file.from = None,
@@ -244,8 +244,7 @@ async fn request(
     Ok(DeployRequest { declared, ..flags.request(name, uploaded.digest, world, &file)? })
 }
 
-/// Lets the new version handle the last records without effect. Refuses it if any outcome changes, unless
-/// `yes`.
+/// Dry-runs the new version on recent records. Fails if any outcome changes, unless `yes` is set.
 async fn check_last(
     session: &mut Session,
     admin: &Admin,
@@ -257,7 +256,7 @@ async fn check_last(
         Err(Error::Refused { code: ErrorCode::UnknownDeployment, .. }) => return Ok(()),
         deployment => deployment?.active_version,
     };
-    // What was recorded may be that of an earlier version.
+    // The recorded outcomes may come from an earlier version.
     let compare = ReplayBaseline::Version(active);
     let deploy = Some(Box::new(request.clone()));
     let dry_run = ReplayRequest::new(name.clone(), StartPosition::Ago(last_ms));
@@ -276,7 +275,7 @@ async fn check_last(
     }
 }
 
-/// Describes a deployment for people. `done` is what was done with the version.
+/// Returns a human-readable summary. `done` is the past-tense verb, such as "deployed".
 pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
     let digest = digest.to_string();
@@ -327,7 +326,7 @@ pub(crate) fn format_changes(changed: &[SettingChange]) -> String {
     text
 }
 
-/// Formats a value for a part of a line.
+/// Formats a value for inline display, truncating it if needed.
 pub(super) fn format_value(value: Option<&str>) -> String {
     let Some(value) = value else { return "(none)".to_owned() };
     match value.char_indices().nth(VALUE_CHARS_MAX) {

@@ -1,4 +1,4 @@
-//! Describes deployments for people.
+//! Human-readable output for deployments.
 
 use std::fmt::Display;
 

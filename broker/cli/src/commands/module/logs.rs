@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::quantity::{format_time, parse_ms};
 use crate::{Output, Result, Session};
 
-/// How long the broker waits for new lines before it answers.
+/// Long-poll timeout for new lines.
 const WAIT: Duration = Duration::from_secs(20);
 
 /// Show a module's log since the broker started
@@ -49,7 +49,7 @@ impl Args {
     }
 }
 
-/// A deployment's log, line after line.
+/// Reads a deployment's log incrementally.
 #[derive(Debug)]
 pub(crate) struct ModuleLog {
     admin: Admin,

@@ -5,13 +5,13 @@ use logmill_model::{DeploymentName, MovedLane, ResetRequest, StartPosition, Topi
 use crate::confirm::ConfirmFlag;
 use crate::{Result, Session};
 
-/// Move a deployment's cursors, to handle records again or to skip some
+/// Reset a deployment's cursors to reprocess or skip records
 ///
-/// Records that are handled again produce outputs, dead letters and counts again, and their HTTP
-/// requests are sent again under new idempotency keys. Records awaiting
-/// retry are forgotten, and handled when the cursor reaches them. A paused deployment stays paused.
-/// Module state and claimed idempotency keys stay, so records with claimed keys are still
-/// duplicates; see --forget-claims and --forget-state.
+/// Reprocessed records produce outputs, dead letters and counts again, and their HTTP requests are
+/// resent with new idempotency keys. Pending retries are discarded; those records are processed
+/// when the cursor reaches them. A paused deployment stays paused. Module state and claimed
+/// idempotency keys are kept, so records with claimed keys are still duplicates; see
+/// --forget-claims and --forget-state.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module reset triage --to earliest --yes\n  \
     logmill module reset triage --to 1200 --topic github.events --partition 3 --yes")]
@@ -27,12 +27,12 @@ pub(crate) struct Args {
     /// Only this partition; required for an offset if there are several
     #[arg(long)]
     partition: Option<u32>,
-    /// Forget all claimed idempotency keys, so that their records are handled again. Without
+    /// Clear all claimed idempotency keys, so that their records are reprocessed. Without
     /// --forget-state, state that counts records counts them twice
     #[arg(long)]
     forget_claims: bool,
-    /// Delete the module state of the lanes that are moved. Without --forget-claims, records with
-    /// claimed keys don't rebuild it
+    /// Delete the module state of the reset lanes. Without --forget-claims, records with claimed
+    /// keys do not rebuild it
     #[arg(long)]
     forget_state: bool,
     #[command(flatten)]

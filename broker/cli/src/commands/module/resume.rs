@@ -31,7 +31,7 @@ struct Resumed<'a> {
     lost: Vec<SkippedLane>,
     /// Lanes that are halted, since they need corrupt data.
     corrupt: Vec<CorruptLane>,
-    /// Whether no lane continues.
+    /// Whether all lanes are halted.
     #[serde(skip)]
     is_halted: bool,
 }
@@ -40,7 +40,7 @@ struct Resumed<'a> {
 struct CorruptLane {
     topic: TopicName,
     partition: u32,
-    /// What is corrupt, and what to do.
+    /// A description of the corruption, with remediation advice.
     why: String,
 }
 

@@ -74,7 +74,7 @@ impl Args {
     }
 }
 
-/// A list cuts off long values.
+/// Prints an entry, truncating long values in a list.
 fn show(output: &mut Output, entry: &StateEntry, is_list: bool) -> Result<()> {
     let StateEntry { place, value } = entry;
     let value = if is_list { record_text::excerpt_of(value) } else { record_text::text(value) };

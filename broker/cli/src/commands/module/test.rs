@@ -19,16 +19,16 @@ use crate::quantity::{counted, format_bytes};
 use crate::record_json::OutputJson;
 use crate::{Failure, Output, Result, Session, usage};
 
-/// The most differences that are shown of a module.
+/// Maximum differences shown per module.
 const SHOWN_MAX: usize = 10;
-/// The most lines that are also handled by an instance of their own.
+/// Maximum input lines that are also processed by a fresh instance, to check determinism.
 const FRESH_MAX: u64 = 100;
 
-/// Run the modules of a directory on its input, and compare the results with the expected ones
+/// Run a directory's modules on its input, and compare the results with the expected ones
 ///
-/// Runs them in the real engine, but without a broker. Time is virtual: a backoff takes no time. Prints
-/// what a record costs. Exits with 3 if a result differs, or if a new instance decides differently than
-/// one that has handled records before.
+/// Uses the real engine, but no broker. Time is virtual, so backoffs are instant. Prints the cost
+/// per record. Exits with 3 if a result differs, or if a fresh instance returns a different result
+/// than one that has already processed records.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill module test greeter\n  logmill module test greeter --update"
@@ -36,12 +36,12 @@ const FRESH_MAX: u64 = 100;
 pub(crate) struct Args {
     /// Module directory
     dir: PathBuf,
-    /// Accept the results: write them to the files of expected ones
+    /// Overwrite the expected results with the actual ones
     #[arg(long)]
     update: bool,
 }
 
-/// A module, and what it did with each line.
+/// A module under test, and its result for each input line.
 struct Tested {
     module: Module,
     test: ModuleTest,
@@ -49,7 +49,7 @@ struct Tested {
     records: u64,
     time: Duration,
     slowest: Duration,
-    /// The most that its instance has used, in bytes.
+    /// Peak memory usage of the instance, in bytes.
     memory: u64,
 }
 
@@ -128,7 +128,8 @@ fn prepare(runtime: &Runtime, module: &Module, bytes: &[u8]) -> Result<Tested> {
     Ok(Tested { module: module.clone(), test, results, records: 0, time, slowest: time, memory: 0 })
 }
 
-/// Lets a line pass through all modules that read its topic, and those that read their outputs.
+/// Passes a line through all modules that read its topic, then through those that read their
+/// outputs.
 fn handle(modules: &mut [Tested], topic: &TopicName, line: &Line, is_fresh: bool) -> Result<()> {
     let mut next = VecDeque::from([(topic.clone(), line.record.clone(), 0)]);
     while let Some((topic, record, hops)) = next.pop_front() {

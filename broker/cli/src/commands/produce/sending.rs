@@ -26,9 +26,9 @@ pub(crate) struct Sent {
     pub(crate) misses: PointerMisses,
 }
 
-/// Produces all records, and returns when they are durable. Stops at the first line that can't be
-/// read or is refused, after the acks of all records in flight. The error says how many records
-/// were produced.
+/// Produces all records and returns when they are durable. Stops at the first unreadable or
+/// rejected line, after waiting for all in-flight acks. The error includes the number of records
+/// produced.
 pub(crate) async fn send_all(
     producer: &Producer,
     partition: Option<u32>,
@@ -101,7 +101,7 @@ struct Sending<'a> {
     /// In the order of sending.
     in_flight: VecDeque<InFlight>,
     sent: Sent,
-    /// Durable records after the refused line, which were already in flight.
+    /// Records after the rejected line that were already in flight and became durable.
     after_stop: u64,
     /// The first line that failed, and why.
     stop: Option<(u64, String)>,
@@ -126,7 +126,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Waits for the ack of the oldest record in flight. Safe to cancel.
+    /// Waits for the ack of the oldest record in flight. Cancel safe.
     async fn next_ack(&self) -> Result<Ack, Error> {
         let oldest = self.in_flight.front().expect("called only with records in flight");
         oldest.delivery.wait().await

@@ -20,18 +20,19 @@ const REASON_BYTES_MAX: usize = 500;
 
 /// Run a command for each record
 ///
-/// The command gets the record's value on stdin, and LOGMILL_KEY, LOGMILL_TOPIC, LOGMILL_PARTITION, LOGMILL_OFFSET and
-/// LOGMILL_ATTEMPT in its environment. Exit code 0 means that the record is done; with any other one it is tried again
-/// later. The lease is extended for as long as the command runs.
+/// The command receives the record's value on stdin, and LOGMILL_KEY, LOGMILL_TOPIC,
+/// LOGMILL_PARTITION, LOGMILL_OFFSET and LOGMILL_ATTEMPT in its environment. Exit code 0
+/// acknowledges the record; any other schedules a retry. The lease is renewed while the command
+/// runs.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill queue work mails --concurrency 4 -- ./send-mail.sh")]
 pub(crate) struct Args {
     /// The queue
     queue: DeploymentName,
-    /// Commands that run at once
+    /// Maximum number of concurrent commands
     #[arg(long, value_name = "N", default_value_t = 1)]
     concurrency: usize,
-    /// How soon others get a record when this process is gone
+    /// Lease duration: the time until a record is redelivered if this process dies
     #[arg(long, value_name = "D", value_parser = parse_ms, default_value = "30s")]
     lease: u64,
     /// The command and its arguments
@@ -45,7 +46,7 @@ impl Args {
         let options = WorkerOptions::new(queue).concurrency(concurrency);
         let worker = session.follower().await?.worker(options.lease(Duration::from_millis(lease)));
         let mut signals = Stop::on_signals()?;
-        // Why the command can't be run at all.
+        // Set if the command cannot be spawned at all.
         let (broken, mut is_broken) = watch::channel(None);
         let stop = async {
             tokio::select! {
@@ -73,7 +74,7 @@ async fn handle(
     let reason = match handled(&command, &job).await {
         Ok(None) => return Answer::Ack,
         Ok(Some(reason)) => reason,
-        // No record can change that.
+        // Not specific to this record, so do not count an attempt.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
             broken.send_replace(Some(error.to_string()));
             return Answer::Release;
@@ -123,7 +124,7 @@ async fn pass_on(stderr: Option<ChildStderr>) -> Vec<u8> {
     let (mut end, mut buffer) = (Vec::new(), [0; 4096]);
     let Some(mut stderr) = stderr else { return end };
     while let Ok(read @ 1..) = stderr.read(&mut buffer).await {
-        // Nobody may listen.
+        // Our stderr may be closed.
         let _ = io::stderr().write_all(&buffer[..read]);
         end.extend_from_slice(&buffer[..read]);
         end.drain(..end.len().saturating_sub(2 * REASON_BYTES_MAX));

@@ -1,11 +1,11 @@
-//! Shows for people how the outcome of a record differs.
+//! Human-readable diffs of a record's outcome.
 
 use logmill_model::{HttpOutput, ReplayDifference, ReplayOutcome, ReplayOutput};
 use serde_json::Value;
 
 use crate::record_json::OutputJson;
 
-/// The most changed parts of a value that are listed.
+/// Maximum changed fields listed per value.
 const PARTS_MAX: usize = 20;
 
 /// The lines for a difference.
@@ -45,7 +45,7 @@ fn shown(output: &ReplayOutput) -> String {
     }
 }
 
-/// Lists the parts that differ if both are JSON, else both.
+/// Lists the changed fields if both values are JSON, and otherwise both outputs in full.
 fn changed(before: &ReplayOutput, after: &ReplayOutput, lines: &mut Vec<String>) {
     let value = |it: &ReplayOutput| serde_json::from_slice::<Value>(it.value.as_ref()?).ok();
     let same_place =

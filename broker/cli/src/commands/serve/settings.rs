@@ -17,7 +17,7 @@ pub(super) struct Flags {
     /// Use a free loopback port for every listener without an explicit address
     ///
     /// The ports change at each start; the ready line and connection.json list them. Other commands
-    /// don't discover such a broker: give them its data directory with --connect.
+    /// cannot discover such a broker: pass its data directory to --connect.
     #[arg(
         long,
         value_name = "true|false",
@@ -32,10 +32,10 @@ pub(super) struct Flags {
     /// HTTP address for the console, records, health checks and metrics [default: 127.0.0.1:7461]
     #[arg(long, value_name = "A:P")]
     http: Option<SocketAddr>,
-    /// What the console at the HTTP address allows [default: full on this machine, read-only from others]
+    /// Console access at the HTTP address [default: full locally, read-only remotely]
     #[arg(long, value_name = "full|read-only|off")]
     console: Option<ConsoleMode>,
-    /// A proxy in front of the HTTP address has TLS, so requests need none, and may be for any host
+    /// Run HTTP behind a TLS-terminating proxy: accept plaintext requests for any host
     #[arg(
         long,
         value_name = "true|false",
@@ -44,23 +44,23 @@ pub(super) struct Flags {
         default_missing_value = "true"
     )]
     http_behind_proxy: Option<bool>,
-    /// Address for Kafka's clients, or off [default: 127.0.0.1:7462]
+    /// Address for Kafka clients, or off [default: 127.0.0.1:7462]
     #[arg(long, value_name = "A:P|off")]
     kafka: Option<KafkaAddress>,
-    /// Where Kafka's clients reach the broker, if it isn't the address that they connect to at first
+    /// Address advertised to Kafka clients, if it differs from their bootstrap address
     #[arg(long, value_name = "HOST:PORT")]
     kafka_advertise: Option<String>,
-    /// Send traces of modules to this collector of OpenTelemetry, e.g. http://127.0.0.1:4318
+    /// OpenTelemetry collector for module traces, e.g. http://127.0.0.1:4318
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
     /// Object store for the log, shared by all brokers of a cluster: s3://BUCKET/PREFIX, also gs://, az:// and
     /// file:///DIRECTORY
     #[arg(long, value_name = "URL")]
     store: Option<String>,
-    /// Backup, or data directory of a stopped broker, whose log goes to an empty --store
+    /// Backup, or data directory of a stopped broker, to restore into an empty --store
     #[arg(long, value_name = "DIR")]
     restore_from: Option<PathBuf>,
-    /// Host at which clients and the other brokers of a cluster reach this one
+    /// Host advertised to clients and other cluster members
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
     /// Certificate chain (PEM, leaf first)
@@ -78,11 +78,13 @@ pub(super) struct Flags {
     token_file: Option<PathBuf>,
     /// File with the key that encrypts secrets in the log, the same for all brokers of a cluster
     ///
-    /// `openssl rand -hex 32` prints such a key. A broker on its own creates one in its data directory. Keep a copy:
-    /// backups don't have it, and without it the secrets in them can't be read.
+    /// `openssl rand -hex 32` generates such a key. A standalone broker creates one in its data
+    /// directory. Keep a copy: backups exclude the key, and their secrets cannot be decrypted
+    /// without it.
     #[arg(long, value_name = "FILE")]
     secrets_key: Option<PathBuf>,
-    /// Whether a deploy, and Kafka's clients, create missing topics; `produce` never does [default: true]
+    /// Whether deploys and Kafka clients create missing topics; `produce` never does [default:
+    /// true]
     #[arg(long, value_name = "true|false")]
     create_topics: Option<bool>,
     /// Maximum client connections, at most half of them from one address [default: 1024]
@@ -94,23 +96,23 @@ pub(super) struct Flags {
     /// How often retention removes records, in milliseconds [default: 1000]
     #[arg(long, value_name = "N")]
     retention_interval_ms: Option<u64>,
-    /// For how many days replays know the state that modules had [default: 7]
+    /// Days of module state history to keep for replays [default: 7]
     #[arg(long, value_name = "N")]
     state_history_days: Option<u32>,
     /// Size of a journal file; the broker uses at least three [default: 128MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     journal_file_bytes: Option<u64>,
-    /// Disk space to keep free; with less than this plus a journal file, the broker refuses records
+    /// Disk space to keep free; with less than this plus a journal file, the broker rejects records
     /// [default: 128MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     reserve_bytes: Option<u64>,
     /// Maximum size of a segment, which the cleaner creates from journal files [default: 512MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     segment_bytes: Option<u64>,
-    /// Bytes that the cleaner reads and writes per second while it keeps up [default: 64MiB]
+    /// Cleaner I/O limit in bytes per second, while it keeps up [default: 64MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     cleaner_bytes_per_second: Option<u64>,
-    /// Bytes per second to read in search of corruption; 0 turns it off [default: 8MiB]
+    /// Bytes per second to scrub for corruption; 0 disables scrubbing [default: 8MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     scrub_bytes_per_second: Option<u64>,
 }

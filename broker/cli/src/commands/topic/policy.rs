@@ -5,7 +5,7 @@ use logmill_model::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimi
 use crate::quantity::{format_bytes, format_duration, parse_bytes, parse_ms};
 use crate::{Output, Result};
 
-/// The flags of a policy; None is not given.
+/// Topic policy flags. `None` means that the flag was not given.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Flags {
     /// Remove records older than this, e.g. 7d; or `unlimited`
@@ -30,10 +30,10 @@ pub(crate) struct Flags {
     /// `off`
     #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
     dedupe_window: Option<DedupeWindow>,
-    /// Modules don't get records older than this, e.g. 10m; or `unlimited`
+    /// Do not deliver records older than this to modules, e.g. 10m; or `unlimited`
     #[arg(long, value_name = "D", value_parser = parse_time, allow_hyphen_values = true)]
     ttl: Option<RetentionLimit>,
-    /// What happens to a record older than the ttl: drop, or dead-letter
+    /// Action for records older than the TTL: drop or dead-letter
     #[arg(long, value_name = "drop|dead-letter")]
     on_expired: Option<OnExpired>,
 }
@@ -77,7 +77,7 @@ impl Flags {
     }
 }
 
-/// Prints a policy for people, one line for each setting.
+/// Prints a policy, one setting per line.
 pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<()> {
     let unlimited = || "unlimited".to_owned();
     let bytes = |bytes| format!("{} of each partition", format_bytes(bytes));

@@ -1,4 +1,5 @@
-//! The flag for the secret of webhooks. The secret itself is never on the command line, where other users see it.
+//! The `--webhook-secret` flag. The secret is never on the command line, where other users could
+//! see it.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -6,7 +7,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, bail};
 use logmill_model::{Secret, WebhookScheme};
 
-/// Where the secret of a sender is; None removes it.
+/// The source of a sender's secret. `None` removes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WebhookFlag(Option<(WebhookScheme, Source)>);
 
@@ -41,7 +42,7 @@ impl FromStr for WebhookFlag {
 }
 
 impl WebhookFlag {
-    /// Reads the secret. A line break at its end is not part of it.
+    /// Reads the secret, stripping trailing newlines.
     pub(super) fn read(self) -> crate::Result<Option<(WebhookScheme, Secret)>> {
         let Some((scheme, source)) = self.0 else { return Ok(None) };
         let text = match &source {

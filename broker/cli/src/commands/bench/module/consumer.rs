@@ -1,4 +1,4 @@
-//! The measured consumer: `templates/bench.rs`, built as a module, and as a part of this command.
+//! The benchmarked consumer, `templates/bench.rs`, built both as a module and as native code.
 
 use anyhow::Context as _;
 use logmill_model::{Message, Output, Verdict};
@@ -16,15 +16,15 @@ const SOURCE: &str = include_str!("../../../../templates/bench.rs");
 const DEPENDENCIES: &str =
     "serde = { version = \"1\", features = [\"derive\"] }\nserde_json = \"1\"\n";
 
-/// What the consumer does with each record.
+/// The work performed for each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Task {
-    /// Copies it to the output.
+    /// Copies the record to the output.
     Copy,
-    /// The same, and sets a key of the module's state.
+    /// Copies the record and sets a state key.
     Remember,
-    /// Parses its JSON, and writes some of it to the output.
+    /// Parses the JSON value and outputs some of its fields.
     Parse,
 }
 
@@ -35,7 +35,7 @@ impl Task {
         all.into_iter().filter(move |task| *task != Self::Parse || size >= JSON_BYTES_MIN)
     }
 
-    /// Whether it can be done outside of a module: native code has no state.
+    /// Whether the task can run as native code, which has no module state.
     pub(super) fn is_native(self) -> bool {
         self != Self::Remember
     }

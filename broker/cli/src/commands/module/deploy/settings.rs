@@ -22,17 +22,17 @@ pub(crate) struct Flags {
     /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     pub(super) on: Vec<String>,
-    /// Output topic, and the module's name for it; created if missing, with as many partitions as
-    /// the largest source. Not for filters
+    /// Output topic, optionally with the module's alias for it; created if missing, with as many
+    /// partitions as the largest source. Not for filters
     #[arg(long, value_name = "[ALIAS=]TOPIC", value_parser = parse_grant)]
     out: Vec<OutputGrant>,
-    /// Set a value of the module's configuration; others stay
+    /// Set a module configuration value, keeping the others
     #[arg(long, value_name = "K=V", value_parser = parse_assignment, allow_hyphen_values = true)]
     config: Vec<(String, String)>,
-    /// Remove a value from the module's configuration; others stay
+    /// Remove a module configuration value, keeping the others
     #[arg(long, value_name = "K", allow_hyphen_values = true)]
     unset: Vec<String>,
-    /// Where a new deployment starts: earliest, latest, an offset, @TIME or -DURATION, e.g.
+    /// Start position of a new deployment: earliest, latest, an offset, @TIME or -DURATION, e.g.
     /// @2026-07-01T12:00:00Z or -15m [default: latest]. Consumers only
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<StartPosition>,
@@ -42,7 +42,8 @@ pub(crate) struct Flags {
     /// Delay before a retry: fixed:D, exp:D..D or list:D,D,… Consumers only
     #[arg(long, value_name = "BACKOFF")]
     backoff: Option<Backoff>,
-    /// What a record awaiting retry blocks: its partition, or only its key. Consumers only
+    /// Ordering scope: a record awaiting retry blocks its partition, or only its key. Consumers
+    /// only
     #[arg(long, value_name = "partition|key")]
     order: Option<Order>,
     /// Maximum parked records per partition with --order key. Consumers only
@@ -62,11 +63,11 @@ pub(crate) struct Flags {
     /// Host that the module may send HTTP requests to; may be repeated. Consumers only
     #[arg(long, value_name = "HOST[:PORT]")]
     allow_http: Vec<String>,
-    /// Allow these hosts at private, loopback and link-local addresses. Consumers only
+    /// Allow these hosts to resolve to private, loopback and link-local addresses. Consumers only
     #[arg(long)]
     allow_private: bool,
-    /// Secret for headers of these requests: a variable or file of the broker's machine, which
-    /// reads it when the version starts. Consumers only
+    /// Secret for HTTP request headers: an environment variable or file on the broker's machine,
+    /// read when the version starts. Consumers only
     #[arg(long, value_name = "K=env:V|file:P", value_parser = parse_assignment)]
     secret: Vec<(String, String)>,
     /// Memory limit per instance, e.g. 64MiB
@@ -75,27 +76,28 @@ pub(crate) struct Flags {
     /// Time limit per call, e.g. 1s
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     deadline: Option<u64>,
-    /// Limit on the module state of a lane, e.g. 64MiB; a lane halts there. Consumers only
+    /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     max_state: Option<u64>,
-    /// Deploy it paused
+    /// Deploy in the paused state
     #[arg(long)]
     paused: bool,
     /// Note for `module versions`
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
-    /// Let the new version handle the records of this time first, without effect, e.g. 1h. If any outcome
-    /// would change, show it and don't deploy. Consumers only
+    /// First dry-run the new version on the records of this period, e.g. 1h. If any outcome would
+    /// change, show it and do not deploy. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
     /// Deploy even if --check-last finds differences, or a removed source has module state or unprocessed
     /// records
     #[arg(long)]
     pub(super) yes: bool,
-    /// What to do with records without a route: keep or refuse. Routers only
+    /// Policy for unrouted records: keep or refuse. Routers only
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
     unrouted: Option<Unrouted>,
-    /// Topic for records without a route, and for those that the router fails on; created if missing. Routers only
+    /// Topic for unrouted records and records that the router fails on; created if missing. Routers
+    /// only
     #[arg(long, value_name = "TOPIC", conflicts_with = "unrouted")]
     alternate: Option<TopicName>,
 }
@@ -129,7 +131,7 @@ impl Flags {
         *self == Self { yes: self.yes, ..Self::default() }
     }
 
-    /// Rejects flags that don't fit the module's world.
+    /// Rejects flags that do not apply to the module's world.
     pub(super) fn check_fit(&self, world: World) -> Result<()> {
         let (is_consumer, is_router) = (world == World::Consumer, world == World::Router);
         let misfits = [
@@ -155,7 +157,7 @@ impl Flags {
         }
     }
 
-    /// The request: the flags, else the project file.
+    /// Builds the request. Flags override the project file.
     pub(crate) fn request(
         &self,
         name: DeploymentName,
@@ -209,7 +211,7 @@ impl Flags {
     }
 }
 
-/// What the project file says of records without a route.
+/// Returns the project file's policy for unrouted records.
 fn unrouted(file: &Deploy) -> Result<Option<Unrouted>> {
     match (&file.unrouted, &file.alternate) {
         (Some(_), Some(_)) => {
@@ -231,7 +233,7 @@ fn grant(grant: &Grant) -> Result<OutputGrant> {
     Ok(OutputGrant { alias: grant.alias.clone(), topic: parsed("out", &grant.topic)? })
 }
 
-/// The flag, else the value in the project file.
+/// Returns the flag's value, falling back to the project file.
 fn either<T: FromStr<Err: Display>>(
     typed: Option<T>,
     key: &str,
