@@ -1,8 +1,8 @@
-//! Which broker owns which shard: a function of what one broker has seen of the others, and when.
+//! Shard assignment, computed from the heartbeats that one broker has observed.
 //!
-//! No clocks are compared: a broker is dead when its sign of life hasn't changed for a while by the
-//! observer's own clock. Two brokers may see different things. Then both may want a shard, and the store
-//! decides: it refuses the writes of the one that opened the log first.
+//! Clocks are never compared: a broker is considered dead once its heartbeat has not changed for a
+//! while by the observer's clock. Views may differ, so two brokers may want the same shard. The
+//! store then fences the one that opened the log first.
 //!
 //! Reads need more, since nothing refuses them. A broker that wants a shard *claims* it first. An owner that sees
 //! a claim answers no more reads, and one that sees nothing stops after [`VALID`]. So the new owner waits for
@@ -21,43 +21,43 @@ pub(crate) const BEAT: Duration = Duration::from_secs(1);
 pub(crate) const VALID: Duration = Duration::from_millis(2500);
 /// Silence after which somebody claims a broker's shards.
 const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
-/// Silence after which somebody takes them.
+/// Time without a heartbeat after which a broker's shards are taken over.
 const DEAD_AFTER: Duration = Duration::from_millis(4000);
 /// How long a shard stays with its owner before it may move for balance.
 const STAY: Duration = Duration::from_secs(10);
 
-/// What a broker tells the others.
+/// The state that a broker publishes in its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) address: BrokerAddress,
     /// The shards whose log it has open, or is opening.
     pub(crate) owns: BTreeSet<ShardId>,
-    /// The shards that it will open if their owner stays silent.
+    /// The shards it will open if their owner keeps missing heartbeats.
     pub(crate) claims: BTreeSet<ShardId>,
     pub(crate) is_leaving: bool,
-    /// All shards that it knows of.
+    /// All shards known to it.
     pub(crate) shards: BTreeSet<ShardId>,
-    /// What it has told last of the contents of its shards.
+    /// The last published contents version of each of its shards.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) contents: BTreeMap<ShardId, ContentsVersion>,
 }
 
-/// Which contents are newer: those of a later epoch, and of one epoch those with the higher number.
+/// Version of a shard's contents, ordered by epoch, then by number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ContentsVersion {
     pub(crate) epoch: Epoch,
     pub(crate) number: u64,
 }
 
-/// Another broker, as this one sees it.
+/// This broker's view of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
     pub(crate) member: Member,
-    /// When its sign of life last changed, since some moment.
+    /// When its heartbeat last changed, by the local monotonic clock.
     pub(crate) changed: Duration,
 }
 
-/// What this broker shall own and claim.
+/// The shards that this broker should own and claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) owns: BTreeSet<ShardId>,
@@ -78,7 +78,7 @@ impl Seen {
     }
 }
 
-/// Plans for a broker with this id. `since` says when it got its shards.
+/// Computes the plan for broker `id`. `since` holds the time it acquired each shard.
 pub(crate) fn plan(
     (id, me): (u32, &Member),
     others: &BTreeMap<u32, Seen>,
@@ -108,7 +108,7 @@ pub(crate) fn plan(
             false => plan.claims.insert(shard),
         };
     }
-    // The first shard moves last: it has the groups.
+    // The first shard moves last because it hosts the groups.
     for shard in me.owns.iter().rev() {
         let stays = since.get(shard).is_none_or(|since| now.saturating_sub(*since) < STAY);
         let others = loads.iter().filter(|(other, _)| **other != id);
@@ -125,7 +125,7 @@ pub(crate) fn plan(
     plan
 }
 
-/// The broker with the fewest shards; among several, one that depends on the shard.
+/// The broker with the fewest shards. Ties are broken by a hash of the shard and broker IDs.
 fn next_owner(shard: ShardId, loads: &BTreeMap<u32, usize>) -> Option<u32> {
     let mixed =
         |id: u32| (u64::from(id) ^ u64::from(shard.0) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -150,7 +150,7 @@ mod tests {
         Duration::from_secs_f64(seconds)
     }
 
-    /// A broker that owns these of four shards, and was silent for so long at 100 s.
+    /// A broker that owns `owns` of four shards and, at 100 s, was silent for `silent` seconds.
     fn seen(owns: &[u16], silent: f64) -> Seen {
         let member =
             Member { owns: shards(owns), shards: shards(&[0, 1, 2, 3]), ..Member::default() };

@@ -1,13 +1,13 @@
-//! The place that all brokers of a cluster share: a prefix in a bucket of an object store.
+//! The storage shared by all brokers of a cluster: a prefix in an object store bucket.
 //!
-//! | object | what |
+//! | object | content |
 //! |---|---|
-//! | `cluster.json` | the cluster's id; the broker that creates it founds the cluster |
-//! | `brokers/ID-REVISION.json` | a broker: its addresses, and a new text for each sign of life |
-//! | `contents/SHARD-EPOCH.json` | what a shard has: its topics and deployments |
+//! | `cluster.json` | the cluster ID; creating it bootstraps the cluster |
+//! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
+//! | `contents/SHARD-EPOCH.json` | a shard's topics and deployments |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
-//! | `shards/N/restoring` | present while another log is copied there |
+//! | `shards/N/restoring` | present while a restore is in progress |
 
 use std::sync::Arc;
 
@@ -22,18 +22,18 @@ use crate::Error;
 use crate::self_test;
 
 const CLUSTER: &str = "cluster.json";
-/// The layout of everything in a bucket.
+/// Version of the bucket layout.
 const FORMAT: u32 = 1;
-/// The variables with credentials and endpoints, by the scheme of a URL. All programs of the stores' makers
-/// read them.
+/// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
+/// tools.
 const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
-/// A cluster's place in an object store.
+/// A cluster's location in an object store.
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// As the user gave it, for errors.
+    /// The URL as configured, for error messages.
     url: String,
     cluster: ClusterId,
     is_local: bool,
@@ -46,21 +46,21 @@ struct Cluster {
 }
 
 impl Bucket {
-    /// Finds the cluster in a bucket, or founds it there. The URL is `s3://BUCKET/PREFIX`, the same with `gs`
-    /// or `az`, or `file:///DIRECTORY`.
+    /// Opens the cluster at `url`, creating it if needed. The URL is `s3://BUCKET/PREFIX`, the same
+    /// with `gs` or `az`, or `file:///DIRECTORY`.
     ///
     /// # Errors
-    /// Why the bucket can't be used. Nothing was changed in it, but objects of the self-test may be left.
+    /// If the bucket is unusable. It is left unchanged, except for self-test objects.
     pub async fn open(url: &str) -> Result<Self, Error> {
         let (store, prefix) = connect(url)?;
         let is_local = url.starts_with("file:");
         Self::in_store(store, prefix, url, is_local).await
     }
 
-    /// Finds or founds the cluster in a store that is already open.
+    /// Opens or creates the cluster in an already connected store.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// See [`open`](Self::open).
     pub async fn in_store(
         store: Arc<dyn ObjectStore>,
         prefix: Path,
@@ -94,13 +94,13 @@ impl Bucket {
         Ok(Self { store, prefix, url: url.to_owned(), cluster, is_local })
     }
 
-    /// The id of the cluster.
+    /// The cluster ID.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// As the user gave it.
+    /// The URL as configured.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
@@ -110,7 +110,7 @@ impl Bucket {
         Arc::clone(&self.store)
     }
 
-    /// Whether an object can be replaced on the condition that nobody else has.
+    /// Whether the store supports compare-and-swap updates.
     pub(crate) fn has_conditional_updates(&self) -> bool {
         !self.is_local
     }
@@ -129,7 +129,7 @@ impl Bucket {
     }
 }
 
-/// The content of an object; `None` if there is none.
+/// Reads an object. Returns `None` if it does not exist.
 pub(crate) async fn read(
     store: &dyn ObjectStore,
     path: &Path,
@@ -141,7 +141,7 @@ pub(crate) async fn read(
     }
 }
 
-/// Opens the store that a URL names.
+/// Connects to the store at `url`.
 fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     let bad = |what: String| Error::Url { url: url.to_owned(), what };
     let kinds = "use s3://, gs://, az://, or file:// with the whole path of a directory";
@@ -156,13 +156,13 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     if !matches!(parsed.scheme(), "s3" | "gs" | "az") {
         return Err(bad(kinds.to_owned()));
     }
-    // Fails if the program has chosen one before.
+    // Fails if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let is_ours = |name: &str| VARIABLES.iter().any(|prefix| name.starts_with(prefix));
     let variables = std::env::vars().filter(|(name, _)| is_ours(name));
     let mut options: Vec<_> =
         variables.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
-    // An endpoint with http:// says that it shall not be encrypted.
+    // An http:// endpoint opts out of TLS.
     let is_plain = |(name, value): &(String, String)| {
         name.starts_with("aws_endpoint") && value.starts_with("http://")
     };
@@ -200,7 +200,7 @@ async fn found_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Resul
     let json = serde_json::to_vec(&cluster).expect("two plain fields");
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     let created = store.put_opts(path, PutPayload::from(json), options).await;
-    // Who was first is read below, even after an answer that was lost.
+    // Read back to find the winner, even if the response was lost.
     let found = read(store, path).await.map_err(|error| Error::store(url, error))?;
     match (found, created) {
         (Some(found), _) => Ok(found),

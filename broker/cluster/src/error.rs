@@ -1,6 +1,6 @@
-//! Why a cluster's place can't be used.
+//! Errors from opening or joining a cluster.
 
-/// The errors of a bucket. Each names the place and what to do.
+/// A cluster storage error. Messages include the location and a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The URL names no store.
@@ -15,15 +15,15 @@ pub enum Error {
     /// The data directory can't be used.
     #[error("can't use the data directory {path}: {cause}")]
     Data { path: String, cause: std::io::Error },
-    /// Another process uses it.
+    /// Another process has locked the data directory.
     #[error("another broker is using {path}; stop it, or choose another data directory")]
     Locked { path: String },
-    /// It has a log, which would not be used.
+    /// The data directory contains a local log, which would be ignored.
     #[error(
         "{path} has a log of its own; use an empty data directory, and --restore-from with a backup to move records into the store"
     )]
     OwnLog { path: String },
-    /// It belongs to a broker of another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
         "{path} belongs to a broker of cluster {known}, but {url} has cluster {found}; check --store, or use an empty data directory"
     )]
@@ -34,7 +34,7 @@ pub enum Error {
     /// A backup needs a place of its own.
     #[error("{url} has the log of a cluster already; give an empty bucket or another prefix")]
     HasLog { url: String },
-    /// The store has failed the self-test.
+    /// The store failed the self-test.
     #[error(
         "{url} can't hold a log: {what}; use a store that supports conditional writes (If-None-Match)"
     )]
@@ -42,7 +42,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the store may answer later.
+    /// Whether a retry may succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Self::Store { cause, .. } if reasons(cause).contains("error sending request"))
     }
@@ -52,7 +52,7 @@ impl Error {
     }
 }
 
-/// An error with what has caused it, each once.
+/// Formats an error with its source chain, omitting duplicates.
 fn reasons(error: &object_store::Error) -> String {
     let mut text = error.to_string();
     let mut next = std::error::Error::source(error);

@@ -1,7 +1,7 @@
-//! Joins the brokers of a cluster with a data directory of this machine.
+//! Joins a cluster using a local data directory.
 //!
-//! The directory has only what can be made again, and the broker's number: so a broker that is started again
-//! continues as the same one.
+//! The directory holds only data that can be rebuilt, plus the broker ID, so that a restarted
+//! broker keeps its identity.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +21,7 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// After how many tries to repeat a complaint.
 const COMPLAIN_AFTER: u32 = 15;
 
-/// What a data directory remembers.
+/// The identity persisted in a data directory.
 #[derive(Serialize, Deserialize)]
 struct Known {
     cluster: String,
@@ -45,11 +45,11 @@ async fn open_patiently(url: &str) -> Result<Bucket, Error> {
     }
 }
 
-/// Joins the cluster whose log lies at `url`. If it has none yet, it gets that of a backup or of a stopped
-/// broker; with `is_backup`, it must have none. Nobody else can use the data directory until the process ends.
+/// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
+/// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
 ///
 /// # Errors
-/// Why the store or the directory can't be used.
+/// If the store or the directory is unusable.
 pub async fn join(
     url: &str,
     data: &Path,
@@ -71,7 +71,7 @@ pub async fn join(
     let known = match std::fs::read(&path) {
         Ok(json) => serde_json::from_slice(&json).map_err(|error| failed(error.into()))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // Kafka's clients need a positive number.
+            // Kafka clients require a positive broker ID.
             let broker = getrandom::u32().map_err(|error| failed(error.into()))? >> 1;
             let known = Known { cluster: cluster.clone(), broker };
             let json = serde_json::to_vec(&known).expect("two plain fields");

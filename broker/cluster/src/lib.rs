@@ -1,8 +1,8 @@
 //! Brokers that share a log on object storage.
 //!
-//! A commit is durable once the store has it, so it survives every broker. [SlateDB](https://slatedb.io)
-//! keeps each shard's log there, and refuses the writes of a former owner. This crate says what lies where,
-//! and which broker owns which shard.
+//! A commit is durable once it is in the store, so it survives the loss of any broker.
+//! [SlateDB](https://slatedb.io) stores each shard's log and fences former owners. This crate
+//! defines the storage layout and assigns shards to brokers.
 #![forbid(unsafe_code)]
 
 mod assignment;

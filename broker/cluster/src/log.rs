@@ -1,7 +1,7 @@
 //! A shard's log in a database on an object store.
 //!
-//! SlateDB writes, fences and compacts; this decides what the rows are (`rows.rs`), which of them stay
-//! (`upkeep.rs`), and answers from memory what it can (`partitions.rs`).
+//! SlateDB writes, fences and compacts. This module defines the row format (`rows.rs`), row
+//! retention (`upkeep.rs`) and the in-memory index and tail cache (`partitions.rs`).
 
 mod clock;
 mod export;
@@ -29,14 +29,14 @@ use crate::ownership::Ownership;
 use partitions::Partitions;
 use rows::Slice;
 
-/// How a log is divided. The defaults suit a broker; tests make everything small.
+/// Size parameters of a log. The defaults suit production; tests use small values.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
-    /// How many of the newest bytes stay in memory for readers at the tail.
+    /// Size of the in-memory cache for tail reads.
     pub tail_bytes: usize,
-    /// The size of a chunk: what a search for a time reads, and the least that retention removes.
+    /// Chunk size: the granularity of timestamp lookups and retention.
     pub chunk_bytes: u64,
-    /// The size of a slice: what the store removes at once.
+    /// Slice size: the unit in which the store deletes data.
     pub slice_bytes: u64,
 }
 
@@ -46,10 +46,10 @@ impl Default for Sizes {
     }
 }
 
-/// What the reading end, the writing end and the upkeep of a log share.
+/// State shared by a log's reader, writer and maintenance task.
 struct Shared {
     db: Db,
-    /// Where the database is, for errors.
+    /// Location of the database, for error messages.
     place: String,
     sizes: Sizes,
     partitions: Partitions,
@@ -58,11 +58,11 @@ struct Shared {
     newest: Mutex<(Csn, Stats)>,
     /// The slice that new batches go to.
     slice: AtomicU32,
-    /// The modules next to the log.
+    /// The modules stored alongside the log.
     objects: Arc<dyn Objects>,
-    /// Whether a backup is made.
+    /// Whether a backup is in progress.
     is_copying: AtomicBool,
-    /// Knows which topics are compacted. It has the log in turn.
+    /// Reports which topics are compacted. Weak because the host owns the log.
     host: OnceLock<Weak<dyn LogHost>>,
 }
 
@@ -71,7 +71,7 @@ impl Shared {
         *self.newest.lock()
     }
 
-    /// Counts entries that became durable together.
+    /// Records a group of entries that became durable together.
     fn count(&self, newest: Csn, entries: u64, bytes: u64) {
         let (csn, stats) = &mut *self.newest.lock();
         *csn = newest;
@@ -94,7 +94,7 @@ impl Shared {
         self.slice.store(slice.0, Ordering::Release);
     }
 
-    /// Whether only the last value of each key of a partition is needed.
+    /// Whether the partition retains only the latest value of each key.
     fn is_compacted(&self, partition: PartitionId) -> bool {
         match partition.topic.is_internal() {
             true => partition.topic.is_compacted(),
@@ -106,7 +106,7 @@ impl Shared {
     }
 }
 
-/// The error of a database call.
+/// Converts a SlateDB error.
 fn failed(action: &'static str, place: &str, error: &slatedb::Error) -> Error {
     if matches!(error.kind(), ErrorKind::Closed(CloseReason::Fenced)) {
         return Error::Fenced { place: place.to_owned() };

@@ -1,7 +1,7 @@
-//! Signs of life: each broker overwrites its own small object, and looks at those of the others.
+//! Cluster membership: each broker overwrites its heartbeat object and polls those of its peers.
 //!
-//! `brokers/ID-REVISION.json` says what the others must know. Its text changes with each sign of life, its
-//! name when the rest does: so one list a second tells everything, and few objects have to be read.
+//! `brokers/ID-REVISION.json` holds a broker's state. Its body changes on every heartbeat, its name
+//! only with the state, so one list request per second suffices and few reads are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -42,7 +42,7 @@ const COMPLAIN_AFTER: u64 = 15;
 /// How long a request may take: a later one is worth more.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
 
-/// This broker's place among the others.
+/// This broker's cluster membership.
 #[derive(Debug)]
 pub struct Members {
     bucket: Arc<Bucket>,
@@ -55,11 +55,11 @@ pub struct Members {
     /// The others must know something new.
     news: Notify,
     contents: Arc<Known>,
-    /// Nobody else can use this broker's id.
+    /// Guarantees exclusive use of this broker's ID.
     _lock: Option<Box<dyn StorageLock>>,
 }
 
-/// The object of a broker.
+/// A broker's heartbeat object.
 #[derive(Serialize, Deserialize)]
 struct Beat {
     /// Differs each time.
@@ -70,21 +70,21 @@ struct Beat {
     member: Member,
 }
 
-/// The newest object of each other broker, with its content if that is new.
+/// The latest heartbeat object of each peer, with its state if the revision is new.
 type Found = BTreeMap<u32, (ObjectMeta, Option<Member>)>;
 
 fn now() -> Duration {
     Duration::from_millis(boot_ms())
 }
 
-/// The broker and the revision in an object's name.
+/// Parses the broker ID and revision from an object name.
 fn decode_name(path: &Path) -> Option<(u32, u64)> {
     let (id, revision) = path.filename()?.strip_suffix(".json")?.split_once('-')?;
     Some((id.parse().ok()?, revision.parse().ok()?))
 }
 
 impl Members {
-    /// A broker with this id, which no other may use at the same time: the lock says so.
+    /// Creates the membership of broker `id`. `lock` guarantees exclusive use of the ID.
     ///
     /// # Errors
     /// If the store can't be read.
@@ -110,7 +110,7 @@ impl Members {
         state.me.shards.insert(ShardId::FIRST);
         if let Some((revision, object)) = last {
             state.revision = revision + 1;
-            // After a crash, it continues with what it had, unless somebody has taken that.
+            // After a crash, reclaim the previous shards unless a peer has taken them.
             if let Some(last) = members.read(&object.location).await.map_err(failed)? {
                 state.me.shards.extend(&last.member.shards);
                 state.me.contents = last.member.contents;
@@ -154,7 +154,7 @@ impl Members {
         })
     }
 
-    /// Gives signs of life until nobody else has this.
+    /// Sends heartbeats until `members` is dropped.
     async fn run(members: Weak<Self>) {
         let (mut beat, mut written) = (0, None);
         if let Some(members) = members.upgrade() {
@@ -173,7 +173,7 @@ impl Members {
         }
     }
 
-    /// Tells the others about this broker, sees what they tell, and decides.
+    /// Runs one heartbeat round: publishes this broker's state, polls peers and updates the plan.
     async fn round(&self, beat: u64, written: &mut Option<u64>) {
         let begin = now();
         let (member, revision) = {
@@ -290,7 +290,7 @@ impl Members {
         state.others.values().any(|it| it.member.is_leaving && !it.is_dead(now))
     }
 
-    /// Waits until the others have looked.
+    /// Waits one heartbeat interval for peers to observe this broker's state.
     async fn wait_for_others(&self) {
         if self.brokers.borrow().len() > 1 {
             tokio::time::sleep(BEAT).await;

@@ -1,4 +1,4 @@
-//! A shard's modules, next to its log.
+//! A shard's modules, stored alongside its log.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::log::io_error;
 
 const MODULES: &str = "modules/";
 
-/// Objects are whole or absent, as the store promises.
+/// The store guarantees that object writes are atomic.
 #[derive(Debug, Clone)]
 pub(crate) struct BucketObjects {
     bucket: Arc<Bucket>,

@@ -1,8 +1,8 @@
-//! Whether this broker may still answer for a shard.
+//! The read lease of a shard.
 //!
-//! The store refuses the writes of a former owner, but nothing would stop its reads. So a broker answers from
-//! a shard only while the last round in which it told the others that it is alive, and saw nobody else who
-//! wants the shard, is recent. After a pause, it also asks the store whether the log was taken over.
+//! The store fences a former owner's writes, but not its reads. A broker therefore serves reads
+//! only for a limited time after a heartbeat round in which no peer disputed the shard. After a
+//! pause, it also checks the store for fencing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 
-/// Since the machine has started, in milliseconds; also counts while it sleeps.
+/// Milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     let (seconds, nanos) = (now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs());
     seconds * 1000 + nanos / 1_000_000
 }
 
-/// What a broker knows of its right to answer for a shard.
+/// A broker's lease to serve reads for a shard.
 #[derive(Debug)]
 pub struct Ownership {
     place: String,
     right: Mutex<Right>,
     /// Counts the changes of `right`.
     changes: watch::Sender<u64>,
-    /// The newest durable entry, which the others remember.
+    /// The latest durable CSN, published in heartbeats.
     newest: AtomicU64,
-    /// The broker will hand the shard over soon.
+    /// Signals an upcoming handoff.
     leaving: Notify,
 }
 
@@ -37,20 +37,20 @@ pub struct Ownership {
 enum Right {
     /// Until this moment by [`boot_ms`].
     Until(u64),
-    /// Only the store can tell: there was a pause, or another broker wants the shard.
+    /// Must be verified against the store, after a pause or a dispute.
     Doubtful,
     /// Another broker owns the shard.
     Lost,
 }
 
 impl Ownership {
-    /// Without other brokers, which needs no confirmation.
+    /// Permanent ownership, for use without peers.
     #[must_use]
     pub fn alone(place: &str) -> Self {
         Self::with(place, Right::Until(u64::MAX))
     }
 
-    /// Nothing is confirmed yet.
+    /// Ownership that is not yet confirmed.
     pub(crate) fn unconfirmed(place: &str) -> Self {
         Self::with(place, Right::Until(0))
     }
@@ -62,7 +62,7 @@ impl Ownership {
         Self { place, right, changes, newest, leaving }
     }
 
-    /// The log gets ready for its next owner.
+    /// Signals the log to prepare for a handoff.
     pub(crate) fn prepare_to_leave(&self) {
         self.leaving.notify_one();
     }
@@ -91,7 +91,7 @@ impl Ownership {
         }
     }
 
-    /// Confirms it for a while after a moment since the machine has started.
+    /// Extends the lease to `valid` after `begin`, a time since boot.
     pub(crate) fn confirm(&self, begin: Duration, valid: Duration) {
         let until = u64::try_from((begin + valid).as_millis()).unwrap_or(u64::MAX);
         self.change(|right| match right {
@@ -101,17 +101,17 @@ impl Ownership {
         });
     }
 
-    /// Another broker wants the shard.
+    /// Records that another broker wants the shard.
     pub(crate) fn dispute(&self) {
         self.change(|_| Right::Doubtful);
     }
 
-    /// The store says that nobody has taken the log over.
+    /// Records that the store has confirmed the log is not fenced.
     pub(crate) fn verified(&self) {
         self.change(|right| if right == Right::Doubtful { Right::Until(0) } else { right });
     }
 
-    /// Another broker owns the shard now.
+    /// Records that another broker now owns the shard.
     pub(crate) fn lose(&self) {
         self.change(|_| Right::Lost);
     }
@@ -120,7 +120,7 @@ impl Ownership {
         matches!(self.right(), Right::Until(until) if boot_ms() < until)
     }
 
-    /// Waits until it is confirmed.
+    /// Waits until ownership is confirmed.
     ///
     /// # Errors
     /// [`Error::Fenced`] when another broker owns the shard.
@@ -136,7 +136,7 @@ impl Ownership {
         }
     }
 
-    /// Waits until only the store can tell. False if it is lost.
+    /// Waits until ownership must be verified against the store. Returns false if it is lost.
     pub(crate) async fn is_doubtful(&self) -> bool {
         let mut changes = self.changes.subscribe();
         loop {

@@ -1,4 +1,4 @@
-//! Moves the log of a broker on its own into a cluster.
+//! Migrates a standalone broker's log into a cluster.
 
 use std::io;
 use std::path::Path;
@@ -10,8 +10,8 @@ use logmill_model::ShardId;
 
 use crate::{Bucket, Error, Ownership, SlateStore};
 
-/// Copies a backup, or the data directory of a stopped broker, into a bucket that has no log yet. It stays as
-/// it is: a copy of it in `scratch` is opened, and then removed. False if there was a log, which stays.
+/// Copies a backup or a stopped broker's data directory into the bucket, through a temporary copy
+/// in `scratch` that leaves the source unchanged. Returns false if a log already exists.
 pub(crate) async fn restore(
     bucket: &Arc<Bucket>,
     from: &Path,
@@ -49,7 +49,7 @@ pub(crate) async fn restore(
     };
     let copied = copied.await;
     drop(lock);
-    // What is left is replaced the next time.
+    // Leftovers are overwritten by the next restore.
     if let Err(error) = std::fs::remove_dir_all(&copy)
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -1,8 +1,8 @@
-//! Whether a store keeps the promises that the log rests on: that only one of several may create an object,
-//! and that everybody then sees it.
+//! Checks that a store provides the guarantees the log relies on: atomic create-if-absent and
+//! read-after-write consistency.
 //!
-//! Some stores that speak S3 accept conditions and ignore them. With those, two brokers could both believe
-//! that they own a shard.
+//! Some S3-compatible stores accept preconditions but ignore them, which would let two brokers own
+//! the same shard.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const DIRECTORY: &str = "self-test";
 const RIVALS: usize = 8;
 const RACES: usize = 4;
 
-/// Whether this object is from a self-test that was cut off.
+/// Whether this object is left over from an interrupted self-test.
 pub(crate) fn is_left_over(path: &Path) -> bool {
     path.parts().any(|part| part.as_ref() == DIRECTORY)
 }
@@ -27,14 +27,14 @@ pub(crate) fn is_left_over(path: &Path) -> bool {
 /// Tests a store with small objects below a prefix, and removes them.
 ///
 /// # Errors
-/// [`Error::Unreliable`] with the promise that it has broken; [`Error::Store`].
+/// [`Error::Unreliable`] if a guarantee is violated, or [`Error::Store`].
 pub(crate) async fn run(
     store: &Arc<dyn ObjectStore>,
     prefix: &Path,
     url: &str,
 ) -> Result<(), Error> {
     tracing::info!(url, "testing the store");
-    // Other brokers may do the same.
+    // Other brokers may be testing concurrently.
     let own = getrandom::u64().unwrap_or_default();
     let dir = prefix.clone().join(DIRECTORY).join(format!("{own:016x}"));
     let races = (0..RACES).map(|race| one_creates(store, dir.clone().join(format!("race-{race}"))));
@@ -44,7 +44,7 @@ pub(crate) async fn run(
     }
     let left: Result<Vec<_>, _> = store.list(Some(&dir)).try_collect().await;
     for object in left.map_err(|error| Error::store(url, error))? {
-        // What is left does no harm.
+        // Leftovers are harmless.
         let _ = store.delete(&object.location).await;
     }
     match broken {

@@ -1,4 +1,4 @@
-//! Brokers that agree on an owner, without their engines.
+//! Shard ownership among brokers, without engines.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,13 +38,13 @@ async fn a_log_moves_when_its_owner_is_gone_and_stays_when_that_one_comes_back()
     assert!(becomes_owner(&first, SOON).await);
     let second = start(&store, 2).await;
     assert!(!becomes_owner(&second, WHILE).await, "the first one is alive");
-    // As if it was killed: it tells nobody.
+    // Simulate a crash: peers are not notified.
     drop(first);
     assert!(becomes_owner(&second, SOON).await);
     let first = start(&store, 1).await;
     assert!(!becomes_owner(&first, WHILE).await, "the second one is alive");
     assert!(owns(&second.assigned().borrow()));
-    // A planned hand-over doesn't wait until anybody seems dead.
+    // A planned handoff does not wait for failure detection.
     second.leave().await;
     second.release(ShardId(0)).await;
     assert!(becomes_owner(&first, Duration::from_secs(1)).await);

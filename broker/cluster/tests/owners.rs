@@ -1,4 +1,4 @@
-//! Brokers that take a log from one another, over a store that loses requests and answers.
+//! Failover between brokers over a store that drops requests and responses.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -21,7 +21,7 @@ struct Owner {
     writer: Box<dyn LogWriter>,
     csn: Csn,
     end: Offset,
-    /// The entries in flight, with what they hold.
+    /// The entries in flight, with their values.
     sent: Vec<(u64, Receiver<Durability>)>,
 }
 
@@ -53,12 +53,12 @@ impl Owner {
         let (done, durability) = sync_channel(1);
         let done = Box::new(move |it| done.send(it).unwrap());
         let time = Timestamp(1000 + self.csn.0);
-        // Who was fenced is told by the durability.
+        // Fencing is reported through the durability result.
         let _ = self.writer.append(NewEntry { csn: self.csn, time, appends }, done);
         self.sent.push((value, durability));
     }
 
-    /// What became durable, in order.
+    /// Returns the values that became durable, in order.
     fn settle(&mut self) -> Vec<u64> {
         let sent = std::mem::take(&mut self.sent).into_iter();
         let durable = sent.filter(|(_, done)| done.recv().unwrap() == Durability::Durable);
@@ -85,7 +85,7 @@ fn run(seed: u64) {
     for step in 0..30 {
         let random = mix(seed, step);
         if owners.is_empty() || random.is_multiple_of(5) {
-            // One that fails tries again, as the next step.
+            // A failed open is retried by a later step.
             if let Ok(owner) = Owner::open(&objects, random) {
                 owners.push(owner);
             }

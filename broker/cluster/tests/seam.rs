@@ -1,4 +1,4 @@
-//! The log on an object store against the reference of all logs.
+//! Checks the object store log against the reference model.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The clock of a database.
 //!
-//! SlateDB refuses to write anything that is older than what was written before. The clock of the last owner may have been
-//! ahead, though: then this one shows that time until it has come.
+//! SlateDB rejects writes that are older than its latest write. If the previous owner's clock was
+//! ahead, this clock holds at that time until the system clock catches up.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use chrono::{DateTime, Utc};
 use logmill_model::Timestamp;
 use slatedb_common::clock::{DefaultSystemClock, SystemClock, SystemClockTicker};
 
-/// That of the machine, but never before a moment.
+/// The system clock, clamped to a lower bound.
 #[derive(Debug)]
 pub(super) struct DatabaseClock {
     machine: DefaultSystemClock,

@@ -1,8 +1,8 @@
-//! Copies the log to a data directory, with which a broker on its own can start.
+//! Exports the log to a data directory from which a standalone broker can start.
 //!
-//! Entries are written again in their order, with new numbers: many of the old ones are gone, and a journal has
-//! no gaps. Offsets and times stay. Two records know numbers of entries, and are left out: a journal's notes on
-//! its own files, and the checkpoint of producers, which a start can do without.
+//! Entries are rewritten in order with new CSNs, because many are gone and a journal has no gaps.
+//! Offsets and timestamps are preserved. Two kinds of records refer to CSNs and are omitted: the
+//! journal's segment metadata, and the producer checkpoint, which recovery can do without.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use tokio::task::spawn_blocking;
 
 use super::reader::SlateLog;
 
-/// The memory for batches that wait for their turn, shared by all partitions.
+/// Total read buffer size, shared by all partitions.
 const BUFFER_BYTES: usize = 256 << 20;
-/// After how many entries to wait until they are durable.
+/// Number of entries to append before waiting for durability.
 const IN_FLIGHT: u64 = 4096;
 
 /// A partition that is being copied.
@@ -33,7 +33,7 @@ struct Part {
     batches: VecDeque<StoredBatch>,
 }
 
-/// Keeps the log as it is while it is copied: no record goes because of a newer one that is not copied.
+/// Pauses key compaction, so that no record is dropped in favor of one that is not copied.
 struct Copying<'a>(&'a SlateLog);
 
 impl<'a> Copying<'a> {
@@ -110,7 +110,7 @@ async fn copy_entries(
     let partitions = log.partitions();
     let buffer = (BUFFER_BYTES / partitions.len().max(1)).clamp(64 << 10, 8 << 20);
     let mut parts = BTreeMap::new();
-    // The next entry of each partition, with the oldest first.
+    // The next entry of each partition, oldest first.
     let mut order = BTreeSet::new();
     for (id, ends) in partitions {
         let mut part = Part { next: ends.start, batches: VecDeque::new() };
@@ -156,7 +156,7 @@ async fn copy_entries(
 }
 
 impl Part {
-    /// The entry of the next batch, up to the newest that is copied. Reads on if there is none in memory.
+    /// The CSN of the next batch, unless it is after `newest`. Refills the buffer if needed.
     async fn peek(
         &mut self,
         log: &SlateLog,
@@ -165,7 +165,7 @@ impl Part {
         buffer: usize,
     ) -> Result<Option<Csn>, Error> {
         while self.batches.is_empty() && self.next < log.end_offset(id) {
-            // Retention may be ahead.
+            // Retention may have advanced the start offset.
             self.next = self.next.max(log.start_offset(id));
             let batches = match log.read(id, self.next, buffer).await {
                 Err(Error::OutOfRange { .. }) => continue,

@@ -1,7 +1,7 @@
 //! Copies the log of a broker's data directory into an empty database.
 //!
-//! Partitions are copied one after another, with their offsets, times and commit numbers. A copy that was cut off
-//! is continued.
+//! Partitions are copied sequentially, preserving offsets, timestamps and CSNs. An interrupted copy
+//! is resumed.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use super::rows;
 use super::writer::{Chunks, CurrentSlice};
 use super::{Shared, failed};
 
-/// How much is read and written at once.
+/// Bytes copied per step.
 const READ_BYTES: usize = 8 << 20;
-/// A producer whose last batch is older than so many entries has to register again, unless a checkpoint has it.
+/// A producer idle for more than this many entries must register again, unless it is checkpointed.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
 
-/// Copies everything that a log has, up to its newest entry.
+/// Copies all of `log`, whose latest entry is `last_csn`.
 pub(super) async fn import(
     shared: &Arc<Shared>,
     mut slice: CurrentSlice,
@@ -27,7 +27,7 @@ pub(super) async fn import(
     let db = &shared.db;
     let write = |error| failed("write to", &shared.place, &error);
     for (partition, ends) in log.partitions() {
-        // A copy that was cut off has the first batches.
+        // Skip the batches that an interrupted copy already wrote.
         let mut next = ends.start.max(shared.partitions.ends(partition).end);
         while next < ends.end {
             let batches = match log.read(partition, next, READ_BYTES).await {
@@ -62,7 +62,7 @@ async fn append(
         chunks.append(shared, slice, stored, &mut batch);
     }
     let chunks = chunks.finish(&mut batch);
-    // The last write is flushed, and with it all before.
+    // Flushing the last write also flushes this one.
     let written = shared.db.write(batch).await;
     written.map_err(|error| failed("write to", &shared.place, &error))?;
     shared.partitions.show(Vec::new(), chunks);

@@ -1,5 +1,4 @@
-//! Where the partitions of a shard begin and end, where their batches lie, and the newest of them: what
-//! the log answers from memory.
+//! In-memory index of a shard's partitions: offset ranges, batch locations and the tail cache.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -10,10 +9,10 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::rows::{Chunk, Slice};
 
-/// The memory of a batch besides its bytes: its places in two queues and its buffer's header.
+/// Memory overhead per cached batch: its slots in two queues and its buffer header.
 const OVERHEAD_BYTES: usize = 256;
 
-/// All partitions. The writer changes them, after each group of entries.
+/// All partitions. The writer updates them after each group of entries.
 #[derive(Debug)]
 pub(crate) struct Partitions {
     state: RwLock<State>,
@@ -23,23 +22,23 @@ pub(crate) struct Partitions {
 #[derive(Debug, Default)]
 struct State {
     partitions: BTreeMap<PartitionId, Partition>,
-    /// The size of what is served from each slice.
+    /// Live bytes per slice.
     live_bytes: HashMap<Slice, u64>,
-    /// How much was appended to each slice since the log was opened.
+    /// Bytes appended to each slice since the log was opened.
     appended_bytes: HashMap<Slice, u64>,
-    /// The order in which the batches in memory came: the oldest of all is dropped first.
+    /// Insertion order of the cached batches, for FIFO eviction.
     order: VecDeque<(PartitionId, usize)>,
     tail_bytes: usize,
-    /// Chunks whose rows nobody needs any more.
+    /// Chunks whose rows can be deleted.
     unused: Vec<(PartitionId, Offset)>,
 }
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// Nothing before it is served.
+    /// Earlier offsets are not served.
     trimmed_to: Offset,
     end: Offset,
-    /// In the order of offsets.
+    /// Sorted by offset.
     chunks: VecDeque<Chunk>,
     tail: VecDeque<StoredBatch>,
 }
@@ -54,7 +53,7 @@ impl Partition {
         self.chunks.partition_point(|chunk| chunk.end <= offset)
     }
 
-    /// Batches from memory, from the one that contains `from`. `None` when they are no longer there.
+    /// Reads cached batches, starting with the one that contains `from`. Returns `None` if evicted.
     fn read_tail(&self, from: Offset, bytes_max: usize) -> Option<Vec<StoredBatch>> {
         if from >= self.end {
             return Some(Vec::new());
@@ -80,13 +79,13 @@ impl State {
 }
 
 impl Partitions {
-    /// With these chunks, in the order of partitions and offsets.
+    /// Builds the index from `chunks`, which are sorted by partition and offset.
     pub(crate) fn new(chunks: Vec<(PartitionId, Chunk)>, tail_bytes_max: usize) -> Self {
         let mut state = State::default();
         for (id, chunk) in chunks {
             let partition = state.partitions.entry(id).or_default();
             partition.end = partition.end.max(chunk.end);
-            // An empty one only tells where the partition ends.
+            // An empty chunk only records the end offset.
             if chunk.first < chunk.end {
                 partition.chunks.push_back(chunk);
                 *state.live_bytes.entry(chunk.slice).or_default() += chunk.bytes;
@@ -121,7 +120,7 @@ impl Partitions {
         self.with(id, |it| it.chunks.iter().map(|chunk| chunk.bytes).sum()).unwrap_or_default()
     }
 
-    /// As [`Log::read_tail`](logmill_log::Log::read_tail).
+    /// See [`Log::read_tail`](logmill_log::Log::read_tail).
     pub(crate) fn read_tail(
         &self,
         id: PartitionId,
@@ -136,7 +135,7 @@ impl Partitions {
         self.with(id, |it| it.chunks.back().copied()).flatten()
     }
 
-    /// The next offsets of a partition that lie in one slice, from `from` on.
+    /// The next offset range, starting at `from`, that is stored in a single slice.
     pub(crate) fn run_from(&self, id: PartitionId, from: Offset) -> Option<(Slice, Range<Offset>)> {
         self.with(id, |partition| {
             let mut chunks = partition.chunks.range(partition.chunk_at(from)..);
@@ -147,7 +146,7 @@ impl Partitions {
         })?
     }
 
-    /// The first chunk for which this is so, with the offset from which it is served.
+    /// The served offset range of the first chunk that matches `predicate`.
     pub(crate) fn find_chunk(
         &self,
         id: PartitionId,
@@ -159,7 +158,7 @@ impl Partitions {
         })?
     }
 
-    /// As [`Log::retained_from`](logmill_log::Log::retained_from), by whole chunks.
+    /// Like [`Log::retained_from`](logmill_log::Log::retained_from), at chunk granularity.
     pub(crate) fn retained_from(&self, id: PartitionId, bytes: u64) -> Offset {
         let find = |partition: &Partition| {
             let (mut from, mut retained) = (partition.end, 0);
@@ -184,17 +183,17 @@ impl Partitions {
         self.with(id, serves).unwrap_or(false)
     }
 
-    /// The size of what is served from a slice.
+    /// Live bytes in a slice.
     pub(crate) fn live_bytes(&self, slice: Slice) -> u64 {
         self.read().live_bytes.get(&slice).copied().unwrap_or_default()
     }
 
-    /// The size of everything that is served.
+    /// Live bytes in all slices.
     pub(crate) fn total_bytes(&self) -> u64 {
         self.read().live_bytes.values().sum()
     }
 
-    /// How much was appended to a slice, with what it had when the log was opened.
+    /// Bytes appended to a slice, including its size when the log was opened.
     pub(crate) fn appended_bytes(&self, slice: Slice) -> u64 {
         self.read().appended_bytes.get(&slice).copied().unwrap_or_default()
     }
@@ -231,7 +230,7 @@ impl Partitions {
         self.write().partitions.entry(id).or_default();
     }
 
-    /// Moves the start of a partition up, and its end if that is lower.
+    /// Advances the start offset, and the end offset if it is lower.
     pub(crate) fn trim(&self, id: PartitionId, start: Offset) {
         let state = &mut *self.write();
         let partition = state.partitions.entry(id).or_default();
@@ -247,12 +246,12 @@ impl Partitions {
             partition.trimmed_to = Offset(u64::MAX);
             state.drop_chunks(id);
             state.partitions.remove(&id);
-            // There may be a row that only tells where it ended.
+            // There may be a row that only records the end offset.
             state.unused.push((id, end));
         }
     }
 
-    /// Takes the chunks whose rows can be removed, each with its partition's end if that has no other row.
+    /// Takes the chunks whose rows can be deleted, with the end offset of partitions left empty.
     pub(crate) fn take_unused(&self) -> Vec<UnusedChunk> {
         let state = &mut *self.write();
         let unused = std::mem::take(&mut state.unused);
@@ -270,6 +269,6 @@ impl Partitions {
 pub(crate) struct UnusedChunk {
     pub(crate) partition: PartitionId,
     pub(crate) first: Offset,
-    /// Where the partition ends, if no other row tells.
+    /// The partition's end offset, if no other row records it.
     pub(crate) end: Option<Offset>,
 }

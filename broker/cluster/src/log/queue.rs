@@ -1,4 +1,4 @@
-//! The entries that wait to be written. The sequencer limits their bytes.
+//! Queue of entries waiting to be written. The sequencer bounds their total size.
 
 use std::collections::VecDeque;
 
@@ -6,12 +6,12 @@ use logmill_log::{Completion, Durability, NewEntry, StoredBatch};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// The size of the entries in one write. Memory holds three times as much.
+/// Maximum size of one write. Memory use is three times this.
 const GROUP_BYTES_MAX: usize = 32 << 20;
-/// How many entries become one write.
+/// Maximum number of entries in one write.
 const GROUP_ENTRIES_MAX: usize = 16 * 1024;
 
-/// An entry that waits. Whatever happens, its completion runs once.
+/// A pending entry. Its completion runs exactly once.
 pub(super) struct Waiting {
     pub(super) entry: Option<NewEntry>,
     done: Option<Completion>,
@@ -40,7 +40,7 @@ impl Drop for Waiting {
     }
 }
 
-/// From the writing end to the task that writes.
+/// Passes entries from the writer handle to the write task.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -50,7 +50,7 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Waiting>,
-    /// No more entries come, or none can be written.
+    /// Set on shutdown or after a write failure.
     is_closed: bool,
 }
 
@@ -63,7 +63,7 @@ impl Queue {
     pub(super) fn push(&self, waiting: Waiting) -> bool {
         let mut state = self.lock();
         if state.is_closed {
-            // Its completion may look at the log.
+            // Unlock first: the completion may access the log.
             drop(state);
             return false;
         }
@@ -73,13 +73,13 @@ impl Queue {
         true
     }
 
-    /// Takes no more entries.
+    /// Stops accepting entries.
     pub(super) fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_one();
     }
 
-    /// Closes the queue, and ends what waits in it.
+    /// Closes the queue and fails the pending entries.
     pub(super) fn abort(&self) {
         let waiting = {
             let mut state = self.lock();
@@ -89,7 +89,7 @@ impl Queue {
         drop(waiting);
     }
 
-    /// Waits for entries, and takes as many as fit one write. Empty when the queue is closed and has none.
+    /// Waits for entries and takes as many as fit in one write. Empty once closed and drained.
     pub(super) async fn next_group(&self) -> Vec<Waiting> {
         loop {
             let changed = self.changed.notified();

@@ -1,4 +1,4 @@
-//! The reading end of a log: from memory, or by scans of the database.
+//! The log reader: serves from the tail cache or by scanning the database.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::export::export;
 use super::rows::{self, Slice};
 use super::{Shared, failed, io_error};
 
-/// How far a scan reads ahead, in bytes. The default would fetch each block for itself.
+/// Maximum read-ahead of a scan. The default would fetch each block separately.
 const READ_AHEAD_BYTES: usize = 16 << 20;
 const FETCHES_MAX: usize = 8;
-/// The most entries of a page of envelopes.
+/// Maximum number of entries in a page of envelopes.
 const PAGE_ENTRIES_MAX: usize = 1 << 16;
 
-/// A handle on the log. Clones are cheap and read at the same time.
+/// Handle to the log. Clones are cheap and can read concurrently.
 #[derive(Clone)]
 pub(super) struct SlateLog(pub(super) Arc<Shared>);
 
@@ -65,7 +65,7 @@ impl Rows<'_> {
 }
 
 impl SlateLog {
-    /// Batches of a partition from `from` on: at least one if one exists.
+    /// Reads batches starting at `from`. Returns at least one if any exists.
     async fn read_rows(
         &self,
         id: PartitionId,
@@ -104,7 +104,7 @@ impl SlateLog {
         Ok(())
     }
 
-    /// As [`Log::read`].
+    /// See [`Log::read`].
     pub(super) async fn read(
         &self,
         id: PartitionId,
@@ -137,7 +137,7 @@ impl SlateLog {
         Ok(end)
     }
 
-    /// The envelopes after `csn`, of producers alone.
+    /// The producer envelopes after `csn`.
     async fn envelopes(&self, csn: Csn) -> Result<EnvelopePage, Error> {
         let newest = self.durable_csn();
         let keys = rows::envelopes_of(csn.next()..newest.next());
@@ -174,7 +174,7 @@ impl Log for SlateLog {
         self.0.partitions.bytes(partition)
     }
 
-    /// None: the object store keeps several copies, and repairs them.
+    /// Always empty: the object store replicates and repairs data itself.
     fn losses(&self, _: PartitionId) -> Vec<Loss> {
         Vec::new()
     }
@@ -226,8 +226,8 @@ impl Log for SlateLog {
         Box::pin(std::future::ready(Ok(from)))
     }
 
-    /// `None` for internal topics: compaction may have removed any later record. So no snapshot is written,
-    /// and none believed.
+    /// Returns `None` for internal topics, because compaction may have removed any later record.
+    /// Snapshots are therefore neither written nor trusted.
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
         Box::pin(async move {
             let run = self.0.partitions.run_from(partition, offset);

@@ -1,19 +1,19 @@
-//! The keys and values of a shard's database: functions of bytes, without IO.
+//! Key and value encoding of a shard's database. Performs no I/O.
 //!
-//! All numbers are big-endian, so that keys sort by them. Each key begins with its *slice*, 4 bytes.
-//! The database stores each slice apart, and removes it as a whole once nobody needs it.
+//! Integers are big-endian, so that keys sort numerically. Each key starts with its 4-byte *slice*.
+//! The database stores each slice separately and deletes it as a whole once it is unused.
 //!
-//! | slice | key after it | value |
+//! | slice | rest of the key | value |
 //! |---|---|---|
 //! | 0 | `e`, CSN (8) | the envelopes of an entry's producers: partition (12) and envelope (64) of each |
 //! | 0 | `n` | the newest entry: CSN (8), time (8) |
-//! | 0 | `o` | how often the log was opened (8) |
+//! | 0 | `o` | number of times the log was opened (8) |
 //! | 0 | `p`, partition (12), first offset (8) | a chunk: end (8), slice (4), bytes (8), time of its first batch (8), CSN (8) and time (8) of its last one |
 //! | 1 | partition (12), last offset (8) | a batch of a partition that is compacted by key: envelope (64) and batch |
-//! | 2 and up | partition (12), last offset (8) | the same, of other partitions, in the order of time |
+//! | 2 and up | partition (12), last offset (8) | the same for other partitions, in time order |
 //!
-//! A partition is its topic (8) and its index (4). Batches lie under their *last* offset: so the first
-//! key from an offset on is the batch that has it. A chunk is a run of batches of one partition.
+//! A partition is its topic (8) and index (4). Batches are keyed by their *last* offset, so a seek
+//! finds the batch that contains an offset. A chunk is a sequence of batches of one partition.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ use logmill_model::{
     Csn, ENVELOPE_BYTES, Envelope, Error, Offset, PartitionId, Timestamp, TopicId,
 };
 
-/// A part of the database that is stored apart: the first 4 bytes of a key.
+/// A separately stored part of the database, identified by the first 4 bytes of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Slice(pub(crate) u32);
 
@@ -32,7 +32,7 @@ impl Slice {
     pub(crate) const INDEX: Self = Self(0);
     /// The partitions that are compacted by key.
     pub(crate) const COMPACTED: Self = Self(1);
-    /// The first of those for other partitions.
+    /// The first slice for non-compacted partitions.
     pub(crate) const FIRST: Self = Self(2);
     pub(crate) const BYTES: usize = 4;
 
@@ -41,18 +41,18 @@ impl Slice {
     }
 }
 
-/// Where the newest entry is noted.
+/// Key of the latest entry's CSN and time.
 pub(crate) const NEWEST: &[u8] = b"\0\0\0\0n";
-/// Where it is counted how often the log was opened.
+/// Key of the open counter.
 pub(crate) const OPENED: &[u8] = b"\0\0\0\0o";
-/// All chunks begin so.
+/// Key prefix of chunks.
 pub(crate) const CHUNKS: &[u8] = b"\0\0\0\0p";
-/// All envelopes of producers begin so.
+/// Key prefix of producer envelopes.
 const ENVELOPES: &[u8] = b"\0\0\0\0e";
 const PARTITION_BYTES: usize = 12;
 const CHUNK_BYTES: usize = 44;
 
-/// A run of batches of a partition, in one slice.
+/// Consecutive batches of one partition in one slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Chunk {
     /// The base offset of its first batch.
@@ -69,7 +69,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Only tells where a partition ends.
+    /// A marker that only records a partition's end offset.
     pub(crate) fn empty(end: Offset) -> Self {
         let (since, slice) = (Timestamp::default(), Slice::INDEX);
         Self { first: end, end, slice, bytes: 0, since, last: (Csn::ZERO, since) }
@@ -102,7 +102,7 @@ pub(crate) fn batch_key(slice: Slice, partition: PartitionId, last: Offset) -> B
     key.freeze()
 }
 
-/// The partition and the last offset of a batch by its key.
+/// Decodes a batch key into its partition and last offset.
 pub(crate) fn decode_batch_key(key: &[u8]) -> Result<(PartitionId, Offset), Error> {
     expect("key of a batch", key, Slice::BYTES + PARTITION_BYTES + 8)?;
     let mut rest = &key[Slice::BYTES..];
@@ -125,7 +125,7 @@ pub(crate) fn decode_envelope(value: &[u8]) -> Result<Envelope, Error> {
 }
 
 /// # Errors
-/// For a batch that isn't as it was written.
+/// If the batch is corrupt.
 pub(crate) fn decode_batch(partition: PartitionId, value: &Bytes) -> Result<StoredBatch, Error> {
     let envelope = decode_envelope(value)?;
     let batch = envelope.check_batch(value.slice(ENVELOPE_BYTES..))?;
@@ -192,7 +192,7 @@ pub(crate) fn entry_of_envelopes(key: &[u8]) -> Option<Csn> {
     Some(Csn(u64::from_be_bytes(csn.try_into().ok()?)))
 }
 
-/// `None` when no producer needs to be remembered.
+/// Returns `None` if no append has a producer.
 pub(crate) fn encode_envelopes<'a>(
     appends: impl Iterator<Item = (PartitionId, &'a Envelope)>,
 ) -> Option<Bytes> {

@@ -1,4 +1,4 @@
-//! Opens a shard's log: takes it over from its former owner, and reads where everything lies.
+//! Opens a shard's log: fences the former owner and loads the chunk index.
 
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock, Weak};
@@ -31,11 +31,11 @@ use crate::members::newest_told;
 use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
 
-/// The most that is written but not yet merged, in memory.
+/// Maximum size of unflushed data in memory.
 const UNFLUSHED_BYTES_MAX: usize = 512 << 20;
-/// The size of the objects that a memtable becomes.
+/// Size of the SSTs that memtables are flushed to.
 const MEMTABLE_BYTES: usize = 64 << 20;
-/// How often the database looks at its own objects. Each look is a request.
+/// Manifest poll interval. Each poll is a request to the store.
 const POLL_EVERY: Duration = Duration::from_secs(30);
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
 /// How often to ask the store who owns a shard while there is doubt.
@@ -49,25 +49,25 @@ const MODULES: &str = "modules";
 /// The newest entry and its time; `None` in a new database.
 type Newest = Option<(Csn, Timestamp)>;
 
-/// The result of counting a start.
+/// The result of incrementing the epoch.
 enum Start {
     Counted(Epoch),
-    /// The database has writes of this time, which is yet to come here.
+    /// The database has writes with this timestamp, which is ahead of the local clock.
     Behind(Timestamp),
 }
 
-/// The place of a shard's log.
+/// The storage of a shard's log.
 #[derive(Debug, Clone)]
 pub struct SlateStore {
     bucket: Arc<Bucket>,
     shard: ShardId,
     ownership: Arc<Ownership>,
     sizes: Sizes,
-    /// The clock of the database shows at least this time.
+    /// Lower bound of the database clock.
     clock_from: Timestamp,
 }
 
-/// The first bytes of each key are its slice.
+/// Extracts the slice prefix of a key.
 struct BySlice;
 
 impl PrefixExtractor for BySlice {
@@ -82,19 +82,19 @@ impl PrefixExtractor for BySlice {
 }
 
 impl SlateStore {
-    /// The log of a shard. It answers reads while the ownership is confirmed.
+    /// Creates the store for `shard`. The log serves reads only while `ownership` is confirmed.
     #[must_use]
     pub fn new(bucket: Arc<Bucket>, shard: ShardId, ownership: Arc<Ownership>) -> Self {
         Self { bucket, shard, ownership, sizes: Sizes::default(), clock_from: Timestamp::ZERO }
     }
 
-    /// With other sizes.
+    /// Overrides the size parameters.
     #[must_use]
     pub fn divided(self, sizes: Sizes) -> Self {
         Self { sizes, ..self }
     }
 
-    /// With a clock that shows at least this time, as that of another machine may.
+    /// Sets a lower bound for the clock, to allow for another machine's clock being ahead.
     #[must_use]
     pub fn with_clock_from(self, clock_from: Timestamp) -> Self {
         Self { clock_from, ..self }
@@ -143,7 +143,7 @@ impl SlateStore {
             .await
     }
 
-    /// Takes the database over from its former owner, and reads where everything lies.
+    /// Fences the former owner and loads the chunk index.
     async fn take_over(
         &self,
     ) -> Result<(Arc<Shared>, Arc<Compactions>, CurrentSlice, Newest), Error> {
@@ -233,15 +233,15 @@ impl SlateStore {
         }
     }
 
-    /// Copies another log with its objects here. Returns false if there is a log already.
+    /// Copies another log and its objects into this store. Returns false if a log already exists.
     ///
     /// # Errors
-    /// Those of both logs. It can be tried again.
+    /// If either log fails. The call can be retried.
     pub async fn restore(&self, from: &dyn LogStore) -> Result<bool, Error> {
         let (store, mark, place) =
             (self.bucket.store(), self.restoring(), self.bucket.place_of(self.shard));
         let failed_at = |error| io_error("use", &place, &error);
-        // To open a log would take it over from its owner.
+        // Check without opening the log, which would fence its owner.
         let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
         let log = self.bucket.shard_path(self.shard);
         let has_log = store.list(Some(&log)).try_next().await.map_err(failed_at)?.is_some();
@@ -267,13 +267,13 @@ impl SlateStore {
         Ok(true)
     }
 
-    /// Present while the log is incomplete.
+    /// Path of the marker that exists while a restore is incomplete.
     fn restoring(&self) -> Path {
         self.bucket.path(&format!("shards/{}/restoring", self.shard.0))
     }
 }
 
-/// Asks the store whether the log was taken over, whenever there is doubt.
+/// Checks the store for fencing whenever ownership is in doubt.
 async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     while ownership.is_doubtful().await {

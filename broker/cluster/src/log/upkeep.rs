@@ -1,7 +1,7 @@
-//! What a log on an object store does for itself.
+//! Background maintenance of a log on an object store.
 //!
-//! SlateDB merges and removes objects. It learns here which slices nobody needs any more, which are worth
-//! rewriting, and which rows stay when it does.
+//! SlateDB compacts and deletes objects. This module decides which slices are unused, which are
+//! worth rewriting, and which rows survive a compaction.
 
 mod filter;
 mod scheduler;
@@ -28,15 +28,15 @@ use super::rows::Slice;
 const EVERY: Duration = Duration::from_secs(10);
 /// After how many entries the producers are committed: a take-over reads those that came later.
 const CHECKPOINT_ENTRIES: u64 = 50_000;
-/// The memory for keys of compacted partitions.
+/// Memory budget for the keys of compacted partitions.
 const KEYS_BYTES_MAX: usize = 64 << 20;
-/// How much of compacted partitions is new before their keys are read.
+/// Minimum of new data in compacted partitions before their keys are rescanned.
 const NEW_BYTES_MIN: u64 = 16 << 20;
-/// How long a tombstone stays, so that readers see it.
+/// How long tombstones are retained, so that readers see them.
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(24 * 3600);
 const READ_BYTES: usize = 4 << 20;
 
-/// What the database asks when it compacts. It exists before the log does.
+/// State consulted by the compactor. Created before the log is open.
 #[derive(Default)]
 pub(super) struct Compactions {
     log: OnceLock<Weak<Shared>>,

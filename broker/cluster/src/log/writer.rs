@@ -1,5 +1,5 @@
-//! The writing end: everything that waits becomes one write, which is flushed once. Then it is readable,
-//! then acknowledged.
+//! The log writer. Pending entries are group-committed with one write and one flush, then made
+//! readable, then acknowledged.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -25,9 +25,9 @@ use super::{Shared, failed};
 const MERGE_AFTER: u64 = 500;
 /// How long a write may take without a complaint.
 const SLOW: Duration = Duration::from_secs(10);
-/// For how long a chunk grows. Retention removes whole chunks.
+/// Maximum time span of a chunk. Retention removes whole chunks.
 const CHUNK_MS: u64 = 3600 * 1000;
-/// For how long a slice grows.
+/// Maximum time span of a slice.
 const SLICE_MS: u64 = 24 * 3600 * 1000;
 
 /// The slice that new batches go to.
@@ -123,12 +123,12 @@ impl Chunks {
     }
 }
 
-/// The task that writes.
+/// The background write task.
 pub(super) struct WriteTask {
     pub(super) shared: Arc<Shared>,
     pub(super) slice: CurrentSlice,
     pub(super) on_fatal: OnFatal,
-    /// How many since they were last merged.
+    /// Writes since the last memtable flush.
     pub(super) writes: u64,
 }
 
@@ -176,7 +176,7 @@ impl WriteTask {
             }
         }
         self.remove_unused(&mut batch);
-        // After the removals: a partition that was empty may begin again at the same offset.
+        // Must follow the deletes: an emptied partition may get a new chunk at the same offset.
         let chunks = chunks.finish(&mut batch);
         batch.put(rows::NEWEST, rows::encode_newest(newest));
         let write = |error| failed("write to", &self.shared.place, &error);
@@ -196,8 +196,8 @@ impl WriteTask {
 }
 
 impl WriteTask {
-    /// Removes the rows of chunks that nobody needs any more. Only this task does it, since only it knows what is
-    /// being written. Until then, a take-over finds them, and the engine trims them again.
+    /// Deletes the rows of unused chunks. Only this task may do so, since only it knows the writes
+    /// in flight. If a failover finds the rows first, the engine trims them again.
     fn remove_unused(&self, batch: &mut WriteBatch) {
         for UnusedChunk { partition, first, end } in self.shared.partitions.take_unused() {
             batch.delete(rows::chunk_key(partition, first));
@@ -267,7 +267,7 @@ impl LogWriter for SlateWriter {
         let Some(task) = self.task.take() else { return Ok(()) };
         self.runtime.block_on(async {
             task.await.unwrap_or(Err(Error::Interrupted))?;
-            // The next owner reads what isn't merged.
+            // The next owner replays the WAL.
             let close = CloseOptions::default().with_flush_type(Some(FlushType::Wal));
             let closed = self.db.close_with_options(close).await;
             closed.map_err(|error| failed("close", "the log", &error))
@@ -276,7 +276,7 @@ impl LogWriter for SlateWriter {
 }
 
 impl Drop for SlateWriter {
-    /// Stops at once, as a crash would.
+    /// Stops immediately, like a crash.
     fn drop(&mut self) {
         if let Some(task) = self.task.take() {
             self.queue.abort();

@@ -1,5 +1,5 @@
-//! What each shard has: its owner writes that to `contents/SHARD-EPOCH.json`, and tells in its sign of life that there
-//! is a new one.
+//! Exchange of shard contents. The owner writes them to `contents/SHARD-EPOCH.json` and announces
+//! the new version in its heartbeat.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -52,7 +52,7 @@ impl Members {
         });
     }
 
-    /// Writes and reads contents until nobody else has this.
+    /// Writes and reads contents until `members` is dropped.
     pub(super) async fn follow_contents(members: Weak<Self>) {
         let mut is_failing = false;
         while let Some(members) = members.upgrade() {
@@ -95,7 +95,7 @@ impl Members {
         }
     }
 
-    /// Reads what is newer than what is known here.
+    /// Fetches contents that are newer than the local copy.
     async fn read_contents(&self) -> Result<(), object_store::Error> {
         let mut newest = BTreeMap::<ShardId, ContentsVersion>::new();
         {
@@ -108,7 +108,7 @@ impl Members {
             newest.retain(|shard, version| state.versions.get(shard).is_none_or(|it| it < version));
         }
         for (shard, version) in newest {
-            // None: there is a newer one, of which this broker will hear.
+            // A missing object was superseded by a version that a later heartbeat will announce.
             let json = read(&*self.bucket.store(), &path(self, shard, version.epoch)).await?;
             let Some(json) = json else { continue };
             let contents = match serde_json::from_slice(&json) {

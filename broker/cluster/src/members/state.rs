@@ -1,4 +1,4 @@
-//! What a broker knows of the others, and of its own shards.
+//! A broker's view of its peers and its own shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::ownership::Ownership;
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) me: Member,
-    /// Goes up when `me` changes.
+    /// Incremented when `me` changes.
     pub(super) revision: u64,
     pub(super) others: BTreeMap<u32, Seen>,
-    /// The object of each other broker, as last seen.
+    /// The last seen heartbeat object of each peer.
     pub(super) objects: BTreeMap<u32, ObjectMeta>,
     pub(super) shards: BTreeMap<ShardId, Wanted>,
     /// The newest entry of each shard, when this broker last owned it.
     pub(super) newest: BTreeMap<ShardId, u64>,
     /// The newest contents of each shard that this broker knows.
     pub(super) versions: BTreeMap<ShardId, ContentsVersion>,
-    /// Those of its own shards that the others can't know yet.
+    /// Contents of owned shards that are not yet published.
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
     /// When the others last knew that this one is alive, by [`boot_ms`].
     pub(super) heard: Duration,
@@ -38,16 +38,16 @@ pub(super) struct State {
 #[derive(Debug)]
 pub(super) struct Wanted {
     pub(super) ownership: Arc<Ownership>,
-    /// When it began to own it, by [`boot_ms`].
+    /// When ownership began, by [`boot_ms`].
     pub(super) since: Option<Duration>,
     /// Since when the others can know that it is wanted here, by [`boot_ms`].
     pub(super) told: Option<Duration>,
     /// Whether they can know that it is owned here. It is opened only then, or a broker that has just started might
     /// take it as well.
     pub(super) is_announced: bool,
-    /// Whether a former owner may still answer reads for a while.
+    /// Whether a former owner may still be serving reads.
     pub(super) is_taken_over: bool,
-    /// Whether another broker shall own it, as soon as it is released.
+    /// Whether the shard moves to another broker once released.
     pub(super) is_moving: bool,
 }
 
@@ -61,7 +61,7 @@ impl State {
         self.newest.clone()
     }
 
-    /// Notes that the others can read these contents. Returns the version before.
+    /// Marks a contents version as published. Returns the previous version.
     pub(super) fn published(
         &mut self,
         shard: ShardId,
@@ -74,9 +74,9 @@ impl State {
         self.me.contents.insert(shard, version)
     }
 
-    /// Notes what the other brokers have told.
+    /// Records the peers' heartbeats.
     pub(super) fn see(&mut self, found: Found, now: Duration) {
-        // One whose object was removed dies like the others.
+        // A peer whose object was deleted times out like any other.
         self.others.retain(|id, seen| found.contains_key(id) || !seen.is_dead(now));
         self.objects.retain(|id, _| found.contains_key(id));
         for (id, (object, member)) in found {
@@ -108,7 +108,7 @@ impl State {
         }
     }
 
-    /// Begins to own and to claim what is planned.
+    /// Applies a plan: takes and claims its shards.
     pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
         let Plan { owns, claims } = plan;
         self.shards.retain(|shard, it| {

@@ -1,4 +1,4 @@
-//! An object store that loses requests and answers, or holds writes back.
+//! An object store that drops requests and responses, or delays writes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// What goes wrong.
+/// The faults to inject.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {
-    /// One of how many requests is lost; 0 for none.
+    /// Drops one in this many requests; 0 disables.
     pub(crate) lost: u64,
-    /// One of how many answers is lost, though the request was done; 0 for none.
+    /// Drops one in this many responses after executing the request; 0 disables.
     pub(crate) unanswered: u64,
 }
 

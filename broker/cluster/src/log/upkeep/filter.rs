@@ -1,7 +1,7 @@
-//! Which rows stay when the database compacts.
+//! Compaction filter that drops dead rows.
 //!
-//! The key of a batch is written once. So a row can be dropped without a tombstone: there is no older one
-//! that could reappear.
+//! Each batch key is written only once, so a row can be dropped without a tombstone: no older
+//! version can reappear.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::super::Shared;
 use super::super::rows::{self, Slice};
 use super::{Compactions, checkpointed};
 
-/// Makes a filter for each compaction.
+/// Creates a filter for each compaction.
 pub(in super::super) struct KeepLive(pub(in super::super) Arc<Compactions>);
 
 #[async_trait]
@@ -82,7 +82,7 @@ impl Known {
         key: &[u8],
         value: &Bytes,
     ) -> Result<Decision, CompactionFilterError> {
-        // What can't be understood must not be removed.
+        // Never drop a row that cannot be decoded.
         let bad = |error| CompactionFilterError::FilterError(Box::new(error));
         let (partition, last): (PartitionId, _) = rows::decode_batch_key(key).map_err(bad)?;
         let envelope = rows::decode_envelope(value).map_err(bad)?;

@@ -1,4 +1,4 @@
-//! Which slices the database removes or rewrites. The rest is as SlateDB does it by default.
+//! Schedules slice deletions and rewrites on top of SlateDB's default compaction.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::Compactions;
 /// A smaller slice isn't worth rewriting.
 const REWRITE_BYTES_MIN: u64 = 32 << 20;
 
-/// Makes the scheduler.
+/// Creates the scheduler.
 pub(in super::super) struct SliceScheduler(pub(in super::super) Arc<Compactions>);
 
 impl CompactionSchedulerSupplier for SliceScheduler {
@@ -38,12 +38,12 @@ struct Slices {
     rewritten: Mutex<HashMap<Slice, Rewritten>>,
 }
 
-/// The last time that a slice was rewritten.
+/// The last rewrite of a slice.
 struct Rewritten {
     is_running: bool,
     /// Its size afterwards, in bytes.
     runs: u64,
-    /// How much of it was needed.
+    /// Its live bytes at the time.
     live: u64,
 }
 
@@ -93,7 +93,7 @@ impl Slices {
             last.runs = runs;
         }
         let is_worth_it = match slice {
-            // How much is superseded is known only afterwards.
+            // The amount of superseded data is only known after the rewrite.
             Slice::COMPACTED => {
                 self.compactions.keys().is_some() && runs >= 2 * last.runs + REWRITE_BYTES_MIN
             }
