@@ -1,4 +1,4 @@
-//! The files that pages load. They are in the binary: a page asks no other host for anything.
+//! Static assets. They are embedded in the binary, so pages never contact another host.
 
 use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -7,7 +7,7 @@ use axum::routing::get;
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The style and the scripts. They are for everybody.
+/// Routes for the stylesheet and scripts. They require no authentication.
 pub fn assets() -> Router {
     Router::new()
         .merge(file("/assets/console.css", CSS, include_str!("../assets/console.css")))

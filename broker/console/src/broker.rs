@@ -1,4 +1,4 @@
-//! The broker, as pages see it.
+//! The broker interface used by pages.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use logmill_wire::{Control, Request, Response, Sharded};
 
 use crate::{Event, History};
 
-/// A broker, with the rights of who is signed in.
+/// A broker, accessed with the rights of the signed-in user.
 #[async_trait]
 pub trait Broker: Send + Sync {
     /// Runs a request on the shard that owns its resource.
@@ -21,7 +21,7 @@ pub trait Broker: Send + Sync {
     /// Runs a request on each local shard, of which there is at least one.
     async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal>;
 
-    /// Reads records of a partition from a position on. Doesn't wait for new ones.
+    /// Reads a partition's records starting at `from`, without waiting for new ones.
     async fn read(
         &self,
         topic: &TopicName,
@@ -30,7 +30,8 @@ pub trait Broker: Send + Sync {
         max: usize,
     ) -> Result<ReadRecords, Refusal>;
 
-    /// Appends a record, and returns its position once it is durable. None: the partition of its key, or any.
+    /// Appends a record and returns its position once it is durable. Without a `partition`, chooses
+    /// one by key, or any.
     async fn produce(
         &self,
         topic: &TopicName,
@@ -44,37 +45,37 @@ pub trait Broker: Send + Sync {
     /// Recent warnings of the broker, newest first.
     fn warnings(&self) -> Vec<Event>;
 
-    /// The figures of the last hour.
+    /// Metrics of the last hour.
     fn history(&self) -> Arc<History>;
 
     /// The broker's time.
     fn now(&self) -> Timestamp;
 
-    /// Who is signed in.
+    /// The signed-in user.
     fn visitor(&self) -> &Visitor;
 }
 
-/// Who looks at a page.
+/// The user viewing a page.
 #[derive(Debug, Clone, Default)]
 pub struct Visitor {
     /// The name of the token.
     pub name: String,
-    /// Whether changes are refused, whatever the token allows.
+    /// Whether changes are denied, regardless of the token's rights.
     pub is_read_only: bool,
-    /// Whether there is a session to end.
+    /// Whether the user has a session to sign out of.
     pub has_session: bool,
     /// Whether the token may read the audit log.
     pub is_administrator: bool,
-    /// The result of what was done before the page was loaded.
+    /// The result of the previous action.
     pub notice: Option<String>,
 }
 
-/// Why the broker doesn't do what a page asks.
+/// An error returned for a page's request.
 #[derive(Debug, Clone)]
 pub struct Refusal {
     /// As over HTTP.
     pub status: StatusCode,
-    /// What failed, why, and what to do.
+    /// The error message.
     pub text: String,
 }
 
@@ -93,9 +94,9 @@ impl From<logmill_model::Error> for Refusal {
 /// Records of a partition.
 #[derive(Debug, Clone, Default)]
 pub struct ReadRecords {
-    /// In the order of their offsets.
+    /// The records, in offset order.
     pub records: Vec<ReadRecord>,
-    /// The offset after the last one that was looked at.
+    /// The offset after the last one scanned.
     pub next: Offset,
     /// The first existing offset.
     pub start: Offset,

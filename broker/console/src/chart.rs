@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
-/// The size of the picture that the points are in.
+/// The size of the plot area.
 const WIDTH: f32 = 120.0;
 const HEIGHT: f32 = 30.0;
-/// How many points a chart has at most: an hour has more than anybody sees.
+/// Maximum points per chart. An hour has more samples than can be distinguished.
 const POINTS_MAX: usize = 60;
 
-/// The points of a polyline in a picture of 120 by 34, the newest value at its right end.
+/// Returns polyline points for a 120 by 34 view box, with the newest value on the right.
 pub(crate) fn points(values: &VecDeque<f32>) -> String {
     let step = values.len().div_ceil(POINTS_MAX).max(1);
-    // From the newest, so that a chart doesn't flicker.
+    // Bucket from the newest value, so that the chart does not flicker.
     let values: Vec<f32> = values.iter().rev().copied().collect();
     let means: Vec<f32> =
         values.chunks(step).map(|part| part.iter().sum::<f32>() / part.len() as f32).collect();
@@ -20,7 +20,7 @@ pub(crate) fn points(values: &VecDeque<f32>) -> String {
     let mut text = String::new();
     for (index, value) in means.iter().enumerate().rev() {
         let x = WIDTH - index as f32 * WIDTH / (POINTS_MAX - 1) as f32;
-        // Writing to a string can't fail.
+        // Writing to a string cannot fail.
         let _ = write!(text, "{x:.1},{:.1} ", 32.0 - HEIGHT * (value / max).clamp(0.0, 1.0));
     }
     text

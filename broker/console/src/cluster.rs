@@ -1,4 +1,4 @@
-//! This broker, and those that share logs with it.
+//! The cluster page: this broker and its peers.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(crate) fn routes() -> Router {
 struct Show {
     frame: Frame,
     status: BrokerStatus,
-    /// None if it is on its own.
+    /// `None` for a standalone broker.
     cluster: Option<ClusterDescription>,
 }
 

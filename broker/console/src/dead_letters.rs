@@ -48,7 +48,7 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     render(&List { frame: Frame::new(&*broker, "/dead-letters", "Dead letters"), deployments })
 }
 
-/// Which dead letters a page or a change is about: all open ones, or those with one cause.
+/// The dead letters that a page or action applies to: all open ones, or those with one cause.
 #[derive(Debug, Clone, Default, Deserialize)]
 struct Selected {
     #[serde(default)]
@@ -58,7 +58,7 @@ struct Selected {
     /// The dry run whose result is shown.
     #[serde(default)]
     replay: String,
-    /// When the newest of those that somebody has seen has failed. Changes are about these.
+    /// Failure time of the newest dead letter that the user has seen. Actions ignore later ones.
     #[serde(default)]
     until: String,
 }
@@ -82,14 +82,14 @@ struct Show {
     /// How many reasons are not shown.
     more_groups: usize,
     selected: Selected,
-    /// When the newest of the selected ones has failed.
+    /// Failure time of the newest selected dead letter.
     until: Timestamp,
-    /// How many of the found ones are selected.
+    /// The number of selected dead letters.
     count: usize,
-    /// How many different keys they have.
+    /// The number of distinct keys among them.
     keys: u64,
     entries: Vec<Entry>,
-    /// How many open ones are older than those that were searched.
+    /// The number of open dead letters older than the searched range.
     older: u64,
     replay: Option<ReplayDescription>,
 }
@@ -135,7 +135,7 @@ async fn show(
     })
 }
 
-/// Handles the records of all open dead letters again, without effect.
+/// Starts a dry run on the records of all open dead letters.
 async fn dry_run(
     Extension(broker): Extension<Arc<dyn Broker>>,
     Path(name): Path<String>,

@@ -1,4 +1,4 @@
-//! Deployments: whether they keep up, their versions, limits and logs, and the switches for them.
+//! Deployment pages: lag, versions, limits, logs and controls.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,12 +31,12 @@ pub(crate) fn routes() -> Router {
         .route("/deployments/{name}/{action}", post(change))
 }
 
-/// A line of the table of deployments.
+/// A row of the deployments table.
 pub(crate) struct Row {
     pub(crate) name: DeploymentName,
     pub(crate) on: String,
     pub(crate) version: u32,
-    /// Records each second.
+    /// Records per second.
     pub(crate) rate: f32,
     pub(crate) behind: String,
     pub(crate) dead_letters: u64,
@@ -86,9 +86,9 @@ struct Show {
     frame: Frame,
     it: DeploymentDescription,
     row: Row,
-    /// How many lanes it has; only some are shown.
+    /// The total number of lanes; only some are shown.
     lanes: usize,
-    /// Whether retention has removed records that one of them had not handled.
+    /// Whether retention removed records that a lane had not processed.
     has_lost: bool,
     versions: Vec<VersionDescription>,
     settings: Vec<(&'static str, String)>,
@@ -102,7 +102,7 @@ async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<St
     let mut it = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let (after, max, wait_ms) = (None, LOG_LINES, 0);
-    // One that never ran has none.
+    // A deployment that never ran has no log.
     let log = broker
         .call(ops::ModuleLogs { name: name.clone(), after, max, wait_ms })
         .await
@@ -154,10 +154,10 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all
 }
 
-/// What the buttons of a deployment send.
+/// The form submitted by a deployment's buttons.
 #[derive(Deserialize)]
 struct Change {
-    /// A version.
+    /// The version to switch to.
     #[serde(default)]
     to: String,
     #[serde(default)]

@@ -7,20 +7,20 @@ use logmill_model::{AuditEntry, Timestamp};
 const EVENTS_MAX: usize = 500;
 const TEXT_BYTES_MAX: usize = 500;
 
-/// Something that has happened.
+/// An audit entry or a broker warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// When, for the last time.
+    /// The time of the last occurrence.
     pub at: Timestamp,
-    /// The name of a token; None if the broker did it.
+    /// The principal, or `None` for the broker itself.
     pub who: Option<String>,
-    /// What.
+    /// The description.
     pub text: String,
-    /// How often in a row.
+    /// The number of consecutive occurrences.
     pub count: u64,
 }
 
-/// The latest warnings. Takes at most 300 KB, and is lost when the broker stops.
+/// The latest warnings. Uses at most 300 KB, and is not persisted.
 #[derive(Debug, Default)]
 pub struct Events(VecDeque<Event>);
 
@@ -40,7 +40,7 @@ impl Events {
         self.0.push_back(Event { at, who: None, text, count: 1 });
     }
 
-    /// All of them, the newest first.
+    /// Returns all events, newest first.
     pub fn newest_first(&self) -> Vec<Event> {
         self.0.iter().rev().cloned().collect()
     }

@@ -7,7 +7,7 @@ use logmill_model::{Error, StartPosition};
 
 use crate::Refusal;
 
-/// A field that was filled in.
+/// Returns the trimmed field, unless it is empty.
 pub(crate) fn filled(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }

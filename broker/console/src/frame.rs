@@ -1,4 +1,4 @@
-//! What is around each page, and how a page answers.
+//! The layout shared by all pages, and response helpers.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use percent_encoding::percent_decode_str;
 use crate::broker::{Broker, Refusal, Visitor};
 use crate::text::encoded;
 
-/// The pages that each page leads to.
+/// The navigation entries.
 const SECTIONS: [(&str, &str); 7] = [
     ("/", "Overview"),
     ("/topics", "Topics"),
@@ -28,7 +28,7 @@ const SECTIONS: [(&str, &str); 7] = [
 
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
-/// What a page has besides its content.
+/// The data for the layout around a page's content.
 pub(crate) struct Frame {
     pub(crate) title: String,
     /// The path of its section.
@@ -45,12 +45,12 @@ impl Frame {
         Self { title: title.into(), section, visitor: broker.visitor().clone() }
     }
 
-    /// Whether there are buttons for changes.
+    /// Whether to show controls that make changes.
     pub(crate) fn can_change(&self) -> bool {
         !self.visitor.is_read_only
     }
 
-    /// Path, name, and whether the page belongs to it.
+    /// Returns each section's path, name, and whether it is the current one.
     pub(crate) fn sections(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         SECTIONS.into_iter().map(|(path, name)| (path, name, path == self.section))
     }
@@ -67,12 +67,12 @@ pub(crate) fn render(template: &impl Template) -> Page {
     Ok(Html(text).into_response())
 }
 
-/// The text above a page that says what was done. A cookie brings it there, for a moment.
+/// A flash message that reports the result of an action, carried in a short-lived cookie.
 pub struct Notice;
 
 impl Notice {
     const COOKIE: &str = "logmill-notice";
-    /// The header `set-cookie` that removes it once it was shown.
+    /// The `set-cookie` value that clears the notice once it has been shown.
     pub const SHOWN: &str = "logmill-notice=; Path=/; Max-Age=0";
 
     /// The text in the cookies of a request.
@@ -82,14 +82,14 @@ impl Notice {
     }
 }
 
-/// A cookie of a request.
+/// Returns the value of a request cookie.
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let all = headers.get_all(COOKIE).iter().filter_map(|it| it.to_str().ok());
     let mut all = all.flat_map(|it| it.split(';')).filter_map(|it| it.trim().split_once('='));
     all.find(|(found, _)| *found == name).map(|(_, value)| value)
 }
 
-/// Leads to a page, which says what was done.
+/// Redirects to `to`, which shows `text` as a notice.
 pub(crate) fn done(to: &str, text: &str) -> Page {
     let text = &text[..text.floor_char_boundary(500)];
     let cookie = format!(
@@ -115,7 +115,7 @@ impl IntoResponse for Refusal {
 struct RefusalPage {
     frame: Frame,
     text: String,
-    /// The path of the page that led here.
+    /// The path of the referring page.
     back: Option<String>,
 }
 
@@ -146,7 +146,7 @@ struct SignIn<'a> {
     problem: Option<&'a str>,
 }
 
-/// The page that asks for a token, and then leads to the path `to`.
+/// Renders the sign-in page, which prompts for a token and then redirects to `to`.
 pub fn sign_in_page(to: &str, problem: Option<&str>) -> Html<String> {
     Html(SignIn { to, problem }.render().unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! Groups of subscribers, and queues: who works on what, and how far it is.
+//! Pages for consumer groups and queues: members, assignments and lag.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     render(&List { frame, groups, deployments })
 }
 
-/// How many records a group has yet to process.
+/// Returns a group's total lag.
 fn lag(group: &GroupDescription) -> u64 {
     group.partitions.iter().map(|it| it.lag).sum()
 }

@@ -1,4 +1,4 @@
-//! The figures of the last hour, for charts. They are taken from the metrics that monitors get too.
+//! The last hour of metrics, for charts, sampled from the Prometheus output.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,9 +7,9 @@ use logmill_model::Timestamp;
 
 /// How often [`History::add`] expects the metrics.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// An hour.
+/// One hour of samples.
 const SAMPLES_MAX: usize = 360;
-/// Deployments without a chart only lack the chart.
+/// Deployments beyond this limit have no chart.
 const DEPLOYMENTS_MAX: usize = 1000;
 
 const RECEIVED: &str = "logmill_received_records_total";
@@ -19,39 +19,39 @@ const CALL_COUNT: &str = "logmill_lane_call_seconds_count";
 const ACK_BUCKETS: &str = "logmill_ack_seconds_bucket";
 const JOURNAL: &str = "logmill_journal_bytes";
 
-/// Figures of the last hour, the newest last. Takes at most 1.5 MB.
+/// The last hour of metrics, newest last. Uses at most 1.5 MB.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     last: Option<Reading>,
-    /// Records produced each second.
+    /// Records produced per second.
     pub(crate) produced: VecDeque<f32>,
-    /// Records handled each second, by all deployments.
+    /// Records processed per second, across all deployments.
     pub(crate) handled: VecDeque<f32>,
-    /// The same for each deployment.
+    /// Records processed per second, by deployment.
     pub(crate) by_deployment: BTreeMap<String, VecDeque<f32>>,
-    /// How long a call of each module took on average, in milliseconds.
+    /// Mean call duration of each module, in milliseconds.
     pub(crate) call_ms: BTreeMap<String, f32>,
-    /// 99 of 100 batches were acknowledged within so many milliseconds.
+    /// The p99 ack latency, in milliseconds.
     pub(crate) ack_ms: VecDeque<f32>,
-    /// By how many bytes the log has grown each second.
+    /// Log growth in bytes per second.
     pub(crate) growth: VecDeque<f32>,
 }
 
-/// Totals at one time.
+/// A snapshot of the counters.
 #[derive(Debug, Clone, Default)]
 struct Reading {
     at: Timestamp,
     received: f64,
     handled: BTreeMap<String, f64>,
-    /// The seconds that calls of each module took, and their number.
+    /// Total call seconds and call count of each module.
     calls: BTreeMap<String, (f64, f64)>,
-    /// Upper limits in seconds, and how many acks took no longer.
+    /// Histogram buckets: the upper bound in seconds and the cumulative count.
     acks: Vec<(f64, f64)>,
     journal: f64,
 }
 
 impl History {
-    /// Adds what has happened since the last call. `metrics` is the text that Prometheus reads.
+    /// Adds a sample. `metrics` is in the Prometheus text format.
     pub fn add(&mut self, at: Timestamp, metrics: &str) {
         let now = Reading::of(at, metrics);
         let Some(last) = self.last.replace(now.clone()) else { return };
@@ -81,7 +81,7 @@ impl History {
             }
         }
         self.call_ms.retain(|name, _| self.by_deployment.contains_key(name));
-        // Those that were idle for an hour, or were deleted.
+        // Drop deployments that were deleted or idle for an hour.
         self.by_deployment.retain(|_, series| series.iter().any(|rate| *rate > 0.0));
     }
 }
@@ -93,7 +93,7 @@ fn push(series: &mut VecDeque<f32>, value: f32) {
     series.push_back(value);
 }
 
-/// The time that 99 % of the events between two readings of a histogram took at most, in seconds.
+/// Returns the p99 between two readings of a histogram, in seconds.
 fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
     let counts: Vec<_> = after
         .iter()
@@ -104,7 +104,7 @@ fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
     let (mut from, mut below) = (0.0, 0.0);
     for (limit, count) in counts {
         if count >= wanted && count > below {
-            // As if they were spread evenly between the limits.
+            // Interpolate linearly within the bucket.
             let part = (wanted - below) / (count - below);
             return if limit.is_finite() {
                 (from + (limit - from) * part) as f32

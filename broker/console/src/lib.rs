@@ -1,24 +1,25 @@
-//! The console: what one looks at in a browser. Pages are functions of what a broker answers.
+//! The web console. Pages are rendered on the server from broker responses.
 //!
-//! Each page asks the broker what any client may ask, with the rights of who is signed in, and renders the answers. So
-//! **nothing can be seen or done here that the command line can't**, and each page says how. This crate knows no socket,
-//! no token and no engine: the server gives it a [`Broker`].
+//! Pages use the same requests as any client, with the rights of the signed-in user. **The console
+//! can therefore do nothing that the CLI cannot**, and each page shows the equivalent commands.
+//! This crate does not handle sockets, tokens or the engine: the server provides a [`Broker`].
 //!
 //! | page | where |
 //! |---|---|
-//! | first what needs somebody, then whether all is well | `overview.rs` |
+//! | problems and broker health | `overview.rs` |
 //! | topics, and their records | `topics.rs` |
-//! | a record and its way | `record.rs` |
+//! | a record and its lineage | `record.rs` |
 //! | modules, queues, webhooks and bindings | `deployments.rs` |
-//! | dead letters, and what a redrive would do | `dead_letters.rs` |
+//! | dead letters, and redrive previews | `dead_letters.rs` |
 //! | replays | `replays.rs` |
-//! | groups of subscribers | `groups.rs` |
-//! | brokers that share logs | `cluster.rs` |
+//! | consumer groups | `groups.rs` |
+//! | cluster members | `cluster.rs` |
 //!
 //! # Add a page
 //!
-//! Write a file with `pub(crate) fn routes() -> Router` and its template, and merge it in [`pages`]. The frame
-//! around each page is `layout.html`. In a browser, `<main>` is replaced whenever it changes, so no page needs a script.
+//! Write a file with `pub(crate) fn routes() -> Router` and its template, and merge it in
+//! [`pages`]. The shared layout is `layout.html`. The browser replaces `<main>` whenever it
+//! changes, so no page needs a script.
 
 #![forbid(unsafe_code)]
 

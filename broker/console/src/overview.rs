@@ -1,4 +1,4 @@
-//! The first page: what needs somebody, whether all is well, and what happened.
+//! The overview page: problems that need attention, broker health, and recent events.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,18 +33,18 @@ pub(crate) fn routes() -> Router {
 struct Overview {
     frame: Frame,
     problems: Vec<Problem>,
-    /// How many are not shown.
+    /// The number of problems not shown.
     more: usize,
     charts: [Chart; 3],
     disk: Disk,
     deployments: Vec<deployments::Row>,
-    /// How many there are.
+    /// The total number of deployments.
     all: usize,
     events: Vec<Event>,
     now: Timestamp,
 }
 
-/// A figure with its last hour.
+/// A metric's current value and its last hour.
 struct Chart {
     name: &'static str,
     value: String,
@@ -62,7 +62,7 @@ impl Chart {
 struct Disk {
     title: String,
     value: String,
-    /// Of the bar, which is 120 wide.
+    /// Width of the usage bar, out of 120.
     width: f32,
 }
 
@@ -75,11 +75,11 @@ impl Disk {
         }
         let part = used as f32 / (used + free) as f32;
         let growth = history.growth.iter().sum::<f32>() / history.growth.len().max(1) as f32;
-        // At first, the log only takes what it needs to start.
+        // Early samples only reflect startup allocation.
         let is_known = history.growth.len() >= GROWTH_SAMPLES_MIN;
         let left = free.saturating_sub(status.disk.reserved_bytes) as f32 / growth;
         let title = match left {
-            // A log that doesn't grow, or hardly.
+            // The log is barely growing.
             _ if !is_known || growth < 1.0 || left > 3.2e7 => "Disk".to_owned(),
             _ => format!("Disk, {} left at this rate", text::duration(&((left * 1000.0) as u64))),
         };
@@ -124,7 +124,7 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
         status.deployments.iter().map(|it| deployments::Row::of(it, &history)).collect();
     rows.sort_by(|a, b| b.rate.total_cmp(&a.rate));
     rows.truncate(DEPLOYMENTS_MAX);
-    // So that they stay where they are.
+    // Keep the row order stable.
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     let mut events = broker.warnings();
     if broker.visitor().is_administrator {

@@ -1,4 +1,4 @@
-//! A record, and its way: what it was made from, who has handled it, and with which outcome.
+//! The page for one record: its lineage, and each consumer's attempts and outcome.
 
 use std::sync::Arc;
 

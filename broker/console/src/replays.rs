@@ -1,4 +1,4 @@
-//! Replays: start one, watch it, see what differs, and switch to the version that was tried.
+//! Replay pages: start and monitor a replay, view its differences, and activate the tested version.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) fn routes() -> Router {
         .route("/replays/{id}/{state}", post(change))
 }
 
-/// What the form of a new replay has. A link can choose the deployment and the version.
+/// The form for a new replay. A link can preselect the deployment and version.
 #[derive(Deserialize, Default)]
 struct New {
     #[serde(default)]
@@ -117,12 +117,12 @@ async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<Ne
     done(&format!("/replays/{replay}"), &format!("Replay {replay} has started."))
 }
 
-/// Which differences to show.
+/// The query that selects which differences to show.
 #[derive(Deserialize, Default)]
 struct Wanted {
     /// The number of a kind of change.
     change: Option<usize>,
-    /// How many to leave out.
+    /// The number of differences to skip.
     #[serde(default)]
     skip: usize,
 }
@@ -140,9 +140,9 @@ struct Show {
     it: ReplayDescription,
     wanted: Wanted,
     differences: Vec<Difference>,
-    /// How many of those that are wanted follow.
+    /// The number of matching differences after this page.
     more: usize,
-    /// The version that runs now; None if the deployment is gone.
+    /// The active version, or `None` if the deployment was deleted.
     active: Option<u32>,
 }
 
@@ -185,7 +185,7 @@ async fn change(
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
 }
 
-/// A record whose outcome differs, as a difference of texts.
+/// A record whose outcome differs, with a text diff.
 struct Difference {
     topic: TopicName,
     partition: u32,

@@ -1,4 +1,4 @@
-//! Renders each page from the answers of a fake broker.
+//! Renders each page from the responses of a fake broker.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +20,7 @@ use crate::{
     Broker, Event, History, ReadRecord, ReadRecords, Refusal, SAMPLE_INTERVAL, Visitor, pages,
 };
 
-/// Everything that somebody else writes contains this.
+/// Included in every untrusted string.
 const HOSTILE: &str = "<script>alert('x')</script>";
 
 struct FakeBroker {

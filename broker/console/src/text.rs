@@ -1,4 +1,4 @@
-//! Numbers and times as people read them. Templates pass references.
+//! Human-readable formatting of numbers and times. Templates pass arguments by reference.
 
 use std::fmt::Display;
 
@@ -61,7 +61,7 @@ pub(crate) fn time(time: &Timestamp) -> String {
     second.replacen('T', " ", 1)
 }
 
-/// The parts of a text, and whether each is a command: those are in backticks.
+/// Splits `text` at backticks, marking the parts that are commands.
 pub(crate) fn parts(text: &str) -> impl Iterator<Item = (&str, bool)> {
     text.split('`').enumerate().map(|(index, part)| (part, index % 2 == 1))
 }
@@ -71,7 +71,7 @@ pub(crate) fn counted(number: &u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if *number == 1 { "" } else { "s" })
 }
 
-/// A part of a path or query.
+/// Percent-encodes a path segment or query value.
 pub(crate) fn encoded(part: impl Display) -> String {
     const KEPT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(&part.to_string(), KEPT).to_string()

@@ -58,7 +58,7 @@ async fn show(
     let topic: TopicName = topic.parse()?;
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
-    // Without the right to see them, the page only lacks them.
+    // Omit the readers if the user is not authorized to list them.
     let mut readers = broker.call_all(ops::ModuleLs).await.unwrap_or_default();
     readers.retain(|it| it.sources.contains(&topic.name));
     let frame = Frame::new(&*broker, "/topics", topic.name.as_str());
@@ -81,7 +81,7 @@ async fn produce(
     let topic: TopicName = topic.parse()?;
     let record = Record {
         key: (!produced.key.is_empty()).then(|| produced.key.into()),
-        // Browsers send line breaks as those of Windows.
+        // Browsers submit line breaks as CRLF.
         value: Some(produced.value.replace("\r\n", "\n").into()),
         create_ts: broker.now(),
         ..Record::default()

@@ -1,4 +1,4 @@
-//! Values of records for people: JSON with indents, and what differs between two values.
+//! Displays record values: pretty-printed JSON and diffs.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use similar::{ChangeTag, TextDiff};
 /// How much of a value is shown.
 const SHOWN_BYTES_MAX: usize = 64 * 1024;
 const BINARY_BYTES_MAX: usize = 512;
-/// After this time, a difference is correct but longer than it needs to be.
+/// Diff timeout. After it, the diff is still correct but not minimal.
 const DIFFERENCE_TIME: Duration = Duration::from_millis(50);
 
 /// A value as text.
@@ -29,16 +29,17 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
     format!("{shown}…\n({} bytes; `logmill consume -o json` prints all)", value.len())
 }
 
-/// A value that somebody can change in a form, with indents if it is JSON; None if it is too large, or no text.
+/// Returns a value for editing in a form, pretty-printed if it is JSON. `None` if it is too large
+/// or binary.
 pub(crate) fn editable(value: Option<&[u8]>) -> Option<String> {
     let value = std::str::from_utf8(value.unwrap_or_default()).ok()?;
     let text = indented(value).unwrap_or_else(|| value.to_owned());
     (text.len() <= SHOWN_BYTES_MAX).then_some(text)
 }
 
-/// The value that somebody has made of an editable one: without our indents, if the old one had none.
+/// Returns the submitted value, compacted again if the old value was not pretty-printed.
 pub(crate) fn edited(text: &str, old: Option<&[u8]>) -> String {
-    // Browsers send line breaks as those of Windows.
+    // Browsers submit line breaks as CRLF.
     let text = text.replace("\r\n", "\n");
     let old = std::str::from_utf8(old.unwrap_or_default()).unwrap_or_default();
     match indented(old) {
@@ -64,7 +65,7 @@ pub(crate) fn start(value: Option<&[u8]>) -> String {
     start
 }
 
-/// JSON with line breaks and indents; None if it is something else.
+/// Pretty-prints JSON. Returns `None` for other text.
 fn indented(text: &str) -> Option<String> {
     is_json(text).then(|| spaced(text, true))
 }
@@ -123,16 +124,16 @@ fn spaced(json: &str, is_indented: bool) -> String {
     out
 }
 
-/// A line of a difference.
+/// A line of a diff.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     /// `add`, `del` or nothing.
     pub(crate) class: &'static str,
-    /// With its sign.
+    /// The text, prefixed with its sign.
     pub(crate) text: String,
 }
 
-/// What one has to change in a text to get another.
+/// Returns a line diff of two texts.
 pub(crate) fn difference(before: &str, after: &str) -> Vec<Line> {
     let difference = TextDiff::configure().timeout(DIFFERENCE_TIME).diff_lines(before, after);
     let line = |change: similar::Change<&str>| {

@@ -13,7 +13,7 @@ use logmill_wire::ops;
 use crate::broker::{Broker, Refusal};
 use crate::{text, value};
 
-/// How many open dead letters are found, in the newest of each partition.
+/// Maximum open dead letters found, and offsets searched, per partition, newest first.
 const FOUND_MAX: usize = 5000;
 const SEARCHED_MAX: u64 = 100_000;
 const PAGE_MAX: u32 = 1000;
@@ -27,7 +27,7 @@ pub(super) struct DeadLetters {
 pub(super) struct Entry {
     pub(super) partition: u32,
     pub(super) offset: Offset,
-    /// Of its last failure.
+    /// The cause of the last failure.
     pub(super) cause: DeadLetter,
     pub(super) key: String,
     pub(super) value: String,
@@ -38,7 +38,7 @@ pub(super) struct Group {
     pub(super) reason: String,
     pub(super) detail: String,
     pub(super) count: u64,
-    /// The first version that failed so, and when.
+    /// The first version that failed with this cause, and when.
     pub(super) version: u32,
     pub(super) since: Timestamp,
 }
@@ -57,7 +57,7 @@ impl DeadLetters {
         for PartitionDescription { partition, start, end, .. } in topic.partitions {
             let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
             let (before, mut end) = (found.entries.len(), end);
-            // Those that are left may be old.
+            // The remaining open dead letters may be old.
             while end > oldest
                 && found.entries.len() < before + FOUND_MAX
                 && (found.entries.len() as u64) < deployment.open_dead_letters
@@ -102,7 +102,7 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// The largest group first.
+    /// Groups the entries by cause, largest group first.
     pub(super) fn groups(&self) -> Vec<Group> {
         let mut groups: BTreeMap<(&str, &str), Group> = BTreeMap::new();
         for Entry { cause, .. } in &self.entries {
@@ -137,7 +137,7 @@ impl Entry {
     }
 }
 
-/// Redrives or purges dead letters, and says what came of it.
+/// Redrives or purges dead letters, and returns a message describing the result.
 pub(super) async fn mark(
     broker: &dyn Broker,
     name: &DeploymentName,

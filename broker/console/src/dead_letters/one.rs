@@ -1,4 +1,5 @@
-//! One dead letter: its way, its value beside the last good one of its key, and what to do with it.
+//! The page for one dead letter: its lineage, a diff against its key's last good value, and
+//! actions.
 
 use std::sync::Arc;
 
@@ -22,9 +23,9 @@ use crate::record::read_one;
 use crate::topics::earlier_of_key;
 use crate::{text, value};
 
-/// How many earlier records of the key are looked at for one that was handled.
+/// Maximum earlier records of the key to trace in search of a processed one.
 const TRACED_MAX: usize = 5;
-/// How many later dead letters may be the edited one.
+/// Maximum later dead letters to search for an edited replacement.
 const REPLACEMENTS_SEARCHED: usize = 1000;
 
 pub(super) fn routes() -> Router {
@@ -46,7 +47,7 @@ struct Show {
     editable: Option<String>,
     /// The failures before the last one, the newest first.
     earlier: Vec<String>,
-    /// Whether somebody has redriven or purged it already.
+    /// Whether the dead letter is open, redriven or purged.
     status: DeadLetterStatus,
     /// The last attempt after it was redriven.
     outcome: Option<TracedAttempt>,
@@ -126,7 +127,8 @@ fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
         .collect()
 }
 
-/// What came of a dead letter that was redriven after this time; None if it waits, or nobody may know.
+/// Returns the last attempt after `after`, or `None` if the redrive is pending or the trace is
+/// unavailable.
 async fn outcome(
     broker: &dyn Broker,
     it: &DeploymentDescription,
@@ -166,7 +168,7 @@ async fn read(
     Ok((read, cause))
 }
 
-/// The last earlier record of the same key that the deployment has handled; of any key if it has none.
+/// Returns the last earlier record with the same key that the deployment processed successfully.
 async fn last_good(
     broker: &dyn Broker,
     it: &DeploymentDescription,

@@ -1,4 +1,4 @@
-//! The records that a page of a topic shows: the newest ones, those from a position on, or those of a key.
+//! Selects the records on a topic's page: the newest, from a position, or by key.
 
 use std::cmp::Reverse;
 
@@ -16,11 +16,12 @@ use crate::{form, text, value};
 const RECORDS_SHOWN: usize = 50;
 /// Partitions that are read if none is chosen.
 const PARTITIONS_READ: usize = 16;
-/// Records that are searched for a key, and how many at a time.
+/// Maximum records searched for a key, in total and per read.
 const SEARCHED_MAX: u64 = 20_000;
 const SEARCHED_AT_ONCE: u64 = 1000;
 const SEARCHED_FIRST: u64 = 10;
-/// The same in bytes: for a key, and for a list of one partition, which browsers ask for every few seconds.
+/// Byte limits for a key search, and for listing a partition, which browsers poll every few
+/// seconds.
 const SEARCHED_BYTES_MAX: u64 = 16 << 20;
 const LISTED_BYTES_MAX: u64 = 1 << 20;
 const SEARCHED_BYTES_AT_ONCE: u64 = 1 << 20;
@@ -34,18 +35,18 @@ pub(super) struct Wanted {
     pub(super) from: String,
     #[serde(default)]
     pub(super) key: String,
-    /// An offset: only what is before it.
+    /// Only records before this offset.
     #[serde(default)]
     before: String,
 }
 
 pub(super) struct RecordList {
-    /// What the list has.
+    /// The heading of the list.
     pub(super) title: String,
     pub(super) rows: Vec<Row>,
-    /// What to say if there are none.
+    /// The text shown if the list is empty.
     pub(super) hint: &'static str,
-    /// Where to find more.
+    /// Pagination links.
     pub(super) more: Vec<Link>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Link {
     pub(super) text: String,
 }
 
-/// A record in a list. It has no more of the record than is shown.
+/// A record in a list, truncated to the displayed length.
 pub(super) struct Row {
     pub(super) partition: u32,
     pub(super) offset: Offset,
@@ -190,7 +191,7 @@ async fn newest_of(
     Ok(RecordList { title, rows, hint: "There are none.", more })
 }
 
-/// Links to more records: to one partition each, since only it has an order.
+/// Builds one pagination link per partition, because only partitions are ordered.
 fn links(queries: Vec<(u32, String)>, partitions: usize, only: &str) -> Vec<Link> {
     let link = |(partition, query)| Link {
         query: format!("partition={partition}&{query}"),
@@ -215,8 +216,8 @@ pub(crate) async fn earlier_of_key(
     Ok(newest(broker, topic, place, before, SEARCHED_BYTES_MAX, same).await?.0)
 }
 
-/// Looks at the records before an offset, the newest first, and keeps what `take` returns for them. Also
-/// returns where to search for more: before this offset.
+/// Scans backward from `before`, collecting the results of `take`. Also returns the offset before
+/// which the scan can continue.
 async fn newest<T>(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -229,7 +230,7 @@ async fn newest<T>(
     while rows.len() < RECORDS_SHOWN && end > place.start && !seen.is_enough(bytes_max) {
         let from = Offset(end.0.saturating_sub(seen.next())).max(place.start);
         let (mut at, mut found) = (from, Vec::new());
-        // An answer may be shorter, if its records are large.
+        // A response may be short if its records are large.
         while at < end {
             let max = usize::try_from(at.distance_to(end)).unwrap_or(usize::MAX);
             let read = broker.read(topic, place.partition, StartPosition::Offset(at), max).await?;
@@ -257,7 +258,7 @@ struct Seen {
     /// Also those whose records compaction has removed.
     offsets: u64,
     bytes: u64,
-    /// How many bytes a record has in the log, on average.
+    /// Average stored size of a record, in bytes.
     stored: u64,
 }
 
@@ -274,7 +275,8 @@ impl Seen {
         self.offsets >= SEARCHED_MAX || self.bytes >= bytes_max
     }
 
-    /// How many to look at next: about as many as fit one answer. A few at first, since they may be compressed.
+    /// Returns the size of the next read, about one response's worth. Starts small, because records
+    /// may be compressed.
     fn next(&self) -> u64 {
         let (average, max) = match self.offsets {
             0 => (self.stored, SEARCHED_FIRST),
