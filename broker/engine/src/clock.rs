@@ -1,16 +1,16 @@
 //! The only part of this crate that reads clocks. Everything else gets the time as a value.
 //!
-//! An entry's time decides when retention removes it and when a retry is due, so a wall clock that is wrong
-//! for a moment must do no lasting harm. The engine compares it with the clock that counts from the machine's
-//! boot. **It ignores a jump of more than an hour in either direction.** Until the wall clock is back within
-//! an hour, or an operator accepts it, time follows the boot clock, and the broker's status reports the jump.
-//! Time never goes back by itself: if the wall clock was set back by less than an hour, time runs slightly
-//! slower until both agree.
+//! An entry's time determines when retention removes it and when a retry is due, so a briefly wrong
+//! wall clock must do no lasting harm. The engine compares the wall clock with the monotonic boot
+//! clock and **ignores jumps of more than an hour in either direction.** Until the wall clock is
+//! back within an hour, or an operator accepts it, time follows the boot clock and the broker's
+//! status reports the jump. Time never moves backward on its own: after a backward step of less
+//! than an hour, it slews until both clocks agree.
 //!
-//! A restart within the same boot continues with the time of the run before (`clock/boot_time.rs`). After a
-//! reboot, nothing shows how long the broker was down. If the newest entry is then more than an hour from the
-//! wall clock, **retention removes nothing by age** for ten minutes, or until an operator accepts the clock.
-//! If that entry is in the future, time continues from there.
+//! A restart within the same boot resumes the previous run's time (`clock/boot_time.rs`). After a
+//! reboot, the downtime is unknown. If the newest entry is then more than an hour from the wall
+//! clock, **age-based retention is suspended** for ten minutes, or until an operator accepts the
+//! clock. If that entry is in the future, time continues from there.
 mod boot_time;
 
 use std::fmt;
@@ -27,7 +27,7 @@ use boot_time::BootTime;
 
 /// The largest jump that is accepted, in milliseconds.
 const JUMP_MS_MAX: u64 = 60 * 60 * 1000;
-/// How long nothing is removed by age while the wall clock is unconfirmed, in milliseconds.
+/// How long an unconfirmed wall clock suspends age-based retention, in milliseconds.
 const CONFIRM_MS: u64 = 10 * 60 * 1000;
 /// While the wall clock is behind, time runs slower by one part in this many.
 const SLOWER_PART: u64 = 16;
@@ -36,7 +36,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Identifies one boot of a machine.
 pub(crate) type BootId = [u8; 16];
 
-/// The wall clock now.
+/// Returns the current wall-clock time.
 ///
 /// A clock before 1970 reads as 1970. The sequencer never lets entry time go back, so a wrong clock can delay
 /// retries but never change the order.
@@ -47,22 +47,22 @@ pub fn now() -> Timestamp {
     Timestamp(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The machine's current boot, if it is known.
+/// Returns the ID of the current boot, if known.
 pub(crate) fn boot_id() -> Option<BootId> {
     let text = std::fs::read_to_string(BOOT_ID).ok()?;
     let hex: String = text.trim().chars().filter(|it| *it != '-').collect();
     u128::from_str_radix(&hex, 16).ok().map(u128::to_le_bytes)
 }
 
-/// The machine's clocks, or a test's.
+/// A source of time: the system clocks, or a mock in tests.
 pub trait TimeSource: Send + Sync {
     /// The wall clock.
     fn wall(&self) -> Timestamp;
 
-    /// Milliseconds since the machine's boot, suspended time included. It can't be set.
+    /// Milliseconds since the machine's boot, suspended time included. It cannot be set.
     fn since_boot_ms(&self) -> u64;
 
-    /// The current boot. If it is unknown, each start counts as one after a reboot.
+    /// The current boot ID. If it is unknown, every start is treated as following a reboot.
     fn boot_id(&self) -> Option<[u8; 16]> {
         None
     }
@@ -103,7 +103,7 @@ struct Inner {
 }
 
 impl Clock {
-    /// The machine's clock.
+    /// Creates a clock that reads the system clocks.
     #[must_use]
     pub fn machine() -> Self {
         Self::of(Box::new(Machine))
@@ -115,8 +115,8 @@ impl Clock {
         Self(Arc::new(Inner { source, guarded: Mutex::default(), boot_time: Mutex::default() }))
     }
 
-    /// Continues from the newest entry of a log that was just opened, and from the time that an earlier start
-    /// in this boot has saved.
+    /// Resumes from the newest entry of a newly opened log, and from the time saved earlier in this
+    /// boot.
     pub(crate) fn resume(&self, data_dir: &Path, last_entry: Timestamp) {
         let reading = self.reading();
         let boot_time = BootTime::open(data_dir, self.0.source.boot_id());
@@ -133,7 +133,7 @@ impl Clock {
         }
     }
 
-    /// The time now; None while the wall clock is unconfirmed.
+    /// The current time; `None` while the wall clock is unconfirmed.
     fn confirmed(&self) -> Option<Reading> {
         let reading = self.reading();
         let mut guarded = self.guarded();
@@ -141,20 +141,20 @@ impl Clock {
         guarded.is_confirmed(reading.boot_ms).then_some(Reading { wall, ..reading })
     }
 
-    /// The time: the wall clock without its jumps.
+    /// Returns the current time: the wall clock with jumps filtered out.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         let reading = self.reading();
         self.guarded().read(reading)
     }
 
-    /// The time to compute ages with. While the wall clock is unconfirmed this is the epoch, so that nothing
-    /// is old.
+    /// The time for computing ages: the Unix epoch while the wall clock is unconfirmed, so that
+    /// nothing expires.
     pub(crate) fn confirmed_now(&self) -> Timestamp {
         self.confirmed().map_or(Timestamp::ZERO, |believed| believed.wall)
     }
 
-    /// Why nothing is removed by age, if the wall clock is unconfirmed.
+    /// Returns why age-based retention is suspended, if the wall clock is unconfirmed.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<UnconfirmedClock> {
         let reading = self.reading();
@@ -169,7 +169,7 @@ impl Clock {
         Some(UnconfirmedClock { last_entry, until })
     }
 
-    /// The jump of the wall clock that is being ignored, if there is one.
+    /// Returns the wall-clock jump that is being ignored, if any.
     #[must_use]
     pub fn jump(&self) -> Option<ClockJump> {
         let reading = self.reading();
@@ -220,17 +220,17 @@ struct Guarded {
     unconfirmed: Option<Unconfirmed>,
 }
 
-/// A wall clock that nothing confirms.
+/// A wall clock that could not be verified at startup.
 #[derive(Debug, Clone, Copy)]
 struct Unconfirmed {
-    /// By the boot clock.
+    /// Boot-clock time at startup.
     since_ms: u64,
-    /// The time of the newest entry at the start.
+    /// The time of the newest entry at startup.
     last_entry: Timestamp,
 }
 
 impl Guarded {
-    /// The state at a start. `confirmed` is the time that an earlier start in this boot has saved.
+    /// The state at startup. `confirmed` is the time saved by an earlier start in this boot.
     fn resumed(reading: Reading, confirmed: Option<Timestamp>, last_entry: Timestamp) -> Self {
         let wall = confirmed.unwrap_or(reading.wall).max(last_entry);
         let is_far = last_entry.0.abs_diff(reading.wall.0) > JUMP_MS_MAX;
@@ -260,7 +260,7 @@ impl Guarded {
             self.believed = Some(reading);
             return reading.wall;
         };
-        // Two threads may deliver their readings in the wrong order: then no time has passed.
+        // Readings from two threads may arrive out of order; treat that as no elapsed time.
         let passed_ms = reading.boot_ms.saturating_sub(last.boot_ms);
         let expected = last.wall.plus_ms(passed_ms);
         let jumped = expected.0.abs_diff(reading.wall.0) > JUMP_MS_MAX;
@@ -285,7 +285,7 @@ impl Guarded {
     }
 }
 
-/// A machine whose clocks only the test moves.
+/// A time source that tests advance manually.
 #[cfg(test)]
 #[derive(Clone, Default)]
 pub(crate) struct Hands(Arc<HandsInner>);

@@ -1,12 +1,12 @@
-//! The sequencer decides the order of commits: proposers take turns.
+//! The sequencer, which assigns a total order to commits under a single lock.
 //!
 //! Bytes in flight are limited by permits, which proposers acquire first. The sequencer validates each
 //! proposal against everything sequenced before it (durable or not, so that proposals pipeline) and passes
 //! the entry to the journal. When the journal reports the entry durable and visible, the views apply it, and
 //! then its [`CommitHandle`] resolves.
 //!
-//! **The sequencer never reads a disk, and never waits for one.** So a proposer does this work itself, within
-//! microseconds, instead of waking a thread for it.
+//! **The sequencer never reads from or waits for a disk.** Proposers therefore sequence their
+//! commits inline, within microseconds, instead of waking a thread.
 
 mod capacity;
 pub(crate) mod fingerprints;
@@ -50,7 +50,7 @@ const PROPOSAL_OVERHEAD_BYTES: usize = 512;
 /// Every change of durable state goes through [`propose`](Self::propose).
 #[derive(Clone)]
 pub(crate) struct Sequencer {
-    /// None after it was closed.
+    /// `None` once closed.
     order: Arc<Mutex<Option<CommitOrder>>>,
     bytes: Arc<Semaphore>,
     /// Of modules, whose outputs would otherwise be ahead of every producer's.
@@ -105,7 +105,7 @@ impl Sequencer {
         Ok(handle)
     }
 
-    /// Proposes a commit, when there is space for it.
+    /// Proposes a commit, waiting for capacity.
     pub(crate) async fn propose(&self, commit: Commit) -> Result<CommitHandle, Error> {
         self.propose_in(self.reserve(commit.batch_bytes()).await?, commit)
     }
@@ -148,7 +148,7 @@ impl Sequencer {
         Ok(handle.await)
     }
 
-    /// Accepts no more proposals, and closes the journal when all before are durable.
+    /// Stops accepting proposals, and closes the journal once all earlier ones are durable.
     pub(crate) async fn close(&self) -> Result<(), Error> {
         self.bytes.close();
         self.bytes_of_modules.close();
@@ -169,7 +169,7 @@ async fn reserve(bytes: &Arc<Semaphore>, batch_bytes: usize) -> Result<CommitPer
     permit.map(CommitPermit).map_err(|_| Error::ShuttingDown)
 }
 
-/// Bytes that count as in flight.
+/// A reservation of in-flight bytes.
 pub(crate) struct CommitPermit(OwnedSemaphorePermit);
 
 fn permits(batch_bytes: usize) -> u32 {
@@ -177,7 +177,7 @@ fn permits(batch_bytes: usize) -> u32 {
     u32::try_from(bytes).expect("PROPOSALS_BYTES_MAX fits")
 }
 
-/// What was sequenced so far.
+/// The sequencer's state, guarded by its lock.
 struct CommitOrder {
     validator: CommitValidator,
     journal: Box<dyn LogWriter>,
@@ -354,7 +354,7 @@ impl HeldRefusals {
         }
     }
 
-    /// The journal has failed: the entries that refusals depend on will never be durable.
+    /// The journal has failed: the entries that rejections depend on will never be durable.
     fn abandon(&self) {
         let mut held = self.lock();
         held.failed = true;

@@ -4,19 +4,19 @@ use std::fmt;
 
 use logmill_model::{Offset, TopicId};
 
-/// What an operator can do about corruption.
+/// Recovery advice for operators, appended to corruption errors.
 pub(crate) const ADVICE: &str = "restore the data directory from a backup, or stop the broker and run `logmill inspect repair --accept-loss` on it";
 
 /// Lost offsets of a partition, and the location of the damaged bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorruptRange {
-    /// The topic, by its name.
+    /// The topic name.
     pub topic: String,
     /// The partition.
     pub partition: u32,
     /// The first offset that is lost.
     pub from: Offset,
-    /// The first offset after them.
+    /// The first offset after the lost range.
     pub to: Offset,
     /// The damaged file.
     pub path: String,

@@ -1,12 +1,13 @@
-//! One consumer's progress on one partition: which record is handled next, and what happens to each.
+//! A consumer's progress on one partition: which record is next, and how each is settled.
 //!
-//! Every record before `next` has its outcome, except the *parked* ones, which wait for a retry or for an
-//! earlier record of their key, and those that a worker has [leased](leases). A driver, such as a lane, reads the records, reports how each attempt ended,
-//! and commits the [changes](Delivery::commit). While nothing is parked, a record that succeeds costs no hash,
+//! Every record before `next` has an outcome, except *parked* records, which wait for a retry or
+//! for an earlier record with their key, and [leased](leases) records. A driver, such as a lane,
+//! reads the records, reports the result of each attempt, and commits the
+//! [changes](Delivery::commit). While nothing is parked, a successful record costs no hash,
 //! allocation or lookup.
 //!
-//! Pure: it knows no thread, module, log or clock. Nothing is rolled back: after a refused commit the
-//! driver drops the `Delivery` and [loads](Delivery::load) the durable one.
+//! Pure: no threads, modules, log or clock. Nothing is rolled back: after a rejected commit, the
+//! driver drops the `Delivery` and [loads](Delivery::load) the durable state.
 
 mod attempt;
 mod changes;
@@ -46,17 +47,17 @@ pub(crate) struct DeliveryPolicy {
     pub(crate) limits: ParkedLimits,
 }
 
-/// How much may be parked before new records have to wait.
+/// Limits on parked records, beyond which new records wait.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ParkedLimits {
     pub(crate) records: u64,
     pub(crate) bytes: u64,
 }
 
-/// What parking a record requires.
+/// The metadata needed to park a record.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordInfo {
-    /// A hash of the record's key, never 0. A record without a key has its own.
+    /// A hash of the record's key, never 0. Unique for a record without a key.
     pub(crate) key: u64,
     /// Its size in a batch.
     pub(crate) bytes: u32,
@@ -82,7 +83,7 @@ pub(crate) struct Delivery {
     leases: Leases,
     /// How many leases the next commit grants.
     granted: u64,
-    /// What the next commit writes or deletes.
+    /// The keys that the next commit writes or deletes.
     changed: BTreeSet<Change>,
 }
 
@@ -92,7 +93,7 @@ enum Change {
     Lease(u64),
 }
 
-/// A placeholder while the real one is elsewhere.
+/// A placeholder for use while the real value is moved out.
 impl Default for Delivery {
     fn default() -> Self {
         Self::load(DeliveryPolicy::default(), &LaneCursor::new(0, Offset::ZERO), Timestamp::ZERO)
@@ -102,7 +103,7 @@ impl Default for Delivery {
 impl DeliveryPolicy {
     pub(crate) fn new(settings: &DeploymentSettings, seed: u64) -> Self {
         let DeploymentSettings { max_attempts, ref backoff, order, max_parked, .. } = *settings;
-        // Without an order, parked records are only those to be tried again.
+        // Without ordering, only records awaiting a retry are parked.
         let bytes = if order == Order::None { u64::MAX } else { PARKED_BYTES_MAX };
         let limits = ParkedLimits { records: max_parked.into(), bytes };
         Self { max_attempts, backoff: backoff.clone(), seed, order, limits }
@@ -110,8 +111,8 @@ impl DeliveryPolicy {
 }
 
 impl Delivery {
-    /// Continues from what `_cursors` has. A failure that is later than `now`, because a clock was wrong,
-    /// counts as one of now.
+    /// Resumes from the state in `_cursors`. A failure time after `now`, caused by a wrong clock,
+    /// is clamped to `now`.
     pub(crate) fn load(policy: DeliveryPolicy, durable: &LaneCursor, now: Timestamp) -> Self {
         let (parked, leases) = (ParkedQueue::new(policy.order), Leases::new(&durable.leases));
         let (cursor, committed) = (durable.record.clone(), durable.record.clone());
@@ -158,8 +159,7 @@ impl Delivery {
         Turn::Later
     }
 
-    /// Settles an attempt at a record, new or parked, whose turn it was. Calls `info` only for a new record
-    /// that has to be parked.
+    /// Settles an attempt at a new or parked record. Calls `info` only to park a new record.
     #[inline]
     pub(crate) fn settle(
         &mut self,
@@ -220,7 +220,7 @@ impl Delivery {
         self.parked.is_due(offset, now)
     }
 
-    /// When the next parked record is due; None if none is parked.
+    /// When the next parked record is due; `None` if none is parked.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
         self.parked.next_due()
     }
@@ -233,8 +233,8 @@ impl Delivery {
         self.parked.range(range.clone()).map(|(offset, _)| offset)
     }
 
-    /// Counts one more crash of the process against a parked record, to be committed before it is handled
-    /// again: the next start has to know.
+    /// Increments a parked record's crash count. Commit it before the next attempt, so that it
+    /// survives another crash.
     pub(crate) fn count_crash(&mut self, offset: Offset) {
         if let Some(record) = self.unpark(offset) {
             let crashes = record.crashes.saturating_add(1);
@@ -259,8 +259,8 @@ impl Delivery {
         self.parked.has_room(self.policy.limits)
     }
 
-    /// Why no new record may be handled, for a person. None if it may, or if that is plain, as in the order
-    /// of the partition.
+    /// Describes why new records are blocked. `None` if they are not, or if blocking is expected,
+    /// as with partition order.
     pub(crate) fn describe_limit(&self) -> Option<String> {
         let is_full = self.policy.order == Order::Key && !self.has_room();
         is_full.then(|| format!("{}; new records wait", self.parked.describe_limit()))

@@ -1,9 +1,10 @@
-//! Which shard of a cluster has which topics and deployments.
+//! Maps topic and deployment names to the shards of a cluster.
 //!
-//! Shards have logs of their own, so a name could be created in two of them at once. Therefore the first shard gives
-//! names away: another one *claims* a name, and creates it once the first one has noted its place. Shards learn
-//! of one another through [`ShardContents`] that their owners publish. The first shard also keeps the tokens; the others
-//! copy them, so that clients can sign in while it has no owner.
+//! Each shard has its own log, so two shards could create the same name concurrently. The first
+//! shard therefore allocates names: another shard *claims* a name and creates it once the first
+//! shard has recorded its placement. Shards learn about each other from the [`ShardContents`] that
+//! their owners publish. The first shard also stores the tokens; the others replicate them, so that
+//! clients can authenticate while it has no owner.
 
 pub(crate) mod follow;
 
@@ -22,13 +23,13 @@ use crate::services::CatalogChange;
 use crate::views::catalog::Catalog;
 use crate::{Engine, Error};
 
-/// How long to wait for a name. The brokers hear of one another each second.
+/// Timeout for claiming a name. Brokers exchange state once per second.
 const CLAIM_WAIT: Duration = Duration::from_secs(10);
 
 /// New names, each with the number of partitions if it is a topic.
 pub(crate) type NewNames = BTreeMap<PlacedName, u32>;
 
-/// This shard's part in the cluster, if there is one.
+/// This shard's view of the cluster, if there is one.
 pub(crate) struct Directory {
     shard: ShardId,
     epoch: Epoch,
@@ -36,7 +37,7 @@ pub(crate) struct Directory {
     /// The names that this shard waits for, or is about to use.
     claims: watch::Sender<BTreeMap<PlacedName, NameClaim>>,
     claimed: AtomicU64,
-    /// Topics that the first shard shall create.
+    /// Topics that the first shard is requested to create.
     missing: watch::Sender<BTreeSet<TopicName>>,
 }
 
@@ -70,7 +71,7 @@ impl Directory {
         self.missing.send_if_modified(|all| all.insert(topic.clone()));
     }
 
-    /// Waits until a shard has told this of a topic. Returns its record there.
+    /// Waits until `shard` publishes a topic record that satisfies `predicate`, and returns it.
     ///
     /// # Errors
     /// [`Error::NoCluster`]; [`Error::NoAnswer`] if it takes too long.
@@ -111,7 +112,7 @@ impl Directory {
         }
     }
 
-    /// Makes sure that there is a shard with this number.
+    /// Ensures that the shard exists.
     pub(crate) fn add_shard(&self, shard: ShardId) -> Result<(), Error> {
         let cluster = self.cluster.as_ref().ok_or(Error::NoCluster)?;
         if shard.0 >= SHARDS_MAX {
@@ -121,7 +122,7 @@ impl Directory {
         Ok(())
     }
 
-    /// The other shard that has a name, as this one knows.
+    /// The other shard that owns a name, according to this shard's catalog.
     pub(crate) fn place(&self, name: &PlacedName, catalog: &Catalog) -> Option<ShardId> {
         // A backup of the first shard may be served alone.
         catalog.place(name).filter(|_| self.cluster.is_some()).map(|it| it.shard)
@@ -140,7 +141,7 @@ impl Directory {
     /// Waits until this shard may create these names.
     ///
     /// # Errors
-    /// [`Error::NameTaken`] if another one has it; [`Error::NoFirstShard`] if nobody gives it away.
+    /// [`Error::NameTaken`] if another shard owns a name; [`Error::NoFirstShard`] on timeout.
     pub(crate) async fn claim(&self, names: NewNames) -> Result<Claimed<'_>, Error> {
         let Some(cluster) = &self.cluster else {
             unreachable!("only shards of a cluster claim names")
@@ -173,7 +174,7 @@ impl Directory {
     }
 }
 
-/// The shard that has a name, as the first one knows.
+/// The shard that owns a name, according to the first shard.
 fn shard_of(name: &PlacedName, first: &ShardContents) -> Option<ShardId> {
     if first.has(name) { Some(ShardId::FIRST) } else { first.places.get(name).map(|it| it.shard) }
 }
@@ -181,7 +182,7 @@ fn shard_of(name: &PlacedName, first: &ShardContents) -> Option<ShardId> {
 /// The names that a change of the catalog adds.
 pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
     let new = change.catalog.iter().filter_map(|record| match record {
-        // One that moves here has its name already.
+        // A topic that is moving here already owns its name.
         CatalogRecord::Topic(name, Some(topic))
             if catalog.topic(name).is_none() && topic.moving.is_none() =>
         {
@@ -196,7 +197,7 @@ pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
 }
 
 impl Engine {
-    /// The error for a client that asks for a topic or deployment that is not here: names the shard that may have it.
+    /// Converts an unknown-name error into a redirect if another shard may own the name.
     #[must_use]
     pub fn located(&self, error: Error) -> Error {
         let name = match &error {
@@ -212,7 +213,7 @@ impl Engine {
         }
     }
 
-    /// The same for a refused batch, whose topic may have moved meanwhile.
+    /// Converts the error for a rejected batch into a redirect if its topic has since moved.
     #[must_use]
     pub fn of_missing(&self, topic: &TopicName, error: Error) -> Error {
         match self.located(Error::UnknownTopic(topic.clone())) {
@@ -226,8 +227,8 @@ impl Engine {
         }
     }
 
-    /// Checks that a new topic belongs here. Its name may still have a place in another shard, and only that one knows whether it
-    /// has the topic. A shard that doesn't exist begins.
+    /// Checks that a new topic belongs in this shard. If its name is still placed in another shard,
+    /// only that shard knows whether the topic exists. Creates the requested shard if necessary.
     ///
     /// # Errors
     /// [`Error::OtherShard`]; [`Error::NoCluster`], [`Error::ShardNumber`].
@@ -268,7 +269,7 @@ impl Engine {
         Err(Error::OtherShard { name: placed.to_string(), shard })
     }
 
-    /// Checks that requests about groups and tokens come to the shard that keeps them.
+    /// Checks that this is the first shard, which stores groups and tokens.
     ///
     /// # Errors
     /// [`Error::OtherShard`].

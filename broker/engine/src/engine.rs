@@ -38,10 +38,10 @@ use crate::upkeep::retention;
 use crate::upkeep::snapshots::SnapshotTask;
 use crate::upkeep::{self, expired};
 
-/// Called with each record before its consumer is. A verdict replaces the call.
+/// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
-/// How to open an engine.
+/// Options for opening an engine.
 #[derive(Clone)]
 pub struct Options {
     /// Holds the log, its modules and its snapshots.
@@ -59,15 +59,15 @@ pub struct Options {
     pub clock: Clock,
     /// How often retention runs.
     pub retention_interval: Duration,
-    /// For how long replays know the state that a module had.
+    /// How long module state history is retained for replays.
     pub state_history: Duration,
     /// The cluster that the log is a shard of.
     pub cluster: Option<Arc<dyn Cluster>>,
-    /// Encrypts the secrets that the log has. None: it accepts none.
+    /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
     pub secrets_key: Option<Arc<SecretsKey>>,
-    /// Sends HTTP requests. None: it sends none.
+    /// Sends outgoing HTTP requests. If `None`, none are sent.
     pub http_client: Option<Arc<dyn HttpClient>>,
-    /// Gets the spans of traces. None: there are none.
+    /// Receives tracing spans. If `None`, tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
     /// For tests and benchmarks: called before each call of a consumer, on the same thread.
     pub before_call: Option<BeforeCall>,
@@ -138,7 +138,7 @@ impl Engine {
     /// Returns after the log was read.
     ///
     /// # Errors
-    /// [`Error::Log`] if the data directory can't be used; nothing in it was changed. [`Error::Wasm`];
+    /// [`Error::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::Wasm`];
     /// [`Error::Io`].
     pub fn open(options: Options) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         // Boxed, so that callers don't compile the recovery again.
@@ -297,7 +297,7 @@ impl Engine {
         self.0.allows_anonymous.load(Ordering::Relaxed)
     }
 
-    /// The id of a new member of a group, which no other has had.
+    /// Returns a unique ID for a new group member.
     pub(crate) fn new_member_id(&self) -> String {
         let number = self.0.last_member.fetch_add(1, Ordering::Relaxed) + 1;
         format!("{}-{number}", self.epoch())
@@ -307,13 +307,13 @@ impl Engine {
         &self.0.backups
     }
 
-    /// The options that it was opened with.
+    /// The options that the engine was opened with.
     #[must_use]
     pub fn options(&self) -> &Options {
         &self.0.options
     }
 
-    /// What recovery of the log found.
+    /// The result of log recovery.
     #[must_use]
     pub fn recovered(&self) -> &Recovered {
         &self.0.recovered
@@ -343,7 +343,7 @@ impl Engine {
         self.0.services.log.stats()
     }
 
-    /// Follows the cleaner's progress and backlog.
+    /// Watches the cleaner's progress and backlog.
     #[must_use]
     pub fn watch_cleaner(&self) -> watch::Receiver<CleanerStats> {
         self.0.cleaner.clone()
@@ -356,7 +356,7 @@ impl Engine {
     /// Checks that the engine accepts work.
     ///
     /// # Errors
-    /// Why it doesn't, as text for the user.
+    /// A user-facing reason why the engine is not ready.
     pub fn ready(&self) -> Result<(), String> {
         match self.failure() {
             Some(why) => Err(format!("the journal has failed: {why}")),
@@ -377,7 +377,7 @@ impl Engine {
     /// acknowledged, and a failed sync is never retried.
     pub async fn failed(&self) -> String {
         let mut fatal = self.0.fatal.clone();
-        // An error means that the journal was closed, or that its thread has ended.
+        // An error means that the journal was closed, or that its thread has exited.
         let _ = fatal.wait_for(Option::is_some).await;
         match self.failure() {
             Some(why) => why,

@@ -1,4 +1,4 @@
-//! The errors of the engine.
+//! The engine's error type and its mapping to error codes.
 
 use std::fmt;
 
@@ -12,10 +12,10 @@ use logmill_wire::{ErrorCode, Fault};
 use crate::groups::member::MemberError;
 use crate::{CorruptRange, modules};
 
-/// Why a request to the engine failed.
+/// An error returned by an engine request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store of a cluster does not answer.
+    /// The cluster's store is not responding.
     #[error(
         "the store of the cluster does not answer; the broker continues when it does, so look what has changed and try again"
     )]
@@ -28,7 +28,7 @@ pub enum Error {
     /// Another shard of the cluster has this.
     #[error("{name} is in shard {shard}; connect for that one")]
     OtherShard {
-        /// What it is.
+        /// The resource, such as `topic orders`.
         name: String,
         /// The shard.
         shard: ShardId,
@@ -40,9 +40,9 @@ pub enum Error {
     NameTaken {
         /// The name.
         name: PlacedName,
-        /// The shard that has it.
+        /// The shard that owns the name.
         shard: ShardId,
-        /// The shard that wants it.
+        /// The shard that claimed the name.
         own: ShardId,
     },
     /// A shard has not told what was expected.
@@ -53,7 +53,7 @@ pub enum Error {
     MoveRefused {
         /// The topic.
         topic: TopicName,
-        /// Why not.
+        /// The reason.
         what: String,
     },
     /// There can't be a shard with this number.
@@ -94,10 +94,10 @@ pub enum Error {
     FewerPartitions {
         /// The topic.
         topic: TopicName,
-        /// How many partitions it has.
+        /// The current partition count.
         has: u32,
     },
-    /// More partitions would separate the records of a key, which deployments need together.
+    /// Adding partitions would remap keys, and deployments depend on the mapping.
     #[error(
         "with more partitions, later records of a key in {topic} may be in another partition than earlier ones, but these deployments keep state or the order of keys: {deployments}; `logmill topic alter {topic} --partitions N --yes` does it anyway"
     )]
@@ -114,10 +114,10 @@ pub enum Error {
         topic: TopicName,
         /// The requested partition.
         partition: u32,
-        /// How many partitions the topic has.
+        /// The topic's partition count.
         partitions: u32,
     },
-    /// A batch or record breaks a rule.
+    /// A batch or record is invalid.
     #[error(transparent)]
     Invalid(#[from] logmill_model::Error),
     /// The offset is not in the partition: it was never written, or retention has removed it.
@@ -132,7 +132,7 @@ pub enum Error {
         /// The durable end.
         end: Offset,
     },
-    /// A member of a group has to do something else first.
+    /// A group membership error.
     #[error(transparent)]
     Member(#[from] MemberError),
     /// An offset was given for several partitions.
@@ -142,7 +142,7 @@ pub enum Error {
     OffsetOfMany {
         /// The topic.
         topic: TopicName,
-        /// How many partitions it has.
+        /// The topic's partition count.
         partitions: u32,
     },
     /// The group has neither members nor committed offsets.
@@ -160,7 +160,7 @@ pub enum Error {
         token: String,
         /// The missing right.
         right: Right,
-        /// What the right is required on, such as `topic orders`.
+        /// The resource that requires the right, such as `topic orders`.
         resource: String,
     },
     /// A quota of the client's token does not allow the change. Nothing was changed.
@@ -186,7 +186,7 @@ pub enum Error {
         /// The command-line flag that confirms it.
         flag: &'static str,
     },
-    /// A token can't be created or revoked.
+    /// A token cannot be created or revoked.
     #[error("{0}")]
     TokenRefused(String),
     /// A secret can't be encrypted or decrypted.
@@ -198,7 +198,7 @@ pub enum Error {
     /// The module was not uploaded.
     #[error("unknown module {0}; upload it first")]
     UnknownModule(logmill_model::ModuleDigest),
-    /// The module can't run on this broker.
+    /// The module cannot run on this broker.
     #[error("module refused: {0}")]
     ModuleRefused(String),
     /// The deployment's settings do not fit its module, its world or the broker.
@@ -209,7 +209,7 @@ pub enum Error {
     ResetRefused {
         /// The deployment.
         deployment: DeploymentName,
-        /// Why not.
+        /// The reason.
         what: String,
     },
     /// A worker's request doesn't fit the queue.
@@ -226,7 +226,7 @@ pub enum Error {
         "too many redriven or purged dead letters to track; shorten the retention of their topics, so that old ones expire"
     )]
     LettersFull,
-    /// A record can't be delayed, or a cron entry can't be created or deleted, as requested. Nothing was changed.
+    /// A request to delay a record or change a cron entry is invalid. Nothing was changed.
     #[error("{0}")]
     ScheduleRefused(String),
     /// The backup can't be made as requested. Nothing was changed.
@@ -265,18 +265,18 @@ pub enum Error {
     FilterUnusable {
         /// The filter.
         deployment: DeploymentName,
-        /// Why not.
+        /// The reason.
         what: String,
     },
     /// A subscription's expression can't be compiled.
     #[error("bad expression: {0}")]
     BadExpression(String),
-    /// A subscription's expression took too long for a record.
+    /// A subscription's expression timed out on a record.
     #[error("filter failed at offset {offset}: {why}")]
     TooSlow {
         /// The record's offset.
         offset: Offset,
-        /// What happened.
+        /// Details.
         why: String,
     },
     /// A subscription's filter failed on a record.
@@ -286,7 +286,7 @@ pub enum Error {
         deployment: DeploymentName,
         /// The record's offset.
         offset: Offset,
-        /// How it failed.
+        /// The failure reason.
         reason: FailureReason,
         /// Details.
         detail: String,
@@ -296,7 +296,7 @@ pub enum Error {
     Unreadable {
         /// Its first offset.
         base: Offset,
-        /// What is wrong with it.
+        /// The decoding error.
         error: logmill_model::Error,
     },
     /// The partition is full and rejects new records. Nothing was written.
@@ -308,12 +308,12 @@ pub enum Error {
         topic: TopicName,
         /// The partition.
         partition: u32,
-        /// Its size, with the commits in flight.
+        /// Its size, including in-flight commits.
         bytes: u64,
         /// Its limit.
         max: u64,
     },
-    /// The commit was refused. Nothing was written.
+    /// The commit was rejected. Nothing was written.
     #[error(transparent)]
     Refused(Refusal),
     /// The disk is full. Nothing was written. Writes resume when there is space.
@@ -322,13 +322,13 @@ pub enum Error {
     /// The requested offsets are lost.
     #[error("{0}; read on from {to}, or restore from a backup", to = .0.to)]
     CorruptRange(CorruptRange),
-    /// The requested data is damaged on disk.
+    /// The requested data is corrupt on disk.
     #[error(transparent)]
     Corrupt(logmill_log::Error),
-    /// Internal records are damaged on disk, and the request may depend on them.
+    /// Internal records that the request may depend on are corrupt on disk.
     #[error("{0}")]
     Quarantined(String),
-    /// The broker stopped while the commit was in flight: all of it was written, or nothing.
+    /// The broker stopped with the commit in flight. It was written entirely or not at all.
     #[error(
         "outcome unknown: the broker stopped before the commit was durable; read back to check"
     )]
@@ -339,7 +339,7 @@ pub enum Error {
     /// The broker is shutting down.
     #[error("the broker is shutting down; connect again when it is back")]
     ShuttingDown,
-    /// A record of an internal topic can't be read: a newer broker wrote it, or it is invalid.
+    /// An internal record cannot be decoded: it is invalid, or a newer broker wrote it.
     #[error(
         "the internal record at or after offset {offset} of {partition} can't be read: {source}; start a newer broker, or restore the data directory from a backup"
     )]
@@ -348,21 +348,21 @@ pub enum Error {
         partition: PartitionId,
         /// The first offset of the batch.
         offset: Offset,
-        /// What is wrong with it.
+        /// The decoding error.
         source: logmill_model::Error,
     },
-    /// The log can't be read or written.
+    /// The log cannot be read or written.
     #[error(transparent)]
     Log(logmill_log::Error),
     /// The Wasm runtime could not be set up.
     #[error(transparent)]
     Wasm(#[from] logmill_wasm::Error),
-    /// A file of the data directory can't be read or written.
+    /// A file of the data directory cannot be read or written.
     #[error("{what}: {source}")]
     Io {
-        /// What failed, with the path.
+        /// The failed operation, including the path.
         what: String,
-        /// Why it failed.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
@@ -383,7 +383,7 @@ impl From<logmill_log::Error> for Error {
 }
 
 impl Error {
-    /// The corruption that caused this error, if one did.
+    /// The corruption that caused this error, if any.
     pub(crate) fn corrupt(&self) -> Option<&dyn fmt::Display> {
         match self {
             Self::CorruptRange(range) => Some(range),
@@ -409,7 +409,7 @@ impl Error {
         ) || self.is_overtaken()
     }
 
-    /// Whether another change of internal state was committed first.
+    /// Whether the commit conflicted with a concurrent change to internal state.
     #[must_use]
     pub fn is_overtaken(&self) -> bool {
         match self {

@@ -1,10 +1,12 @@
-//! Groups of subscribers: who reads which partition, and how far they are.
+//! Consumer groups: partition assignment and committed offsets.
 //!
-//! Committed offsets are durable (`_groups`). Members are not: after a restart of the broker, they say again who they
-//! are. A group's members are either Logmill's own clients (`groups/shares.rs`) or Kafka's (`groups/classic.rs`).
+//! Committed offsets are durable (`_groups`). Membership is not: members rejoin after a broker
+//! restart. A group's members are either Logmill clients (`groups/shares.rs`) or Kafka clients
+//! (`groups/classic.rs`).
 //!
-//! A member's right to commit is checked when the commit gets its place in the log, and offsets are read only when no
-//! commit is in flight. So a member that has lost a partition can't move its offset after the next one has read it.
+//! A member's ownership is checked when its commit is sequenced, and offsets are read only when no
+//! commit is in flight. A member that has lost a partition therefore cannot move the offset after
+//! the next owner has read it.
 
 pub(crate) mod classic;
 mod kafka;
@@ -33,7 +35,7 @@ use member::MemberError;
 use memory::MemberMemory;
 pub(crate) use shares::{CLUSTER_SESSION, SESSION, Shares, Topics};
 
-/// How long a member waits for an assignment at most before it has to ask again.
+/// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The groups that have members.
@@ -48,7 +50,7 @@ pub(crate) struct Groups {
 pub(crate) struct Group {
     members: Mutex<Members>,
     changed: watch::Sender<()>,
-    /// Read while a commit is in flight.
+    /// Read-locked while a commit is in flight.
     commits: RwLock<()>,
 }
 
@@ -93,7 +95,7 @@ impl Members {
         }
     }
 
-    /// Removes members that were silent for too long.
+    /// Removes members whose sessions have expired.
     pub(crate) fn expire(&mut self, now: Instant) {
         match self {
             Self::None => {}
@@ -103,12 +105,12 @@ impl Members {
     }
 }
 
-/// Who commits offsets.
+/// The client that commits offsets.
 #[derive(Debug, Clone, Copy)]
 pub enum Committer<'a> {
-    /// A member that polls, or None for a client that doesn't.
+    /// A polling member, or `None` for a client that is not a member.
     Member(Option<&'a str>),
-    /// A member of Kafka's protocol, with its generation; or an empty id and −1.
+    /// A Kafka member and its generation, or an empty ID and −1 for a non-member.
     Classic(&'a str, i32),
 }
 
@@ -117,14 +119,14 @@ pub enum Committer<'a> {
 pub struct CommittedOffset {
     /// The partition.
     pub partition: TopicPartition,
-    /// The offset of the next record to process; None deletes what was committed.
+    /// The offset of the next record to process; `None` deletes the committed offset.
     pub offset: Option<Offset>,
-    /// What the member added.
+    /// Client-defined metadata.
     pub metadata: String,
 }
 
 impl Groups {
-    /// A group, which need not exist.
+    /// Returns a group, creating it if necessary.
     pub(crate) fn get(&self, name: &GroupName) -> Result<Arc<Group>, Error> {
         let mut groups = self.by_name.lock();
         if let Some(group) = groups.get(name) {
@@ -164,8 +166,8 @@ impl Group {
 }
 
 impl Engine {
-    /// Says which partitions a member reads, and returns which ones it may read now. Waits if nothing changes. A member that
-    /// doesn't ask again within the session has left.
+    /// Reports the partitions that a member owns and returns its current assignment, waiting for a
+    /// change. A member that does not poll again within the session timeout is removed.
     ///
     /// # Errors
     /// [`Error::Member`], [`Error::UnknownTopic`], [`Error::Quarantined`].
@@ -195,11 +197,11 @@ impl Engine {
             if assigned != owned || Instant::now() >= until {
                 break (assigned, is_settling);
             }
-            // An error: it is time to look again.
+            // On timeout, check again.
             let next = next.map_or(until, |next| next.min(until));
             let _ = timeout_at(next.into(), changes.changed()).await;
         };
-        // What earlier owners have committed.
+        // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
         let (catalog, views) = (self.services().views.catalog(), &self.services().views);
         if let Some(why) = self.services().quarantine.groups() {
@@ -234,7 +236,7 @@ impl Engine {
         self.services().group_partition(partition).ok()
     }
 
-    /// Removes a member that polls.
+    /// Removes a polling member.
     ///
     /// # Errors
     /// [`Error::Member`].
@@ -245,10 +247,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Commits offsets of a group, durably. Those of members that poll never go back.
+    /// Durably commits a group's offsets. Offsets of polling members never decrease.
     ///
     /// # Errors
-    /// [`Error::Member`] if the member may not; [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`Error::Member`] if the member may not commit; [`Error::UnknownTopic`], [`Error::UnknownPartition`].
     pub async fn commit_offsets(
         &self,
         name: &GroupName,
@@ -279,7 +281,7 @@ impl Engine {
         commit_records(services, &group, records, check).await
     }
 
-    /// What a group has committed: in these partitions, or in all.
+    /// Returns a group's committed offsets for `partitions`, or for all partitions.
     ///
     /// # Errors
     /// [`Error::Quarantined`].
@@ -311,7 +313,7 @@ impl Engine {
     }
 }
 
-/// Commits records of `_groups` if the check passes when they get their place in the log.
+/// Commits records to `_groups` if `check` passes at the time they are sequenced.
 pub(crate) async fn commit_records(
     services: &Services,
     group: &Group,

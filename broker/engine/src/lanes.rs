@@ -1,8 +1,8 @@
-//! A lane: one deployment on one partition. It alone moves its cursor while it runs.
+//! A lane is one deployment on one partition. While it runs, it is the only writer of its cursor.
 //!
 //! A lane [reads](read) records, [runs](run) the module on them, settles each with its
-//! [`Delivery`], and [commits](commits) the result: outputs, dead letters, state, claims and the cursor in
-//! **one** commit. So no crash falls between them.
+//! [`Delivery`], and [commits](commits) outputs, dead letters, state, claims and the cursor
+//! atomically, so a crash cannot separate them.
 
 pub(crate) mod breaker;
 pub(crate) mod call;
@@ -55,56 +55,56 @@ pub(crate) struct Lane {
     services: Arc<Services>,
     context: Arc<LaneContext>,
     id: LaneId,
-    /// With the results of all runs, durable or not.
+    /// Includes the results of all runs, durable or not.
     delivery: Delivery,
     store: LaneStore,
-    /// With the permit to keep it between runs.
+    /// The instance cached between runs, and its memory permit.
     handler: Option<(Box<dyn Handler>, OwnedSemaphorePermit)>,
     commits: Commits,
     ends: watch::Receiver<Offset>,
     stop: watch::Receiver<bool>,
     redrives: mpsc::Receiver<Redrive>,
-    /// One that has been received already.
+    /// A redrive request that was received but not yet processed.
     next_redrive: Option<Redrive>,
     status: Arc<Mutex<LaneStatus>>,
-    /// The most records of one run. Fewer after the outputs of a run were too many for one commit.
+    /// Record limit per run. Reduced when a run's outputs do not fit in one commit.
     records_max: usize,
     /// A record to settle as failed without another call.
     failed: Option<(Offset, Failure)>,
     poison: PoisonCheck,
-    /// How often in a row the lane has waited for a key that another one holds.
+    /// Number of consecutive waits for a key held by another lane.
     claim_waits: u32,
 }
 
-/// What a lane does next.
+/// A lane's next action.
 enum Step {
     Stop,
-    /// Retention has removed a record without an outcome.
+    /// Retention deleted an unsettled record.
     Lost,
     /// The module fails on every record.
     BreakerOpen,
     AcceptRedrive(Redrive),
-    /// Nothing is due before this time has passed, and there are no new records that may be handled.
+    /// No new records can be handled, and no parked record is due before this delay.
     Wait(Option<Duration>),
     Handle,
-    /// Results have no outcome yet, and the next step needs it.
+    /// The next step needs the outcome of a pending commit.
     FinishCommit,
 }
 
-/// How a step ended.
+/// The result of a step.
 enum Next {
     Continue,
-    /// Something the lane needs is unavailable, for this reason: it tries again later.
+    /// A dependency is unavailable for the given reason; the lane retries later.
     Wait(String),
-    /// The lane cannot continue until an operator changes the deployment, for this reason.
+    /// The lane cannot continue until an operator changes the deployment.
     Halt(String),
-    /// These offsets can't be read.
+    /// These offsets are unreadable.
     Corrupt(String, LostOffsets),
     /// The disk has no room for a commit of this class.
     WaitForSpace(CommitClass),
-    /// A record has stopped at a claim.
+    /// A record is blocked on a claim.
     WaitForClaim(ClaimWait),
-    /// The broker stops.
+    /// The broker is shutting down.
     End,
 }
 
@@ -146,7 +146,7 @@ impl Lane {
         }
     }
 
-    /// Runs until the lane is stopped. It commits the records that it has handled first.
+    /// Runs until the lane is stopped, committing handled records before it returns.
     pub(crate) async fn run(mut self) {
         if !self.recover().await {
             return;
@@ -167,7 +167,7 @@ impl Lane {
                 Step::FinishCommit => self.finish_commit().await.unwrap_or_else(|next| next),
                 Step::Handle => match self.handle().await {
                     Next::Continue => Next::Continue,
-                    // A lane never waits while a result has no outcome.
+                    // A lane never waits while a commit is pending.
                     next => self.finish_commits().await.map_or_else(|other| other, |_| next),
                 },
             };
@@ -225,7 +225,7 @@ impl Lane {
         }
     }
 
-    /// Whether handling records is all there is to do.
+    /// Whether another run can start and nothing else takes priority.
     fn has_next_run(&self) -> bool {
         let is_asked =
             self.is_stopped() || self.next_redrive.is_some() || !self.redrives.is_empty();
@@ -279,7 +279,7 @@ impl Lane {
             return self.commit(result).await;
         }
         match result.blocker {
-            // Perhaps during a call, which was canceled.
+            // A call may have been canceled.
             _ if self.is_stopped() => Next::Continue,
             Some(Blocker::DiskFull) => Next::WaitForSpace(CommitClass::Produce),
             Some(Blocker::Claim(wait)) => Next::WaitForClaim(wait),
@@ -289,7 +289,7 @@ impl Lane {
         }
     }
 
-    /// The next run, with what belongs to the lane: that comes back in the end.
+    /// Builds the next run, lending it the lane's handler and `Delivery`.
     fn next_run(&mut self) -> Run {
         let catalog = self.services.views.catalog();
         let expiry = catalog.topic(&self.context.topic).map(|it| ExpiryPolicy::of(it));
@@ -314,9 +314,9 @@ impl Lane {
         }
     }
 
-    /// Handles records on a worker. Once that has started, the lane sends the result of the run before, and
-    /// handles the outcomes of commits: no key is held longer than its commit takes. A lane that is stopped
-    /// doesn't wait for a worker.
+    /// Handles records on a worker. Meanwhile the lane proposes the previous run's commit and
+    /// processes commit outcomes, so no key is held longer than its commit takes. A stopped lane
+    /// does not wait for a worker.
     async fn execute(&mut self, batches: Batches) -> Result<RunResult, Next> {
         let queued = QueuedRun::new(self.next_run(), batches);
         let job = queued.clone();
@@ -338,7 +338,7 @@ impl Lane {
                 self.delivery = run.delivery;
                 Ok(run.result)
             }
-            // The run was ahead of a commit that has not happened.
+            // The run depended on a commit that was rejected.
             (Ok(run), Some(next)) => {
                 self.keep(run.handler);
                 Err(next)
@@ -353,7 +353,7 @@ impl Lane {
         }
     }
 
-    /// Keeps an instance for the next run, unless those that are kept take too much memory.
+    /// Caches an instance for the next run, unless cached instances use too much memory.
     fn keep(&mut self, handler: Option<Box<dyn Handler>>) {
         self.handler = handler.and_then(|handler| {
             let mib = u32::try_from(handler.memory_bytes() >> 20).unwrap_or(u32::MAX).max(1);
@@ -362,7 +362,7 @@ impl Lane {
         });
     }
 
-    /// Continues from the last durable commit.
+    /// Reloads the state of the last durable commit.
     fn load(&mut self) {
         self.store.ahead = StateAhead::default();
         if let Some(cursor) = self.services.views.cursor(self.id) {

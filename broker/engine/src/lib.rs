@@ -1,5 +1,5 @@
-//! The engine of Logmill: one commit path for every durable change, and the lanes that run users' modules
-//! on topics.
+//! The Logmill engine: a single commit path for every durable change, and the lanes that run user
+//! modules on topics.
 //!
 //! | to | see |
 //! |---|---|

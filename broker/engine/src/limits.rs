@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 
-/// How long an answer may wait until it is certain that no other broker owns the log.
+/// How long a response may wait for confirmation that no other broker owns the log.
 pub(crate) const CONFIRM_MAX: Duration = Duration::from_secs(30);
-/// Bytes of commits that were proposed and are not durable yet, of all proposers but lanes.
+/// In-flight commit bytes, across all proposers except lanes.
 pub(crate) const PROPOSALS_BYTES_MAX: usize = 48 << 20;
-/// The same of all lanes.
+/// In-flight commit bytes, across all lanes.
 pub(crate) const MODULES_BYTES_MAX: usize = 16 << 20;
-/// Instances that lanes keep between their runs, and their memory in MiB. Each takes about four mappings of the
-/// process, of 65,530.
+/// Instances that lanes cache between runs, and their memory in MiB. Each uses about four of the
+/// process's 65,530 memory mappings.
 pub(crate) const INSTANCES_MAX: usize = 4096;
 /// Maximum number of groups with members.
 pub(crate) const GROUPS_MAX: usize = 10_000;
@@ -27,38 +27,38 @@ pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 /// Maximum number of tokens.
 pub(crate) const TOKENS_MAX: usize = 1000;
-/// The part of the machine's memory that they use at most: one in so many bytes.
+/// Cached instances use at most 1/N of the machine's memory.
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
-/// How often a catalog change is retried after another one was committed first.
+/// Attempts at a catalog change that conflicts with concurrent changes.
 pub(crate) const CATALOG_TRIES_MAX: usize = 16;
-/// How long a worker has a record of a queue, in milliseconds, if nobody says otherwise.
+/// Default lease duration for queue records, in milliseconds.
 pub(crate) const LEASE_MS: u64 = 30_000;
-/// A queue with records that nobody wants for so long is reported, in milliseconds.
+/// A queue with records but no workers is reported after this time, in milliseconds.
 pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
-/// Records and answers that a queue's lane handles for one commit: their changes must fit one batch.
+/// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
 pub(crate) const QUEUE_STEP_MAX: usize = 2000;
-/// New records that a queue looks at for one worker. Those of a key that another worker has are parked.
+/// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.
 pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
-/// Dead letters and answers of a queue that may wait for its next commit, in bytes.
+/// Dead letters and replies of a queue that may wait for its next commit, in bytes.
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 /// How long a worker's request waits for a queue that is being changed.
 pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
-/// How long a lease may be, in milliseconds.
+/// Valid lease durations, in milliseconds.
 pub(crate) const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
 
-/// Requests to one host at once, of all deployments.
+/// Concurrent requests to one host, across all deployments.
 pub(crate) const HOST_REQUESTS_MAX: usize = 64;
-/// Records that a sender has of one lane.
+/// Records of one lane that a sender holds at once.
 pub(crate) const SENDS_MAX: usize = 2 * HOST_REQUESTS_MAX;
 /// Bytes of records that a sender takes at once; a single one may have more.
 pub(crate) const SENDING_BYTES_MAX: usize = 1 << 20;
 /// The size of all records that are being sent, in KiB.
 pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
-/// How much of that one sender may take, so that a slow receiver leaves the rest to others.
+/// One sender's quota of that total, so that a slow receiver cannot starve others.
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
-/// How long a request may take, with its answer.
+/// Timeout of a request, including its response.
 pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Bytes of an answer that are read to explain a failure.
 pub(crate) const ANSWER_QUOTED_BYTES_MAX: usize = 1024;
@@ -66,21 +66,20 @@ pub(crate) const ANSWER_QUOTED_BYTES_MAX: usize = 1024;
 pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// Failed attempts until a request of a module is dead-lettered: after five hours.
 pub(crate) const REQUEST_ATTEMPTS_MAX: u32 = 16;
-/// How long a failed request of a module waits, at first and at most, in milliseconds.
+/// Initial and maximum backoff for a module's failed request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS: (u64, u64) = (1_000, 3_600_000);
-/// How long a sender has a record, in milliseconds: longer than a request takes that waits for others.
+/// A sender's lease duration, in milliseconds. Exceeds a request's time, including queueing.
 pub(crate) const SEND_LEASE_MS: u64 = 600_000;
-/// Failures in a row until nothing more is sent to a host.
+/// Consecutive failures that open a host's circuit breaker.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
-/// How long nothing is sent to it then, at first and at most, in milliseconds.
+/// Initial and maximum time that the circuit breaker stays open, in milliseconds.
 pub(crate) const BREAKER_MS: std::ops::RangeInclusive<u64> = 1_000..=60_000;
 /// How long requests are signed with a replaced secret too, in milliseconds.
 pub(crate) const WEBHOOK_KEY_MS: u64 = 24 * 3_600_000;
 
 /// Records that a lane handles before it commits: its decisions have to fit a batch.
 pub(crate) const RUN_RECORDS_MAX: usize = 16_384;
-/// Records of a lane that are noted as being handled at once, and that are handled alone if the process ends
-/// meanwhile.
+/// Records of a lane that are marked in flight at once. After a crash, they are retried one by one.
 pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
 /// Commits of a lane that are in flight at once.
 pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
@@ -93,11 +92,11 @@ pub(crate) const PARKED_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const REDRIVES_MAX: usize = 4;
 /// Records that a lane may park: a change of all of them must fit one batch.
 pub(crate) const PARKED_RECORDS_MAX: usize = 40_000;
-/// Parked records of ended lanes that one commit deletes.
+/// Parked records of deleted lanes that one commit deletes.
 pub(crate) const ORPHANS_MAX: usize = 1000;
 /// How long a lane handles records before it commits.
 pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
-/// The same while others wait for a worker. Long enough that a commit costs less than its records.
+/// The same limit while workers are contended. Long enough to amortize the commit.
 pub(crate) const SHARED_RUN_TIME_MAX: Duration = Duration::from_millis(2);
 /// Bytes of outputs, dead letters, module state and claims that a lane collects before it commits.
 pub(crate) const RUN_BYTES_MAX: usize = 2 << 20;
@@ -120,7 +119,7 @@ pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
 pub(crate) const CLAIMS_MAX: usize = 10_800_000;
 /// Keys that one call may claim, in bytes, with 64 for each.
 pub(crate) const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
-/// Claims that are read from disk for one record, to tell its module who has claimed a key.
+/// Claims read from disk per record, to report the holder of a key to the module.
 pub(crate) const CLAIMS_READ_MAX: usize = 16 << 10;
 /// Claims that expire at once.
 pub(crate) const EXPIRE_MAX: usize = 4096;
@@ -143,7 +142,7 @@ pub(crate) const ROUTER_INSTANCES_MAX: usize = 8;
 pub(crate) const WORKERS_MAX: usize = 1024;
 /// A job that has computed for longer continues with a lower priority.
 pub(crate) const SLOW_JOB: Duration = Duration::from_millis(50);
-/// The niceness of consumers: nobody waits for them as for an ack.
+/// The niceness of consumers, which are less latency-sensitive than acks.
 pub(crate) const CONSUMER_NICENESS: i32 = 5;
 
 /// Bytes of log lines kept for each deployment.
@@ -155,7 +154,7 @@ pub(crate) const RUNS_MAX: usize = 8;
 pub(crate) const LANES_SETTLE_MAX: Duration = Duration::from_secs(4);
 /// How long a shutdown waits for a deploy in progress.
 pub(crate) const CONTROL_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Reads of subscriptions from disk at once: each has a few MB until they are sent.
+/// Concurrent disk reads for subscriptions. Each holds a few MB until it is sent.
 pub(crate) const READS_MAX: usize = 8;
 /// Batches at once that one router handles, or that are read from disk for one filter.
 pub(crate) const BATCHES_MAX: usize = 4;
@@ -163,7 +162,7 @@ pub(crate) const BATCHES_MAX: usize = 4;
 pub(crate) const FILTER_TIME_MAX: Duration = Duration::from_millis(20);
 /// Bytes of matching batches that a filter collects before they are served; a single batch may be larger.
 pub(crate) const FILTER_BYTES_MAX: usize = 1 << 20;
-/// Size of an expression, in bytes: the opening of a subscription has 4 KiB for everything.
+/// Size of an expression, in bytes. The whole subscribe request is limited to 4 KiB.
 pub(crate) const EXPRESSION_BYTES_MAX: usize = 3 << 10;
 /// How deeply an expression may be nested.
 pub(crate) const EXPRESSION_DEPTH_MAX: usize = 48;
@@ -182,7 +181,7 @@ pub(crate) const FOUND_KEPT: Duration = Duration::from_secs(60);
 /// Unused compiled modules that stay in memory, and how long.
 pub(crate) const COMPILED_MODULES_MAX: usize = 8;
 pub(crate) const COMPILED_KEPT: Duration = Duration::from_secs(30);
-/// How often unused modules are looked for.
+/// Interval between scans for unused modules.
 pub(crate) const UNUSED_MODULES_EVERY: Duration = Duration::from_secs(15);
 
 /// Bytes of a deployment's decisions that a trace reads: some millions of decisions.
@@ -199,7 +198,7 @@ pub(crate) const AGE_CHECK_MS_MAX: u64 = 60_000;
 
 /// Blocks of 4096 dead letters that have redriven or purged ones: about 1150 bytes each.
 pub(crate) const DEAD_LETTER_BLOCKS_MAX: usize = 56 << 10;
-/// How often a change of dead letters is retried after another one was committed first.
+/// Attempts at a dead-letter change that conflicts with concurrent changes.
 pub(crate) const DEAD_LETTERS_TRIES_MAX: usize = 16;
 /// Bytes of dead letters that are read for one page.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
@@ -208,22 +207,22 @@ pub(crate) const EXPIRED_MAX: usize = 1024;
 
 /// Delayed records that may wait, with the idempotency keys of those that were delivered: about 100 bytes each.
 pub(crate) const SCHEDULES_MAX: usize = 1 << 20;
-/// Delayed records that one answer lists.
+/// Delayed records that one response lists.
 pub(crate) const SCHEDULES_PAGE_MAX: usize = 1000;
 /// How long the idempotency key of a delayed record is kept after its delivery, in milliseconds.
 pub(crate) const SCHEDULE_KEY_MS: u64 = 600_000;
-/// Delayed records that one commit delivers, and the bytes from which on it gets no more.
+/// Delayed records that one commit delivers, and its soft limit in bytes.
 pub(crate) const SCHEDULE_GROUP_MAX: usize = 1024;
 pub(crate) const SCHEDULE_GROUP_BYTES: usize = 1 << 20;
 /// Such commits of a topic that are in flight at once.
 pub(crate) const SCHEDULE_GROUPS_AHEAD: usize = 8;
 /// Bytes of delayed records that are read at once.
 pub(crate) const SCHEDULE_READ_BYTES: usize = 256 << 10;
-/// The longest time between two looks at the clock: it may be set.
+/// Maximum interval between clock checks, since the clock may be adjusted.
 pub(crate) const SCHEDULE_CHECK: Duration = Duration::from_millis(500);
-/// How long a topic waits that accepts no delayed records, in milliseconds.
+/// Retry delay for a topic that rejects delayed records, in milliseconds.
 pub(crate) const SCHEDULE_RETRY_MS: u64 = 1000;
-/// The same for a single record that is refused or can't be read.
+/// Retry delay for a single rejected or unreadable record, in milliseconds.
 pub(crate) const SCHEDULE_SKIP_MS: u64 = 60_000;
 /// Cron entries, and the bytes of the record of each.
 pub(crate) const CRONS_MAX: usize = 1000;
@@ -254,20 +253,20 @@ pub(crate) const PRODUCERS_BYTES_MAX: usize = 64 << 20;
 pub(crate) const KEYS_MAX: usize = 2 << 20;
 /// Duplicate records of a batch that are reported again when the batch is sent again.
 pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
-/// Records of a batch that are looked at on the caller's thread. Larger batches go to another one.
+/// Largest batch, in records, that is inspected inline instead of on another thread.
 pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
 /// Records of `_producers` that a checkpoint writes in one commit: they fit one batch.
 pub(crate) const CHECKPOINT_RECORDS_MAX: usize = 1024;
 /// How much the log grows from one checkpoint of the producers to the next, in bytes.
 pub(crate) const CHECKPOINT_LOG_BYTES: usize = 64 << 20;
-/// The least growth of the log for each byte of a checkpoint.
+/// Minimum log growth per byte of checkpoint.
 pub(crate) const CHECKPOINT_PART: usize = 8;
 
 /// Records whose recorded outcomes a replay has in memory: 2.6 MB.
 pub(crate) const REPLAY_CHUNK: u64 = 1 << 16;
-/// Bytes of decisions about other records that a replay reads before it takes an outcome for lost.
+/// Bytes of other records' decisions that a replay reads before it considers an outcome lost.
 pub(crate) const REPLAY_LOOK_AHEAD_BYTES: usize = 16 << 20;
-/// How often a replay commits how far it is.
+/// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// Differences that are kept of a replay.
 pub(crate) const REPLAY_DIFFERENCES_MAX: usize = 1000;
@@ -275,7 +274,7 @@ pub(crate) const REPLAY_DIFFERENCES_MAX: usize = 1000;
 pub(crate) const REPLAY_DIFFERENCES_BYTES_MAX: usize = 4 << 20;
 /// Bytes of outputs that are kept of a record whose outcome differs, before and after each.
 pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
-/// Replays that are kept after their end.
+/// Finished replays that are retained.
 pub(crate) const REPLAYS_KEPT: usize = 20;
 /// Replays that run at once.
 pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;

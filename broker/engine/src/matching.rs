@@ -28,7 +28,7 @@ pub(crate) struct Matcher {
 }
 
 impl Matcher {
-    /// Compiles conditions, or returns what is wrong with them.
+    /// Compiles conditions, or returns why they are invalid.
     pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, String> {
         let RecordConditions { pattern, headers, any, expression } = conditions;
         if headers.len() > HEADERS_MAX {

@@ -33,7 +33,7 @@ use crate::{Engine, Error, Options};
 pub(crate) const DIRECTORY: &str = "modules";
 const SUFFIX: &str = ".wasm";
 
-/// The modules next to one log.
+/// The modules stored alongside a log.
 pub(crate) struct Modules {
     objects: Arc<dyn Objects>,
     runtime: Runtime,
@@ -70,7 +70,7 @@ impl Engine {
 }
 
 impl Modules {
-    /// The modules that are stored. `named` are those that versions use.
+    /// Opens the module store. `named` lists the modules that versions reference.
     pub(crate) async fn open(
         objects: Arc<dyn Objects>,
         runtime: Runtime,
@@ -127,7 +127,7 @@ impl Modules {
         Ok(module)
     }
 
-    /// Stores a module durably, for a while without a version that uses it.
+    /// Stores a module durably, with a grace period during which no version needs to use it.
     async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
         let mut undeployed = self.undeployed.lock().await;
         undeployed.insert(digest, Instant::now() + UPLOAD_KEPT);
@@ -136,7 +136,7 @@ impl Modules {
     }
 }
 
-/// Runs and compiles modules, with a cache in the data directory.
+/// Creates the Wasm runtime, with its compilation cache in the data directory.
 pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
     Ok(Runtime::new(logmill_wasm::Settings {
         cache: Some(options.data_dir.join("cache")),
@@ -170,7 +170,7 @@ pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
     digest_of(name) == Some(digest_of_bytes(bytes))
 }
 
-/// The error for a module that is not what was uploaded.
+/// The error for a stored module that does not match its digest.
 pub(crate) fn damaged(path: &str) -> Error {
     Error::ModuleRefused(format!("{path} is damaged; upload the module again"))
 }

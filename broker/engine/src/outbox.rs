@@ -1,8 +1,9 @@
-//! Sends HTTP requests out of the broker.
+//! Sends outbound HTTP requests.
 //!
-//! A [sender](sender) is the only worker of a [leased lane](crate::queues): attempts, waits, order, dead
-//! letters and redrives are those of queues. A record is sent **only once it is durable**, and again until
-//! the receiver has answered: at least once, each time with the same idempotency key.
+//! A [sender](sender) is the only worker of a [leased lane](crate::queues), so attempts, backoff,
+//! ordering, dead letters and redrives work as in queues. A record is sent **only once it is
+//! durable**, and resent until the receiver responds: at least once, always with the same
+//! idempotency key.
 
 pub(crate) mod access;
 mod breaker;
@@ -29,21 +30,21 @@ use crate::limits::SENDING_KIB_MAX;
 use crate::secrets_key::{SecretsKey, SecretsKeyError};
 use gate::Hosts;
 
-/// The network, as far as the engine knows it.
+/// The engine's interface for outbound HTTP.
 pub trait HttpClient: Send + Sync {
-    /// Sends one request and reads its answer, both within a time limit. Follows no redirect.
+    /// Sends a request and reads its response within a timeout. Does not follow redirects.
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>>;
 
-    /// Checks whether a request to this URL may ever be sent, as far as the URL alone says that.
+    /// Checks whether requests to this URL are allowed, judging by the URL alone.
     ///
     /// # Errors
-    /// Why not, and what to do.
+    /// The reason the URL is denied, and how to fix it.
     fn check(&self, url: &::url::Url, allow_private: bool) -> Result<(), String>;
 
-    /// Reads a secret of the machine: `env:VARIABLE` or `file:PATH`.
+    /// Reads a local secret: `env:VARIABLE` or `file:PATH`.
     ///
     /// # Errors
-    /// Why it can't be read, and what to do.
+    /// The reason the secret cannot be read, and how to fix it.
     fn read_secret(&self, source: &str) -> Result<Secret, String>;
 }
 
@@ -54,41 +55,41 @@ pub struct HttpRequest {
     pub method: Method,
     /// The URL, without a user name or password.
     pub url: ::url::Url,
-    /// The headers, without those that belong to a connection.
+    /// The headers, excluding hop-by-hop headers.
     pub headers: HeaderMap,
     /// The body.
     pub body: Bytes,
     /// Whether it may go to a private, loopback or link-local address.
     pub allow_private: bool,
-    /// How long it may take, with its answer.
+    /// Timeout for the request and its response.
     pub time_max: Duration,
     /// How much of the answer's body is of interest, in bytes.
     pub answer_bytes_max: usize,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone, Default)]
 pub struct HttpResponse {
-    /// The status.
+    /// The status code.
     pub status: u16,
     /// The headers.
     pub headers: HeaderMap,
-    /// The beginning of the body.
+    /// The body, possibly truncated.
     pub body: Bytes,
     /// Whether the body was longer, or broke off.
     pub is_cut: bool,
 }
 
-/// Why there is no answer.
+/// The reason a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HttpError {
-    /// The receiver did not answer in time.
+    /// The receiver did not respond in time.
     TimedOut,
-    /// Another reason.
+    /// Any other failure.
     Failed(String),
 }
 
-/// What all senders share.
+/// State shared by all senders.
 pub(crate) struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
     secrets_key: Option<Arc<SecretsKey>>,

@@ -1,9 +1,9 @@
 //! Queues: deployments whose records are handled by workers outside the broker.
 //!
-//! A [lane](lane) leases the records of one partition, and settles them by what the workers answer, through
-//! the same [`Delivery`](crate::delivery::Delivery) as a lane of a module: attempts, order, dead letters and
-//! redrives are the same. **A worker gets a record only once its lease is durable**, so that no restart gives
-//! it to a second one.
+//! A [lane](lane) leases the records of one partition and settles them as the workers direct. It
+//! uses the same [`Delivery`](crate::delivery::Delivery) as a module's lane, so attempts, ordering,
+//! dead letters and redrives behave alike. **A worker gets a record only once its lease is
+//! durable**, so a restart cannot give it to a second worker.
 
 mod answers;
 mod commits;
@@ -25,19 +25,19 @@ use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::modules::outputs::RecordWrite;
 use crate::spans::Tracer;
 
-/// A running queue, for those who ask it for records.
+/// Handle to a running queue.
 pub(crate) struct Queue {
     pub(crate) lanes: Vec<(LaneId, mpsc::Sender<QueueRequest>)>,
-    /// Changes when a lane that had no record for somebody has one.
+    /// Notified when a lane that could not satisfy a worker has records again.
     pub(crate) available: Arc<watch::Sender<()>>,
-    /// The lane to ask first: each in turn.
+    /// Round-robin index of the lane to poll first.
     first: AtomicUsize,
     /// When somebody wanted records for the last time, or when it began to run.
     asked: AtomicU64,
     key: hmac::Key,
 }
 
-/// What a lane is asked. The reply fails if the lane stops first.
+/// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
     /// Answers for records of the lane.
@@ -46,36 +46,36 @@ pub(crate) enum QueueRequest {
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<AnswerOutcome>>),
 }
 
-/// How an attempt of the broker's own sender has ended.
+/// The result of an attempt by the broker's own sender.
 #[derive(Debug, Clone)]
 pub(crate) struct SettledRecord {
     pub(crate) lease: u64,
     pub(crate) offset: Offset,
     pub(crate) result: AttemptResult,
-    /// Why it has failed.
+    /// The failure detail.
     pub(crate) detail: String,
-    /// A record that belongs into the same commit.
+    /// A record to write in the same commit.
     pub(crate) reply: Option<RecordWrite>,
 }
 
 impl SettledRecord {
-    /// For a record that is still to be named.
+    /// Creates a result whose lease and offset the caller fills in later.
     pub(crate) fn new(result: AttemptResult, detail: String) -> Self {
         Self { lease: 0, offset: Offset::ZERO, result, detail, reply: None }
     }
 }
 
-/// A worker that wants records.
+/// A worker's request for records.
 pub(crate) struct Receive {
     pub(crate) records_max: usize,
     pub(crate) bytes_max: usize,
     /// None: the queue's default.
     pub(crate) lease_ms: Option<u64>,
-    /// Gets no records if there are none now.
+    /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
 }
 
-/// What a worker gets at once.
+/// The records leased to a worker in one request.
 #[derive(Debug, Default)]
 pub(crate) struct Leased {
     pub(crate) id: u64,
@@ -96,23 +96,23 @@ pub struct QueuedRecord {
     pub first_failed_ts: Option<Timestamp>,
     /// When it was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
-    /// How many modules it has come through.
+    /// Number of modules it has passed through.
     pub hops: u8,
     /// The record.
     pub record: Record,
 }
 
-/// What all lanes of a queue share.
+/// Context shared by all lanes of a queue.
 #[derive(Clone)]
 pub(crate) struct QueueLaneContext {
     pub(crate) deployment: logmill_model::DeploymentName,
     pub(crate) version: u32,
     pub(crate) dlq: TopicName,
     pub(crate) lease_ms: u64,
-    /// It hands out no records, but accepts answers.
+    /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
-    /// Its only worker is a [sender](crate::outbox::sender) of this broker. That gets records at once: a start
-    /// releases what it had.
+    /// Whether the only worker is this broker's [sender](crate::outbox::sender). It gets records
+    /// without waiting for a commit, because a restart releases its leases.
     pub(crate) has_sender: bool,
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
     pub(crate) log: Arc<crate::modules::log::ModuleLog>,
@@ -137,12 +137,12 @@ impl Queue {
         self.lanes[first..].iter().chain(&self.lanes[..first])
     }
 
-    /// Whether nobody has wanted a record for a while.
+    /// Whether no worker has polled recently.
     pub(crate) fn is_abandoned(&self, now: Timestamp) -> bool {
         Timestamp(self.asked.load(Ordering::Relaxed)).ms_until(now) > QUEUE_ABANDONED_AFTER_MS
     }
 
-    /// The id of a record's lease.
+    /// Builds the authenticated ID of a record's lease.
     pub(crate) fn lease_id(&self, lane: LaneId, lease: u64, record: &QueuedRecord) -> LeaseId {
         let QueuedRecord { offset, attempt, .. } = *record;
         let mut id = LeaseId { lane, offset, lease, attempt, tag: Default::default() };
@@ -151,7 +151,7 @@ impl Queue {
         id
     }
 
-    /// Whether this queue has given out the id.
+    /// Whether this queue issued the ID.
     pub(crate) fn has_issued(&self, id: &LeaseId) -> bool {
         let tag = hmac::sign(&self.key, &id.authenticated());
         let expected = &tag.as_ref()[..LeaseId::TAG_BYTES];

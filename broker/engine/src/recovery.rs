@@ -23,7 +23,7 @@ use expected::known_with;
 pub(crate) struct RecoveredState {
     pub(crate) validator: CommitValidator,
     pub(crate) views: DurableViews,
-    /// What is halted because internal records are lost.
+    /// The components that are halted because internal records are lost.
     pub(crate) quarantine: Quarantine,
     /// Partitions in the log whose topic was deleted.
     pub(crate) deleted: Vec<PartitionId>,
@@ -34,7 +34,7 @@ pub(crate) struct RecoveredState {
 /// Opens the log and recovers all state from it.
 ///
 /// # Errors
-/// [`Error::Log`] if the data directory can't be used; nothing in it was changed. [`Error::UnreadableState`].
+/// [`Error::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::UnreadableState`].
 pub(crate) async fn recover(
     store: &dyn LogStore,
     on_fatal: OnFatal,
@@ -117,8 +117,8 @@ async fn recover_producers(
     Ok(())
 }
 
-/// Recovers the idempotency keys within their topics' dedupe windows. The start waits for it, since
-/// duplicates can't be detected before.
+/// Recovers the idempotency keys within their topics' dedupe windows. Startup waits for it, since
+/// duplicates cannot be detected before.
 async fn recover_keys(
     log: &dyn Log,
     catalog: &Catalog,
@@ -144,7 +144,7 @@ async fn recover_keys(
 }
 
 /// The idempotency keys of a batch that are within the window, with their records. Those of a batch that
-/// can't be read are unknown.
+/// cannot be read are unknown.
 fn keys_of(
     stored: &StoredBatch,
     window_ms: u64,

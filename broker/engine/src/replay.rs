@@ -1,7 +1,7 @@
-//! Replays: each handles records of a deployment again, apart from its lanes.
+//! Replays reprocess a deployment's records, independently of its lanes.
 //!
-//! A replay runs on threads of its own with the lowest priority, so live lanes never wait for it. `_replays` has
-//! what it is, how far it is, and what it has found; so it continues after a restart of the broker.
+//! A replay runs on dedicated lowest-priority threads, so live lanes never wait for it. `_replays`
+//! stores its definition, progress and results, so it resumes after a broker restart.
 
 mod compare;
 pub(crate) mod module_test;
@@ -39,14 +39,14 @@ use crate::services::Services;
 use partition::End;
 use store::{FindClaim, Source};
 
-/// How long a replay sleeps before it looks whether it was stopped.
+/// Maximum sleep between cancellation checks.
 const SLEEP: Duration = Duration::from_millis(50);
-/// The niceness of its threads: they get what others leave.
+/// Niceness of replay threads, so that they use only spare CPU.
 const NICENESS: i32 = 19;
-/// Why the replays of a deleted deployment have failed.
+/// The failure reason for replays of a deleted deployment.
 pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 
-/// The replays that run.
+/// The running replays.
 pub(crate) struct Replays {
     services: Arc<Services>,
     modules: Arc<Modules>,
@@ -55,7 +55,7 @@ pub(crate) struct Replays {
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 
-/// A replay that runs, for all its partitions.
+/// A running replay, across all its partitions.
 struct Job {
     id: ReplayId,
     record: Arc<ReplayRecord>,
@@ -68,7 +68,7 @@ struct Job {
     differences: AtomicUsize,
     difference_bytes: AtomicUsize,
     started: Instant,
-    /// Number of records since then.
+    /// Number of records handled since `started`.
     handled: AtomicU64,
 }
 
@@ -78,7 +78,7 @@ impl Replays {
         Self { services, modules, running, turn }
     }
 
-    /// Continues the replays that ran when the broker stopped.
+    /// Resumes the replays that were running when the broker stopped.
     pub(crate) fn resume_all(&self, store_of: impl Fn(&ReplayRecord) -> Arc<DeploymentStore>) {
         let replays = self.services.views.replays();
         for (id, record, _) in replays.all().filter(|(_, it, _)| it.state == ReplayState::Running) {
@@ -122,13 +122,13 @@ impl Replays {
                 Err(End::Stopped) => return,
                 Err(End::Failed(why)) => (ReplayState::Failed, Some(why)),
             };
-            // If the broker stops first, the replay ends after the next start.
+            // If the broker stops first, the replay finishes after the restart.
             if let Err(error) = services.end_replay(id, state, reason).await {
                 tracing::warn!(replay = %id, %error, "can't end a replay");
             }
         });
         let mut running = self.running.lock();
-        // Those that have ended by themselves.
+        // Drop replays that have finished.
         running.retain(|_, (_, task)| !task.is_finished());
         running.insert(id, (stop, task));
     }
@@ -151,7 +151,7 @@ impl Replays {
 }
 
 impl Services {
-    /// Commits a change of a replay, and forgets the oldest ones.
+    /// Commits a change to a replay, and evicts the oldest replays.
     pub(crate) async fn commit_replay(
         &self,
         id: ReplayId,
@@ -167,7 +167,7 @@ impl Services {
         Ok(())
     }
 
-    /// Ends a replay, unless it has ended already.
+    /// Moves a replay to a terminal state, unless it is already in one.
     pub(crate) async fn end_replay(
         &self,
         id: ReplayId,
@@ -181,7 +181,7 @@ impl Services {
     }
 }
 
-/// How many differences a replay has found before a restart, and their bytes.
+/// The number and size in bytes of the differences found before a restart.
 fn kept_differences(services: &Services, id: ReplayId) -> (usize, usize) {
     let replays = services.views.replays();
     let Some((_, replay)) = replays.get(id) else { return (0, 0) };
@@ -199,7 +199,7 @@ async fn compile(
     Ok(compiled)
 }
 
-/// Replays all partitions, as many at once as there are cores.
+/// Replays all partitions, with one thread per core.
 async fn run(job: Arc<Job>) -> Result<(), End> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let next = Arc::new(AtomicUsize::new(0));
@@ -207,13 +207,13 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
     for _ in 0..cores.min(job.record.ranges.len()) {
         let (job, next, (done, end)) = (Arc::clone(&job), Arc::clone(&next), oneshot::channel());
         let work = move || {
-            // Without it, the replay only competes with lanes.
+            // On failure, the replay merely competes with lanes for CPU.
             let _ = rustix::process::nice(NICENESS);
             let result = job.replay_next(&next);
             if let Err(End::Failed(_)) = &result {
                 job.stop.cancel();
             }
-            // An error: the broker is shutting down.
+            // Fails only during shutdown.
             let _ = done.send(result);
         };
         match std::thread::Builder::new().name("replay".to_owned()).spawn(work) {
@@ -236,7 +236,7 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
 }
 
 impl Job {
-    /// Replays one partition after another that no other thread has taken.
+    /// Replays partitions until none are left unclaimed by other threads.
     fn replay_next(&self, next: &AtomicUsize) -> Result<(), End> {
         while let Some(range) = self.record.ranges.get(next.fetch_add(1, Ordering::Relaxed)) {
             partition::replay(self, *range)?;
@@ -244,7 +244,7 @@ impl Job {
         Ok(())
     }
 
-    /// Waits for something that the log reads or commits.
+    /// Blocks on a log read or commit.
     fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
     }
@@ -267,7 +267,7 @@ impl Job {
         if self.stop.is_canceled() { Err(Error::ShuttingDown) } else { Ok(()) }
     }
 
-    /// Waits until the clock shows this time, and returns what it shows; None if the replay is stopped.
+    /// Waits until `due` and returns the current time, or `None` if the replay is stopped.
     fn wait_until(&self, due: Timestamp) -> Option<Timestamp> {
         loop {
             let now = self.services.clock.now();
@@ -290,7 +290,7 @@ impl Job {
         Ok(())
     }
 
-    /// A version of the deployment on a partition.
+    /// Creates the call context for a version on a partition.
     fn consumer(&self, version: &ReplayedVersion, source: &Source) -> Result<Consumer, Error> {
         let ReplayedVersion { number, limits, version, .. } = version;
         let module = self.modules.get(number).ok_or(Error::UnknownModule(version.digest))?.clone();
@@ -302,9 +302,9 @@ impl Job {
         Ok(Consumer::new(&self.record.name, (*number, version), place, &guest))
     }
 
-    /// The claims of the deployment, and how to find their records.
+    /// Returns the deployment's claims, and a function that finds their records.
     fn claims(&self, window_ms: u64) -> Result<(Arc<Claims>, FindClaim), Error> {
-        // With another window, they would no longer be those of the lanes.
+        // Use the active window; any other would replace the lanes' claims.
         let catalog = self.services.views.catalog();
         let active = catalog.active_version(&self.record.name);
         let window_ms = active.map_or(window_ms, |it| it.settings.idempotency_window_ms);

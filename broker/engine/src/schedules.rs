@@ -1,8 +1,9 @@
 //! Delivers delayed records, and produces those of cron entries, when they are due.
 //!
-//! One task does this. It takes the due records of a topic in groups, and produces each group as a client would, with
-//! routers and idempotency keys. **The same commit deletes them from `_schedules`**, so that each is delivered once,
-//! whatever ends the broker. A topic that accepts no records at the moment is tried again, and blocks no other.
+//! A single task groups the due records of each topic and produces each group as a client would,
+//! with routers and idempotency keys. **The same commit deletes them from `_schedules`**, so each
+//! is delivered exactly once, even across crashes. A topic that currently rejects records is
+//! retried without blocking others.
 
 mod cron;
 mod expression;
@@ -29,7 +30,7 @@ use group::Group;
 pub(crate) use expression::Expression;
 pub(crate) use locks::Locks;
 
-/// Gives delayed records their ids, and locks them.
+/// Allocates IDs for delayed records, and locks them.
 pub(crate) struct ScheduleIds {
     shard: ShardId,
     epoch: Epoch,
@@ -53,14 +54,14 @@ impl ScheduleIds {
     }
 }
 
-/// Delivers what is due until the engine stops.
+/// Delivers due records until the engine stops.
 pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
     let watched = engine.upgrade().map(|it| it.services().views.watch(PartitionId::SCHEDULES));
     let (Some(mut changes), mut deliverer) = (watched, Deliverer::default()) else { return };
     loop {
         changes.mark_unchanged();
         let Some(strong) = engine.upgrade() else { return };
-        // An error: the broker stops.
+        // An error means that the broker is shutting down.
         let Ok(wait) = deliverer.pass(&strong).await else { return };
         drop(strong);
         tokio::select! {
@@ -71,7 +72,7 @@ pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// What could not be delivered, and when to try again.
+/// Tracks failed deliveries and when to retry them.
 #[derive(Default)]
 struct Deliverer {
     topics: HashMap<TopicId, Obstacle>,
@@ -82,12 +83,12 @@ struct Deliverer {
 /// Why a topic's records are not delivered as usual.
 struct Obstacle {
     retry_at: Timestamp,
-    /// Fewer at once, to find the record that is refused.
+    /// A reduced group size, to isolate a rejected record.
     records_max: usize,
 }
 
 impl Deliverer {
-    /// Delivers all that is due; returns how long to wait.
+    /// Delivers all due records, and returns how long to wait.
     async fn pass(&mut self, engine: &Engine) -> Result<Duration, Error> {
         let services = engine.services();
         loop {
@@ -115,7 +116,7 @@ impl Deliverer {
     /// The next records of each topic that are due, locked.
     fn due_groups(&mut self, services: &Services, now: Timestamp) -> Vec<Group> {
         let view = services.views.schedules();
-        // Later than the view: a topic that is missing here was deleted.
+        // Read after the view, so a topic that is missing here was deleted.
         let catalog = services.views.catalog();
         let mut groups = Vec::new();
         for topic in view.topics() {
@@ -193,7 +194,7 @@ impl Deliverer {
         }
     }
 
-    /// How long nothing is due. Short while records wait: the wall clock may be set.
+    /// The time until the next record is due, capped because the wall clock may be adjusted.
     fn wait(&mut self, services: &Services, now: Timestamp) -> Duration {
         let view = services.views.schedules();
         self.skipped.retain(|_, until| now < *until);

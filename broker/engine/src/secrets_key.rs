@@ -6,7 +6,7 @@
 //! | 1 | 12 | random nonce |
 //! | 13 | | the secret, encrypted with ChaCha20-Poly1305, and its tag of 16 bytes |
 //!
-//! The secret's purpose is authenticated too: what was sealed for one topic can't be used for another.
+//! The secret's purpose is authenticated too: what was sealed for one topic cannot be used for another.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ const VERSION: u8 = 1;
 const ID_BYTES: usize = 8;
 const ID_DOMAIN: &[u8] = b"logmill secrets key";
 
-/// Why a secret can't be stored or read.
+/// Why a secret cannot be stored or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretsKeyError {
     /// The broker has no key.
@@ -70,7 +70,7 @@ impl SecretsKey {
         Self { id, key: LessSafeKey::new(key) }
     }
 
-    /// A short hash, which tells keys apart.
+    /// A short hash that identifies the key.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -120,7 +120,7 @@ impl fmt::Debug for SecretsKey {
 }
 
 impl Engine {
-    /// Encrypts a secret, so that it can be in the log. The purpose names what it belongs to.
+    /// Encrypts a secret for storage in the log. `purpose` names the resource it belongs to.
     ///
     /// # Errors
     /// [`Error::Secret`].

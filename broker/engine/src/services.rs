@@ -41,10 +41,10 @@ pub(crate) struct Services {
     pub(crate) front_pool: Pool,
     /// Permits for reads from disk of subscriptions without a filter.
     pub(crate) reads: Semaphore,
-    /// Permits for instances that lanes keep between their runs: one for each MiB, and at least one for each.
+    /// Permits for the instances that lanes cache between runs: one per MiB, at least one each.
     pub(crate) instances: Arc<Semaphore>,
     pub(crate) clock: Clock,
-    /// What is halted because internal records are lost.
+    /// The components that are halted because internal records are lost.
     pub(crate) quarantine: Quarantine,
     /// How long all records of `_state` are kept.
     state_history: Duration,
@@ -54,7 +54,7 @@ pub(crate) struct Services {
     space: watch::Receiver<DiskLevel>,
     /// Serializes catalog changes: each depends on the one before.
     catalog_changes: tokio::sync::Mutex<()>,
-    /// What the other shards have.
+    /// Tracks which shard owns which name.
     pub(crate) directory: Directory,
     pub(crate) schedule_ids: ScheduleIds,
 }
@@ -70,19 +70,19 @@ pub(crate) struct CatalogChange {
     /// New marks on dead letters.
     pub(crate) dead_letters: Option<Marking>,
     pub(crate) preconditions: Vec<Precondition>,
-    /// [`CommitClass::Produce`] if it adds something. Deletions and pauses are [`CommitClass::Housekeeping`],
-    /// so that an operator can free space, and stop what fills the disk, however full it is.
+    /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
+    /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
     pub(crate) class: CommitClass,
 }
 
-/// The result of a try to change the catalog.
+/// The result of an attempt to change the catalog.
 enum Changed<T> {
     Done(T),
     /// These names must be claimed first.
     Not(NewNames),
 }
 
-/// The started services, and what the caller must start.
+/// The started services, and the tasks that the caller must start.
 pub(crate) struct Started {
     pub(crate) services: Arc<Services>,
     pub(crate) recovered: Recovered,
@@ -144,7 +144,7 @@ impl Services {
         self.clock.now().max(self.views.time())
     }
 
-    /// From when on the state that a module had is known at any time.
+    /// The earliest time for which module state history is retained.
     pub(crate) fn state_since(&self) -> Timestamp {
         let kept_ms = u64::try_from(self.state_history.as_millis()).unwrap_or(u64::MAX);
         self.clock.confirmed_now().minus_ms(kept_ms)
@@ -158,7 +158,7 @@ impl Services {
     /// Waits until the disk has space for a commit of this class.
     pub(crate) async fn wait_for_space(&self, class: CommitClass) {
         let mut space = self.space.clone();
-        // An error means that the journal has ended: there will be no more space.
+        // An error means that the journal has stopped: there will be no more space.
         if space.wait_for(|level| level.admits(class)).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -177,7 +177,7 @@ impl Services {
         self.read_disk(partition, from, bytes_max).await
     }
 
-    /// The record at an offset, and the envelope of its batch; None if it was removed.
+    /// The record at an offset, and the envelope of its batch; `None` if it was removed.
     pub(crate) async fn record_at(
         &self,
         partition: PartitionId,
@@ -206,7 +206,7 @@ impl Services {
         })
     }
 
-    /// Commits, and returns a refusal or an unknown outcome as an error.
+    /// Commits, and returns a rejection or an unknown outcome as an error.
     pub(crate) async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
         match self.sequencer.commit(commit).await? {
             Outcome::Committed(committed) => Ok(committed),
@@ -270,8 +270,8 @@ impl Services {
 }
 
 impl Services {
-    /// Deletes parked records of lanes that have ended, since a new lane with the same cursor must not find
-    /// them. Redriven records that were not handled become open dead letters again.
+    /// Deletes parked records of deleted lanes, so that a new lane with the same cursor does not
+    /// find them. Unhandled redriven records become open dead letters again.
     async fn clear_orphans(&self) -> Result<(), Error> {
         let mut tries = 0;
         loop {
@@ -321,7 +321,7 @@ impl CatalogChange {
     }
 }
 
-/// How much memory the instances may use that lanes keep, in MiB.
+/// The memory budget for instances that lanes cache, in MiB.
 fn instances_mib_max() -> usize {
     let mib = (machine_memory::total_bytes() / INSTANCES_MEMORY_PART) >> 20;
     usize::try_from(mib).map_or(INSTANCES_MAX, |mib| mib.clamp(1, INSTANCES_MAX))

@@ -1,5 +1,5 @@
-//! Spans for traces: for producing a record that belongs to a trace (`requests/produce/traced.rs`), and for each attempt at it
-//! (`lanes/traced.rs`), whose outputs continue the trace.
+//! Tracing spans for producing a traced record (`requests/produce/traced.rs`) and for each attempt
+//! at it (`lanes/traced.rs`), whose outputs continue the trace.
 //!
 //! A record belongs to a trace if it has the header `traceparent`, as in <https://www.w3.org/TR/trace-context/>. While nobody
 //! wants spans, this costs the check of an option.
@@ -10,30 +10,30 @@ use logmill_model::{DeploymentName, Header, Offset, Timestamp, TopicName};
 
 pub(crate) const HEADER: &str = "traceparent";
 
-/// Takes spans. It must not block.
+/// A sink for spans. Must not block.
 pub trait Tracer: Send + Sync {
-    /// Takes a span that has ended.
+    /// Reports a finished span.
     fn report(&self, span: Span);
 }
 
-/// What the broker did for a record.
+/// An operation that the broker performed on a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
-    /// The trace.
+    /// The trace ID.
     pub trace: u128,
-    /// The span that the record comes from.
+    /// The ID of the parent span.
     pub parent: u64,
-    /// Its own id.
+    /// The span ID.
     pub id: u64,
-    /// What was done.
+    /// The kind of operation.
     pub work: Work,
     /// The topic of the record.
     pub topic: TopicName,
     /// Its partition.
     pub partition: u32,
-    /// Its offset; None if it was not appended.
+    /// Its offset; `None` if it was not appended.
     pub offset: Option<Offset>,
-    /// Why it has failed, if it has.
+    /// The failure reason, if the operation failed.
     pub failure: Option<String>,
     /// When it began.
     pub started: Timestamp,
@@ -44,7 +44,7 @@ pub struct Span {
 /// The kinds of spans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Work {
-    /// The record was appended with its batch. Records with the same parent that follow each other in a batch have one span.
+    /// The record was appended. Consecutive records of a batch with the same parent share a span.
     Produce,
     /// A consumer handled it.
     Attempt {
@@ -57,7 +57,7 @@ pub enum Work {
     },
 }
 
-/// Where a record is in a trace.
+/// A record's trace context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TraceParent {
     pub(crate) trace: u128,

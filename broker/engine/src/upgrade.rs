@@ -1,4 +1,4 @@
-//! Brings the catalog of an older broker up to date when its log is opened.
+//! Upgrades a catalog written by an older broker when the log is opened.
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, UpgradePoint};
 use logmill_model::{CommitClass, Timestamp};
@@ -39,7 +39,7 @@ pub(crate) async fn add_secrets(services: &Services, point: UpgradePoint) -> Res
 }
 
 impl Engine {
-    /// The time up to which records got ids from their position alone; None if there are no such records.
+    /// The time up to which records got ids from their position alone; `None` if there are no such records.
     #[must_use]
     pub fn upgrade_time(&self) -> Option<Timestamp> {
         let catalog = self.services().views.catalog();

@@ -1,4 +1,4 @@
-//! Background tasks of the engine: retention and snapshots, and what the log's own upkeep needs.
+//! Background maintenance: retention, snapshots, and support for the log's own maintenance.
 
 pub(crate) mod expired;
 pub(crate) mod idle_groups;

@@ -1,9 +1,9 @@
-//! The durable state, for readers: a [view](view::View) of each internal topic, and the ends of
-//! partitions for those who wait for records.
+//! The durable state for readers: a [view](view::View) of each internal topic, and watchable
+//! partition end offsets.
 //!
-//! Internal records are decoded once, before their commit is proposed. The sequencer keeps what its
-//! validator needs. The rest is applied here when the commit is durable: on the log's writer
-//! thread, in the order of commits, and before the proposer gets the outcome.
+//! Internal records are decoded once, before their commit is proposed. The sequencer applies those
+//! that its validator needs. The views apply them once the commit is durable: on the log's writer
+//! thread, in commit order, and before the proposer gets the outcome.
 
 pub(crate) mod batches;
 pub(crate) mod catalog;
@@ -132,8 +132,8 @@ impl Views {
         self.views.cursors.read().by_lane.get(&lane).cloned()
     }
 
-    /// Records that delete the parked records and leases of lanes that have ended, at most `max`, each
-    /// with the redriven dead letters in it.
+    /// Up to `max` tombstones for the parked records and leases of deleted lanes, each with the
+    /// redriven dead letters that it covers.
     pub(crate) fn orphans(&self, max: usize) -> Vec<(CursorsRecord, Vec<RecordPosition>)> {
         self.views.cursors.read().orphans().take(max).collect()
     }

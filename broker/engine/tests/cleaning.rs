@@ -180,8 +180,7 @@ async fn the_space_of_records_removed_by_retention_is_reclaimed() {
     again.shutdown().await.unwrap();
 }
 
-/// Runs an engine that produces and cleans at once, again and again. A power cut at some operation ends each
-/// run.
+/// Repeatedly produces and cleans concurrently, ending each run with a power cut.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_value_is_lost_in_a_power_cut_during_cleaning() {
     let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());

@@ -147,7 +147,7 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
     engine.shutdown().await.unwrap();
 }
 
-/// The copies of two batches share one: only those of the stored records remain.
+/// Copies from two batches share one batch, which keeps only the copies of stored records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_duplicates_are_left_out() {
     let (storage, modules, hands) =

@@ -1,4 +1,4 @@
-//! Tests of the engine as others use it. They are one program, so that it is linked once.
+//! Integration tests of the engine, in one binary so that they are linked once.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 

@@ -136,7 +136,7 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
     let again = send_all(&engine, all(0)).await.unwrap();
     assert!(again.iter().all(|ack| ack.is_duplicate && ack.csn == acks[0].csn));
     assert_eq!(ends(), [2, 2, 2]);
-    // One batch that is out of sequence, or expects another end, makes the broker refuse all of them.
+    // If one batch is out of sequence, or expects another end, the broker rejects them all.
     let mut gap = all(2);
     gap[1] = of(producer, 1, 4);
     let gap = send_all(&engine, gap).await;

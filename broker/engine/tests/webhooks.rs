@@ -1,4 +1,4 @@
-//! Tests that webhooks send each record, with one key, until the receiver has answered.
+//! Tests that webhooks resend each record, with the same key, until the receiver responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::harness::{options, topic};
 
-/// What a receiver got.
+/// A request that the receiver got.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Sent {
     body: String,
@@ -26,7 +26,8 @@ struct Sent {
     signatures: usize,
 }
 
-/// Answers with the status that a function returns for a body and the number of requests before; None never answers.
+/// Responds with the status that `respond` returns for a body and its earlier request count; `None`
+/// hangs.
 struct Receiver {
     answer: fn(&str, usize) -> Option<u16>,
     sent: watch::Sender<Vec<Sent>>,
@@ -130,13 +131,13 @@ impl Bench {
         self.engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
-    /// The requests, as soon as there are so many.
+    /// Waits for `count` requests and returns them.
     async fn sent(&mut self, count: usize) -> Vec<Sent> {
         let sent = timeout(Duration::from_secs(30), self.sent.wait_for(|it| it.len() >= count));
         sent.await.expect("the requests are sent").unwrap().clone()
     }
 
-    /// Waits until so many records have an outcome; returns how many are done and dead letters.
+    /// Waits until `count` records are settled. Returns the done and dead-lettered counts.
     async fn outcomes(&self, count: u64) -> (u64, u64) {
         self.described(|it| {
             let Counts { done, dead_lettered, .. } = it.counts;
@@ -145,7 +146,7 @@ impl Bench {
         .await
     }
 
-    /// Waits until the description of the webhook has something.
+    /// Polls the webhook's description until `find` returns a value.
     async fn described<T>(&self, find: impl Fn(DeploymentDescription) -> Option<T>) -> T {
         let describe = || self.engine.describe_deployment(&hook()).unwrap();
         let found = timeout(Duration::from_secs(30), async {
@@ -227,7 +228,7 @@ async fn a_host_that_is_down_gets_a_few_requests_and_costs_the_other_records_no_
     let is_down = |why: &String| why.contains("example.com:443 is down");
     let why = bench.described(|it| it.lanes[0].waiting.clone().filter(is_down)).await;
     assert!(why.contains("connection refused"), "{why}");
-    // Those that were sent together when it went down, and single ones since.
+    // The requests in flight when the host went down, plus the probes since.
     let sent = bench.sent(5).await.len();
     assert!(sent < 80, "{sent}");
     bench.restart(|_, _| Some(200)).await;
@@ -269,7 +270,7 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     for key in 0..40 {
         bench.produce(&[(&key.to_string(), &large)]).await;
     }
-    // It has as many as it may have.
+    // The slow webhook is at its memory limit.
     bench.sent(8).await;
     let other: TopicName = "other".parse().unwrap();
     bench.engine.create_topic(&other, 1, TopicPolicy::default()).await.unwrap();

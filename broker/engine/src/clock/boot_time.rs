@@ -1,4 +1,4 @@
-//! Saves the time of the machine's boot for the next start in the same boot.
+//! Persists the machine's boot time for the next start within the same boot.
 //!
 //! The file `clock` in the data directory is one line: the boot's id in hexadecimal, and the time of the boot
 //! in milliseconds since 1970, both padded with zeros. It is overwritten in place and never synced: after a
@@ -17,7 +17,7 @@ const FILE: &str = "clock";
 /// Smaller changes are not written, in milliseconds.
 const CHANGE_MS_MIN: u64 = 60_000;
 
-/// The file, and the time that it has for this boot.
+/// The file, and the time it holds for this boot.
 #[derive(Debug, Default)]
 pub(super) struct BootTime {
     path: PathBuf,
@@ -27,7 +27,7 @@ pub(super) struct BootTime {
 }
 
 impl BootTime {
-    /// Reads the file in this directory. One that can't be read counts as empty.
+    /// Reads the file in `data_dir`. An unreadable file is treated as empty.
     pub(super) fn open(data_dir: &Path, boot: Option<BootId>) -> Self {
         let path = data_dir.join(FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();

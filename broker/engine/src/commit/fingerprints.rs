@@ -9,7 +9,7 @@ pub(crate) fn of_batch(records: PlainBatch) -> BatchKeys {
     BatchKeys { records, keys }
 }
 
-/// Refuses a batch that has an empty idempotency key.
+/// Rejects a batch that has an empty idempotency key.
 pub(crate) fn check(records: &PlainBatch) -> Result<(), Error> {
     match keys(records).find(|(_, key)| !Idempotency::is_key(key)) {
         Some((index, _)) => Err(Error::EmptyIdempotencyKey { index }),

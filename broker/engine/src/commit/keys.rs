@@ -2,7 +2,7 @@
 //!
 //! A key is a duplicate while less than the window has passed since the entry of its record. Only
 //! the times of entries count, so a table that is rebuilt from the records decides the same. Pure,
-//! and bounded: at [`KEYS_MAX`] keys, new ones are refused, and none is evicted early.
+//! and bounded: at [`KEYS_MAX`] keys, new ones are rejected, and none is evicted early.
 
 use std::collections::{HashMap, VecDeque};
 

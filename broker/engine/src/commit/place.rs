@@ -64,7 +64,7 @@ impl CommitValidator {
         Sequenced { entry, internal: placed_internal, bases, duplicates }
     }
 
-    /// Refuses a commit whose idempotency keys exceed the limit, or whose records are all
+    /// Rejects a commit whose idempotency keys exceed the limit, or whose records are all
     /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
     pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Refusal> {
         let time = self.time(now);

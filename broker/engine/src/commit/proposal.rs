@@ -4,7 +4,7 @@ use logmill_model::{Commit, Refusal, Revision, RevisionKey};
 
 use crate::views::table::InternalRecords;
 
-/// A commit, and what the sequencer needs of its internal records.
+/// A commit with its decoded internal records.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(super) commit: Commit,

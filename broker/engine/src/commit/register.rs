@@ -12,17 +12,17 @@ use crate::clock::Clock;
 use crate::views::producers::Chunk;
 use crate::views::table::InternalRecords;
 
-/// The bits of a producer's id that differ within a shard. Those above are the shard's number.
+/// The shard-local bits of a producer ID. The higher bits hold the shard number.
 const LOCAL_BITS: u32 = 40;
 /// Time advances ids at this rate, for which those bits last five centuries.
 const MS_PER_ID: u64 = 16;
 
-/// Who registers.
+/// The producer being registered.
 #[derive(Debug, Clone)]
 pub(crate) enum Registrant {
     /// A new producer, or the holder of a name.
     New(Option<ProducerName>),
-    /// A producer without a name that has expired, and keeps its id.
+    /// An expired anonymous producer that keeps its ID.
     Forgotten(u64),
 }
 

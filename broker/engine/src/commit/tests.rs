@@ -1,4 +1,4 @@
-//! When proposers get outcomes while the log holds commits back.
+//! Tests when outcomes are delivered while the log delays durability.
 
 use std::time::Duration;
 

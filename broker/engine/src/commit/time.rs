@@ -7,8 +7,8 @@ use super::validator::{CommitValidator, Sequenced};
 use crate::views::table::InternalRecords;
 
 impl CommitValidator {
-    /// Creates the entry from which on the time is `now`. Earlier entries with a later time count
-    /// as written now.
+    /// Creates an entry that resets the time to `now`. Earlier entries with a later time count as
+    /// written now.
     pub(crate) fn correct_time(&mut self, now: Timestamp) -> Sequenced {
         let before = self.last_csn();
         self.producers.correct_time(now);

@@ -1,7 +1,7 @@
 //! Validates and sequences commits: a function of what was sequenced before, the commit, and the
 //! time.
 //!
-//! It gives a commit its CSN, time and offsets, or returns why it is refused. **It does no I/O**,
+//! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
 //! so the order of commits can be tested without a disk.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ pub(crate) struct CommitValidator {
     catalog: Catalog,
     last_csn: Csn,
     last_time: Timestamp,
-    /// The shard that it belongs to.
+    /// The shard that this validator belongs to.
     pub(super) shard: ShardId,
 }
 
@@ -111,7 +111,7 @@ impl CommitValidator {
         &self.catalog
     }
 
-    /// Sequences the commit, or returns why it is refused. A refused commit changes nothing.
+    /// Sequences the commit, or returns why it is rejected. A rejected commit changes nothing.
     pub(crate) fn validate(
         &mut self,
         proposal: Proposal,
@@ -213,7 +213,7 @@ impl CommitValidator {
         self.ends.get(&partition).ok_or(Refusal::NoSuchPartition(partition))
     }
 
-    /// Checks that each append is possible. A commit can't write to a topic that it creates: the
+    /// Checks that each append is possible. A commit cannot write to a topic that it creates: the
     /// topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Refusal> {
         for Append { partition, batch, copied_from, .. } in &commit.appends {

@@ -1,5 +1,4 @@
-//! What happens to a record after an attempt: it depends on the result, the attempts before it and the
-//! policy.
+//! Settles an attempt based on its result, the earlier attempts and the policy.
 
 use logmill_model::internal::{FailedAttempts, ParkedRecord};
 use logmill_model::{Counts, FailureReason, Offset, Timestamp};
@@ -7,7 +6,7 @@ use logmill_model::{Counts, FailureReason, Offset, Timestamp};
 use super::DeliveryPolicy;
 use crate::seed::mix;
 
-/// How an attempt ended.
+/// The result of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptResult {
     Done {
@@ -18,29 +17,29 @@ pub(crate) enum AttemptResult {
     Duplicate,
     /// Not handled, because its time to live has passed.
     Expired,
-    /// It failed at this time. `after_ms` is a delay that the consumer asked for.
+    /// Failed at time `at`. `after_ms` is a retry delay requested by the consumer.
     Failed {
         reason: FailureReason,
         at: Timestamp,
         after_ms: Option<u64>,
     },
-    /// Not handled after all: it is parked, and due at once. Costs no attempt.
+    /// Released unhandled: parked and due immediately. Does not count as an attempt.
     Released,
-    /// The same, but due after a time.
+    /// Like `Released`, but due after a delay.
     Postponed {
         at: Timestamp,
         after_ms: u64,
     },
 }
 
-/// What happens to its record.
+/// The state of a record after an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Settlement {
-    /// It has its outcome.
+    /// The record has its final outcome.
     Final,
-    /// It is parked for another attempt.
+    /// The record is parked for another attempt.
     Retry,
-    /// It has its outcome: a dead letter, which belongs in the same commit.
+    /// The record is dead-lettered. The dead letter must be in the same commit.
     DeadLetter(FailedAttempts),
 }
 
@@ -85,8 +84,8 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
 }
 
 impl DeliveryPolicy {
-    /// The failed attempts at a record, this one included, and whether it was the last one; None if it did
-    /// not fail. A crash stands for all crashes that were counted.
+    /// Returns the record's failed attempts, including this one, and whether it was the last;
+    /// `None` if it did not fail. A crash result accounts for all counted crashes.
     pub(crate) fn fail(
         &self,
         offset: Offset,
@@ -115,7 +114,7 @@ impl DeliveryPolicy {
     }
 }
 
-/// The attempts at a record, with another time for the next one.
+/// Returns `failed` with a new retry time.
 pub(super) fn postponed(
     failed: Option<Box<FailedAttempts>>,
     at: Timestamp,

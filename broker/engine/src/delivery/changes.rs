@@ -1,4 +1,4 @@
-//! What a commit writes to `_cursors`: the cursor, and the parked records and leases that have changed.
+//! The changes that a commit writes to `_cursors`: the cursor, parked records and leases.
 
 use logmill_model::internal::{CursorRecord, CursorsRecord, Lease, ParkedRecord};
 use logmill_model::{LaneId, Offset, Precondition};
@@ -8,12 +8,12 @@ use crate::views::cursors::stands_at;
 
 #[derive(Debug)]
 pub(crate) struct DeliveryChanges {
-    /// The cursor that the commit before leaves: this one requires it.
+    /// The cursor after the previous commit, which is this commit's precondition.
     pub(crate) before: CursorRecord,
     pub(crate) after: CursorRecord,
-    /// None: the record has its outcome.
+    /// `None`: the record has its outcome.
     parked: Vec<(Offset, Option<ParkedRecord>)>,
-    /// None: all its records are settled.
+    /// `None`: all its records are settled.
     leases: Vec<(u64, Option<Lease>)>,
 }
 

@@ -1,4 +1,4 @@
-//! Makes the dead letter of a record.
+//! Builds dead letters.
 
 use logmill_model::internal::FailedAttempts;
 use logmill_model::{
@@ -8,7 +8,7 @@ use logmill_wasm::Failure;
 
 use crate::modules::outputs::RecordWrite;
 
-/// Who gives the records of a partition an outcome.
+/// The deployment and source partition that a dead letter comes from.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeadLetterOrigin<'a> {
     pub(crate) deployment: &'a DeploymentName,
@@ -19,7 +19,7 @@ pub(crate) struct DeadLetterOrigin<'a> {
     pub(crate) dlq: &'a TopicName,
 }
 
-/// A record that is to become a dead letter.
+/// A record to be dead-lettered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedRecord<'a> {
     pub(crate) offset: Offset,
@@ -31,7 +31,7 @@ pub(crate) struct FailedRecord<'a> {
 }
 
 impl DeadLetterOrigin<'_> {
-    /// The dead letter. That of a redriven record keeps the history of the first.
+    /// Builds the dead letter. For a redriven record, it keeps the history of the first one.
     pub(crate) fn dead_letter(
         &self,
         failed_record: FailedRecord<'_>,

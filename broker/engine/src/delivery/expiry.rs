@@ -1,12 +1,12 @@
-//! Expired records: no consumer gets them.
+//! Record expiry: expired records are not delivered to consumers.
 //!
-//! The caller leaves out records that an operator has redriven: they are handled, however old they are.
+//! The caller exempts redriven records, which are handled regardless of their age.
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{FailureReason, OnExpired, Record, Timestamp, expiry};
 use logmill_wasm::Failure;
 
-/// What a topic says of expired records.
+/// A topic's policy for expired records.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ExpiryPolicy {
     ttl_ms: Option<u64>,
@@ -18,7 +18,7 @@ impl ExpiryPolicy {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
     }
 
-    /// The failure of a record that has expired.
+    /// Returns a failure if the record has expired.
     #[inline]
     pub(crate) fn check(
         self,
@@ -31,7 +31,7 @@ impl ExpiryPolicy {
         Some(Failure { reason: FailureReason::Expired, detail, instance_lost: false })
     }
 
-    /// Whether the record is dropped, and not dead-lettered.
+    /// Whether expired records are dropped instead of dead-lettered.
     pub(crate) fn drops(self) -> bool {
         self.on_expired == OnExpired::Drop
     }

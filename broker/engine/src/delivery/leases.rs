@@ -1,8 +1,8 @@
-//! Leases: records that a worker outside the broker has, until a time. A worker's answer settles a record
-//! like the result of an attempt; a lease that ends without an answer is a failed attempt.
+//! Leases: records held by an external worker until a deadline. A worker's ack settles a record
+//! like the result of an attempt; an expired lease counts as a failed attempt.
 //!
-//! A lease has all that a worker got at once. Its id is never used again, so an answer that comes too late
-//! finds nothing to settle.
+//! A lease covers all records that a worker received at once. Its ID is never reused, so a late ack
+//! has no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use logmill_model::{Offset, Timestamp};
 
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
 
-/// The leases that one commit may grant, and so the distance between the first ids of two commits.
+/// Maximum leases per commit, and thus the distance between the first IDs of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
 /// Spaces the lease ids of two milliseconds 2,048 commits apart.
 const TIME_SHIFT: u32 = 21;
@@ -76,7 +76,7 @@ fn first_end(lease: &Lease) -> Option<Timestamp> {
 }
 
 impl Delivery {
-    /// The id of a new lease, which the next commit grants; None if it grants enough already.
+    /// Allocates a lease ID for the next commit; `None` if that commit is at its limit.
     ///
     /// The revision makes it unique within a log. The time keeps it unique when a restore repeats revisions.
     pub(crate) fn new_lease(&mut self, now: Timestamp) -> Option<u64> {
@@ -88,7 +88,7 @@ impl Delivery {
         })
     }
 
-    /// Gives a worker a record whose turn it is, and returns its failed attempts.
+    /// Leases a deliverable record to a worker, and returns its number of failed attempts.
     pub(crate) fn lease(
         &mut self,
         id: u64,
@@ -103,7 +103,7 @@ impl Delivery {
         attempts
     }
 
-    /// Takes back all records, because their workers are gone. Costs no attempt.
+    /// Releases all leased records because their workers are gone. Does not count as an attempt.
     pub(crate) fn release_all(&mut self) {
         let leased: Vec<_> = self.leases.records().map(|(id, it)| (id, it.offset)).collect();
         for (id, offset) in leased {
@@ -111,12 +111,12 @@ impl Delivery {
         }
     }
 
-    /// The record, if the worker with this lease still has it.
+    /// Returns the record if this lease still covers it.
     pub(crate) fn leased_record(&self, id: u64, offset: Offset) -> Option<&ParkedRecord> {
         self.leases.record(id, offset).map(|it| &it.record)
     }
 
-    /// Settles a leased record; None if its lease is lost.
+    /// Settles a leased record; `None` if its lease is lost.
     pub(crate) fn settle_leased(
         &mut self,
         id: u64,
@@ -137,7 +137,7 @@ impl Delivery {
         failed.is_some_and(|(_, is_last)| is_last)
     }
 
-    /// Gives a record's worker time until then. False if its lease is lost.
+    /// Extends a record's lease to `until`. Returns `false` if the lease is lost.
     pub(crate) fn extend(&mut self, id: u64, offset: Offset, until: Timestamp) -> bool {
         let Some(leased) = self.take_leased(id, offset) else { return false };
         self.put_leased(id, LeasedRecord { until, ..leased });

@@ -1,6 +1,6 @@
-//! The parked records: some wait for a retry, the others for an earlier record of their key. Only the
-//! first record of each key is ever due, and none while a worker has one of its key, so that none overtakes
-//! another.
+//! Parked records, which wait for a retry or for an earlier record with their key. To preserve
+//! order, only the first record of each key is ever due, and none while a record with that key is
+//! leased.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -10,8 +10,7 @@ use logmill_model::{Offset, Order, Timestamp};
 
 use super::ParkedLimits;
 
-/// The key of a record whose key is not known: it blocks all others. In the order of the partition, all
-/// records have it.
+/// Stands for an unknown key, which blocks all others. With partition order, all records use it.
 pub(super) const UNKNOWN_KEY: u64 = 0;
 
 #[derive(Debug)]
@@ -35,7 +34,7 @@ impl ParkedQueue {
         Self { order, records, keys, due, leased_keys, leased: 0, bytes: 0 }
     }
 
-    /// Adds a record that is not in it.
+    /// Adds a record that is not in the queue yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
         self.update(key, |queue| {
@@ -55,7 +54,7 @@ impl ParkedQueue {
         })
     }
 
-    /// A worker has this record, which is not parked.
+    /// Tracks a leased record, which is not parked.
     pub(super) fn begin_lease(&mut self, offset: Offset, record: &ParkedRecord) {
         self.leased += 1;
         self.bytes += u64::from(record.bytes);
@@ -66,7 +65,7 @@ impl ParkedQueue {
         }
     }
 
-    /// No worker has this record any longer.
+    /// Stops tracking a leased record.
     pub(super) fn end_lease(&mut self, offset: Offset, record: &ParkedRecord) {
         self.leased -= 1;
         self.bytes -= u64::from(record.bytes);
@@ -106,7 +105,7 @@ impl ParkedQueue {
         }
     }
 
-    /// Whether a dead letter of so many bytes may be redriven. A single one may exceed the limit.
+    /// Whether a dead letter of this size may be redriven. A single one may exceed the limit.
     pub(super) fn has_room_for(&self, bytes: u32, limits: ParkedLimits) -> bool {
         let bytes = self.bytes.saturating_add(bytes.into());
         self.len() < limits.records && (bytes <= limits.bytes || self.is_empty())
@@ -165,7 +164,7 @@ impl ParkedQueue {
         self.keys.range((key, from)..=(key, Offset(u64::MAX))).map(|(_, offset)| *offset)
     }
 
-    /// The record of a key whose turn it is, and when that is due.
+    /// The next deliverable record of a key, and when it is due.
     fn first_of(&self, key: u64) -> Option<(Timestamp, Offset)> {
         if self.leased_keys.contains(&key) {
             return None;

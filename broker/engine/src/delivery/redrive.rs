@@ -1,4 +1,4 @@
-//! Redrives dead letters: their records are parked again, where they were in the source.
+//! Redrives dead letters by parking their records again at their source offsets.
 
 use logmill_model::Offset;
 use logmill_model::internal::{ParkedRecord, RecordPosition};
@@ -17,7 +17,7 @@ pub(crate) struct RedriveCandidate {
     pub(crate) bytes: u32,
 }
 
-/// What happened to a dead letter that was to be redriven.
+/// The outcome of redriving a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RedriveOutcome {
     Accepted,
@@ -29,8 +29,8 @@ pub(crate) enum RedriveOutcome {
 }
 
 impl Delivery {
-    /// Accepts dead letters in the order given, which is that of their records: none overtakes one that has
-    /// no room.
+    /// Accepts dead letters in the given order, which must be source order. Once one does not fit,
+    /// no later one is accepted.
     pub(crate) fn redrive(
         &mut self,
         candidates: &[RedriveCandidate],

@@ -1,4 +1,4 @@
-//! Moves the cursor past records that no longer exist, or to where an operator wants it.
+//! Moves the cursor past records that no longer exist, or to a position set by an operator.
 
 use logmill_model::internal::RecordPosition;
 use logmill_model::{LostOffsets, Offset, Timestamp};
@@ -57,7 +57,7 @@ impl Delivery {
     }
 
     /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which
-    /// the lane may still have in flight are refused.
+    /// the lane may still have in flight are rejected.
     pub(crate) fn move_cursor(
         durable: &LaneCursor,
         update: impl FnOnce(&mut Self),

@@ -1,4 +1,4 @@
-//! The delivery of records compared with a list that is searched, while commits are in flight or refused.
+//! Compares delivery with a linear-search model while commits are in flight or rejected.
 
 use std::collections::VecDeque;
 
@@ -139,7 +139,7 @@ struct ModelRecord {
     is_redriven: bool,
 }
 
-/// The same rules, without an index: every question is a search.
+/// The same rules without an index: every query is a linear search.
 #[derive(Debug, Clone)]
 struct Model {
     order: Order,
@@ -200,9 +200,9 @@ impl Model {
 
 #[derive(Debug, Clone)]
 enum Op {
-    /// A run: how the attempt at each of its records ends.
+    /// A run, with the result of the attempt at each record.
     Run(Vec<u8>),
-    /// A worker receives so many records, for so long.
+    /// A worker leases this many records for this duration.
     Receive(usize, u64),
     /// How a worker's attempt at one of the records ends that were ever leased.
     Answer(usize, u8),
@@ -214,7 +214,7 @@ enum Op {
     Commit,
     /// The first commit in flight is durable.
     Durable,
-    /// The first commit in flight is refused, or the broker restarts.
+    /// The first commit in flight is rejected, or the broker restarts.
     Load,
 }
 
@@ -297,7 +297,7 @@ impl World {
         }
     }
 
-    /// Gives the records whose turn it is to a worker: those that are due, then new ones.
+    /// Leases deliverable records to a worker: due ones first, then new ones.
     fn receive(&mut self, max: usize, ms: u64) {
         let (id, until) = (self.delivery.new_lease(Timestamp(self.now)).unwrap(), self.now + ms);
         let due = self.delivery.due_records(Timestamp(self.now), max);
@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// What a driver does with leases whose time is over.
+    /// Fails expired leases, as a driver does.
     fn expire(&mut self) {
         let ended = self.delivery.ended_leases(Timestamp(self.now), usize::MAX);
         let is_over = |it: &usize| matches!(self.model.records[*it].state, State::Leased(_, until) if until <= self.now);
@@ -407,13 +407,13 @@ impl World {
             record.state = if at >= to { State::New } else { State::Final };
             (record.attempts, record.retry_at, record.is_redriven) = (0, 0, false);
         }
-        // What the lane still commits is refused.
+        // The lane's remaining commits are rejected.
         let required = self.delivery.commit().precondition(LANE);
         assert_ne!(required, self.required());
         self.load();
     }
 
-    /// What a commit has to require now.
+    /// The precondition that the next commit must have.
     fn required(&self) -> Precondition {
         stands_at(LANE, Some(&self.durable.0.by_lane[&LANE].record))
     }

@@ -1,5 +1,5 @@
-//! Tells the other shards what this one has, and follows what they tell: the first shard gives names away, and the others copy
-//! its tokens.
+//! Publishes this shard's contents and follows those of the others: the first shard allocates
+//! names, and the others replicate its tokens.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::views::catalog::CatalogCopy;
 /// How long to wait after a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Adds the places that change because of what another shard has told.
+/// Adds the placement changes that result from the contents that `shard` has published.
 fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, known: &Contents) {
     let told = &known[&shard];
     let has = |shard: &ShardId, name: &PlacedName| known.get(shard).is_some_and(|it| it.has(name));
@@ -64,7 +64,7 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
     change.catalog.extend(gone.map(|(name, _)| CatalogRecord::Place(name.clone(), None)));
 }
 
-/// Tells the others what this shard has, and follows what they tell, until the engine stops.
+/// Publishes this shard's contents and follows those of the others until the engine stops.
 pub(crate) async fn run(services: Arc<Services>, mut stop: watch::Receiver<bool>) {
     let Directory { shard, epoch, cluster, claims, missing, .. } = &services.directory;
     let Some(cluster) = cluster else { return };
@@ -151,7 +151,7 @@ impl Services {
         self.change_catalog(plan).await
     }
 
-    /// Accepts the tokens that the first shard accepts.
+    /// Replicates the first shard's tokens.
     async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
         let Some(first) = known.get(&ShardId::FIRST) else { return Ok(()) };
         let own = self.views.tokens();
@@ -205,7 +205,7 @@ mod tests {
         }
     }
 
-    /// Follows what shards 1 and 2 have told, and returns the places: shard, claim and id.
+    /// Applies the contents of shards 1 and 2, and returns the placements with shard and claim.
     fn places(catalog: &mut CatalogCopy, one: ShardContents, two: ShardContents) -> Vec<String> {
         let known = BTreeMap::from([(ShardId(1), one), (ShardId(2), two)]);
         for number in [1, 2] {
@@ -234,7 +234,7 @@ mod tests {
             given[..1],
             "b was given up"
         );
-        // The first one could have created it before it has heard that it is free again.
+        // The old claim could be used to create the name before its shard learns that it was freed.
         let again = places(&mut catalog, shard(&[], &[("a", 10)]), nothing());
         assert_eq!(again, ["topic a: 1 for 10"], "another claim");
         assert!(places(&mut catalog, nothing(), nothing()).is_empty());

@@ -1,7 +1,7 @@
-//! Membership as Kafka's clients know it: members join, their leader assigns partitions, and heartbeats tell them when to
-//! join again. This is the protocol of KIP-62, with static members (KIP-345).
+//! Kafka's classic group protocol (KIP-62), with static membership (KIP-345): members join, the
+//! leader assigns partitions, and heartbeat responses trigger rejoins.
 //!
-//! Pure: a function of requests and the time. Whoever waits for an answer asks again after each change.
+//! Pure: a function of requests and the time. Pending requests poll again after each change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -29,16 +29,16 @@ pub(crate) struct Classic {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
-    /// Ids that new members have to join with, and until when.
+    /// IDs issued to new members that have yet to join with them, and their expiry.
     offered: BTreeMap<String, Instant>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
-    /// Nobody is in the group.
+    /// The group has no members.
     #[default]
     Empty,
-    /// Members are joining. It ends when all have joined, or then.
+    /// Members are joining, until all have joined or `until` is reached.
     Joining {
         until: Instant,
         is_first: bool,
@@ -71,7 +71,7 @@ impl Classic {
         self.members.is_empty()
     }
 
-    /// Begins to join, and returns the member's id. [`joined`](Self::joined) has the answer.
+    /// Starts a join and returns the member's ID. Poll [`joined`](Self::joined) for the result.
     pub(crate) fn join(
         &mut self,
         now: Instant,
@@ -122,7 +122,7 @@ impl Classic {
                 self.phase = Phase::Joining { until, is_first: true };
             }
             Phase::Joining { .. } => {}
-            // It has missed the answer, or it is a static member that was restarted.
+            // The member missed the response, or is a restarted static member.
             Phase::Syncing | Phase::Stable
                 if is_unchanged && (is_static && is_restart || self.leader != id) =>
             {
@@ -196,7 +196,7 @@ impl Classic {
         }
     }
 
-    /// The generation that a member has joined; None while it is still forming.
+    /// The generation that a member has joined; `None` while it is still forming.
     pub(crate) fn joined(&mut self, now: Instant, id: &str) -> Result<Option<Joined>, MemberError> {
         self.see(now, id)?;
         if self.member(id)?.is_joining {
@@ -215,7 +215,7 @@ impl Classic {
         }))
     }
 
-    /// Takes the assignments of the leader; others have none. [`synced`](Self::synced) has the answer.
+    /// Stores the leader's assignments. Poll [`synced`](Self::synced) for the result.
     pub(crate) fn sync(
         &mut self,
         now: Instant,
@@ -234,7 +234,7 @@ impl Classic {
         Ok(())
     }
 
-    /// What the leader has assigned to a member; None until it has.
+    /// The member's assignment; `None` until the leader has synced.
     pub(crate) fn synced(
         &mut self,
         now: Instant,
@@ -246,7 +246,7 @@ impl Classic {
         Ok(is_stable.then(|| self.members.get(id).map(|it| it.assignment.clone())).flatten())
     }
 
-    /// Notes that a member is alive.
+    /// Records a heartbeat.
     pub(crate) fn heartbeat(
         &mut self,
         now: Instant,
@@ -261,7 +261,7 @@ impl Classic {
         }
     }
 
-    /// Removes a member, by its id or by that of its instance.
+    /// Removes a member by member ID or instance ID.
     pub(crate) fn leave(
         &mut self,
         now: Instant,
@@ -283,7 +283,7 @@ impl Classic {
         Ok(())
     }
 
-    /// Checks that a member may commit offsets. Clients that don't join may do so while nobody has.
+    /// Checks that a member may commit offsets. Non-members may commit while the group is empty.
     pub(crate) fn check_commit(&self, id: &str, generation: i32) -> Result<(), MemberError> {
         if generation < 0 && id.is_empty() && self.members.is_empty() {
             return Ok(());
@@ -298,7 +298,7 @@ impl Classic {
         }
     }
 
-    /// When the group changes by itself at the latest.
+    /// The next deadline at which the group changes without a request.
     pub(crate) fn next_change(&self) -> Option<Instant> {
         let expiry = self.members.values().map(|it| it.seen + it.session).min();
         match self.phase {
@@ -317,7 +317,7 @@ impl Classic {
         Ok(())
     }
 
-    /// Applies what is due: members that were silent for too long, and the end of joining.
+    /// Expires sessions, and completes the join phase if it is due.
     pub(crate) fn advance(&mut self, now: Instant) {
         self.offered.retain(|_, until| *until > now);
         let is_silent = |it: &Member| now.saturating_duration_since(it.seen) > it.session;
@@ -346,7 +346,7 @@ impl Classic {
         }
     }
 
-    /// Lets all members join again.
+    /// Requires all members to rejoin.
     fn rebalance(&mut self, now: Instant) {
         let wait = self.members.values().map(|it| it.rebalance).max().unwrap_or_default();
         self.phase = Phase::Joining { until: now + wait, is_first: false };
@@ -371,7 +371,7 @@ impl Classic {
         self.phase = Phase::Syncing;
     }
 
-    /// The protocol that most members prefer, of those that all know.
+    /// The protocol that most members prefer, among those that all support.
     fn choose_protocol(&self) -> String {
         let names = |it: &Member| it.protocols.iter().map(|(name, _)| name.clone()).collect();
         let mut common: Option<BTreeSet<String>> = None;
@@ -417,7 +417,7 @@ impl Classic {
         })
     }
 
-    /// What the member said about the chosen protocol.
+    /// The member's metadata for the chosen protocol.
     fn metadata(&self, member: &Member) -> Bytes {
         let found = member.protocols.iter().find(|(name, _)| *name == self.protocol);
         found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()

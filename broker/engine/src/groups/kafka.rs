@@ -1,4 +1,4 @@
-//! Requests of members that speak Kafka's protocol. Some wait for what others do.
+//! Group requests of Kafka clients. Joins and syncs wait for other members.
 
 use std::time::Instant;
 
@@ -12,10 +12,10 @@ use super::memory::Reservation;
 use super::{Group, SESSION};
 use crate::{Engine, Error, Principal};
 
-/// The memory of a protocol or a topic of a member, without its text.
+/// Memory overhead of each protocol or topic of a member, in bytes.
 const ENTRY_BYTES: usize = 64;
 
-/// An assignment with its share of the memory for members.
+/// An assignment with its memory reservation.
 struct Assignment {
     bytes: Vec<u8>,
     _memory: Reservation,
@@ -28,7 +28,7 @@ impl AsRef<[u8]> for Assignment {
 }
 
 impl Group {
-    /// Asks until there is an answer. Meanwhile the member counts as alive.
+    /// Calls `poll` until it returns a result. Each call counts as a heartbeat.
     async fn wait<T>(
         &self,
         ask: impl Fn(&mut Classic, Instant) -> Result<Option<T>, MemberError>,
@@ -49,12 +49,12 @@ impl Group {
                     None => classic.next_change().unwrap_or(now + SESSION),
                 }
             };
-            // An early end: it is time to look again.
+            // On a change or timeout, poll again.
             let _ = timeout_at(next.into(), changes.changed()).await;
         }
     }
 
-    /// Changes the members, and tells those that wait.
+    /// Changes the members and notifies waiters.
     fn change<T>(
         &self,
         change: impl FnOnce(&mut Classic, Instant) -> Result<T, MemberError>,
@@ -88,7 +88,7 @@ impl Engine {
         group.wait(|classic, now| classic.joined(now, &id)).await
     }
 
-    /// Gets the assignment of a member; the leader brings those of all members.
+    /// Returns a member's assignment. The leader supplies the assignments of all members.
     ///
     /// # Errors
     /// [`Error::Member`].
@@ -110,10 +110,10 @@ impl Engine {
         group.wait(|classic, now| classic.synced(now, member, generation)).await
     }
 
-    /// Notes that a member of Kafka's protocol is alive.
+    /// Records a heartbeat from a Kafka member.
     ///
     /// # Errors
-    /// [`Error::Member`]: among others, that it has to join again.
+    /// [`Error::Member`], for example if the member must rejoin.
     pub fn group_heartbeat(
         &self,
         group: &GroupName,
@@ -124,7 +124,7 @@ impl Engine {
         group.change(|classic, now| classic.heartbeat(now, member, generation))
     }
 
-    /// Removes a member of Kafka's protocol, by its id or by that of its instance.
+    /// Removes a Kafka member by member ID or instance ID.
     ///
     /// # Errors
     /// [`Error::Member`].

@@ -1,4 +1,4 @@
-//! What members of groups ask and are told.
+//! Request, response and error types for group members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use logmill_model::{Right, TopicName};
 
 use crate::Principal;
 
-/// Why a member's request is refused. Clients know what to do.
+/// A membership error, which clients handle according to the group protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
-    /// The member is not in the group: it has to join again, as a new one.
+    /// The member is not in the group and must rejoin as a new member.
     #[error("unknown member")]
     Unknown,
     /// It has to join again with this id.
@@ -20,7 +20,7 @@ pub enum MemberError {
     /// The group has had a newer generation.
     #[error("its generation has ended")]
     OldGeneration,
-    /// The group is rebalancing: the member has to join again.
+    /// The group is rebalancing: the member must rejoin.
     #[error("the group is rebalancing")]
     Rebalancing,
     /// The other members use another protocol, or the group belongs to clients of the other kind.
@@ -44,19 +44,19 @@ pub enum MemberError {
 pub struct Join {
     /// The client that joins.
     pub principal: Principal,
-    /// Its id; empty for a new member.
+    /// The member ID; empty for a new member.
     pub member: String,
     /// The id of a static member, which keeps its partitions over a restart.
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
-    /// The kind of protocols, such as `consumer`.
+    /// The protocol type, such as `consumer`.
     pub protocol_type: String,
-    /// The protocols that it knows, the preferred one first, each with its metadata.
+    /// The supported protocols with their metadata, in order of preference.
     pub protocols: Vec<(String, Bytes)>,
-    /// It has left if it is silent for longer.
+    /// The session timeout.
     pub session: Duration,
-    /// How long the others wait for it when they join again.
+    /// The rebalance timeout: how long the group waits for this member to rejoin.
     pub rebalance: Duration,
     /// Whether a new member gets its id first, and then joins.
     pub asks_for_id: bool,
@@ -76,16 +76,16 @@ impl Join {
     }
 }
 
-/// A generation, for one of its members.
+/// The result of a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
     /// The member's id.
     pub member: String,
     /// The number of the generation.
     pub generation: i32,
-    /// The kind of protocols.
+    /// The protocol type.
     pub protocol_type: String,
-    /// The protocol that all members know.
+    /// The chosen protocol, which all members support.
     pub protocol: String,
     /// The member that assigns partitions.
     pub leader: String,
@@ -104,7 +104,7 @@ pub struct ClassicMember {
     pub client: String,
     /// Its metadata for the group's protocol.
     pub metadata: Bytes,
-    /// What the leader has assigned to it.
+    /// The assignment from the leader.
     pub assignment: Bytes,
 }
 

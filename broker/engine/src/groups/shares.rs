@@ -1,7 +1,8 @@
-//! Members of Logmill's own clients: the broker assigns partitions to them.
+//! Groups of Logmill clients, for which the broker assigns partitions.
 //!
-//! A partition has one owner at a time. When it moves, its owner is told to stop first, and those that keep
-//! theirs are not interrupted. Only the owner may commit. Pure: a function of requests and the time.
+//! A partition has one owner at a time, and only the owner may commit. Rebalancing is cooperative:
+//! a partition is revoked before it moves, and other partitions are not interrupted. Pure: a
+//! function of requests and the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,27 +12,27 @@ use logmill_model::{GroupState, PartitionId, TopicId};
 use super::member::MemberError;
 use crate::limits::GROUP_MEMBERS_MAX;
 
-/// How long a member may be silent.
+/// The session timeout.
 pub(crate) const SESSION: Duration = Duration::from_secs(6);
-/// The same in a cluster, where another broker may have to take over meanwhile.
+/// The session timeout in a cluster, which must outlast a broker failover.
 pub(crate) const CLUSTER_SESSION: Duration = Duration::from_secs(12);
 /// Members ask at least this often.
 const SILENCE: Duration = Duration::from_millis(2500);
 /// How long the first member of a group waits for others, so that partitions don't move as soon as they come.
 const FORMING_WAIT: Duration = Duration::from_millis(200);
-/// How long members have after a restart of the broker to say what they read.
+/// How long members have to reclaim their partitions after a broker restart.
 const CLAIMS_WAIT: Duration = Duration::from_secs(1);
-/// Number of passes that even out the shares.
+/// Maximum number of balancing passes.
 const PASSES_MAX: usize = 16;
 
-/// The members of a group, and who has which partition.
+/// The members of a group and their partitions.
 #[derive(Debug)]
 pub(crate) struct Shares {
     /// How long a member may be silent.
     session: Duration,
     members: BTreeMap<String, Member>,
     owners: BTreeMap<PartitionId, String>,
-    /// Members that have left, and when: a request of theirs may still be on its way.
+    /// Members that have left, and when: their requests may still be in flight.
     left: BTreeMap<String, Instant>,
     /// Until then, members only keep what they had before a restart of the broker.
     claims_until: Option<Instant>,
@@ -47,7 +48,7 @@ fn can_read(topics: &Topics, partition: PartitionId) -> bool {
 #[derive(Debug)]
 struct Member {
     client: String,
-    /// What it subscribes to.
+    /// The topics that it subscribes to.
     readable: Topics,
     /// The partitions that it should have.
     target: BTreeSet<PartitionId>,
@@ -71,7 +72,7 @@ impl Shares {
         self.members.is_empty()
     }
 
-    /// Notes what a member can read and what it has, and returns whether anything has changed for others.
+    /// Records a member's subscription and owned partitions. Returns whether others are affected.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
@@ -114,7 +115,7 @@ impl Shares {
         Ok(has_changed && self.claims_until.is_none())
     }
 
-    /// When partitions are assigned though nobody asks.
+    /// When partitions are next assigned without a request.
     pub(crate) fn next_change(&self) -> Option<Instant> {
         self.claims_until
     }
@@ -134,7 +135,7 @@ impl Shares {
         Ok(())
     }
 
-    /// Removes members that were silent for too long; returns whether there were any.
+    /// Removes members whose sessions have expired. Returns whether there were any.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let before = self.members.len();
         self.members.retain(|_, it| now.saturating_duration_since(it.seen) <= self.session);
@@ -147,7 +148,7 @@ impl Shares {
         has_changed
     }
 
-    /// Checks that a member may commit offsets of these partitions. Clients that don't join may do so while nobody has.
+    /// Checks that a member may commit for `partitions`. Non-members may while the group is empty.
     pub(crate) fn check_commit(
         &self,
         id: Option<&str>,
@@ -163,7 +164,7 @@ impl Shares {
         if partitions.into_iter().all(is_owner) { Ok(()) } else { Err(MemberError::OldGeneration) }
     }
 
-    /// Gives each member its even share. Partitions move only if they have to.
+    /// Computes a balanced, sticky assignment.
     fn assign(&mut self) {
         let Self { members, owners, .. } = self;
         owners.retain(|_, owner| members.contains_key(owner));
@@ -190,7 +191,7 @@ impl Shares {
         }
     }
 
-    /// Whether members have to stop reading partitions, or are silent and may lose theirs.
+    /// Whether partitions are being revoked, or members have missed a poll and may lose theirs.
     pub(crate) fn is_settling(&self, now: Instant) -> bool {
         let is_silent = |it: &Member| now.saturating_duration_since(it.seen) > SILENCE;
         self.state() != GroupState::Stable || self.members.values().any(is_silent)
@@ -242,7 +243,7 @@ impl Even {
             .into_iter()
             .flat_map(|(topic, count)| (0..count).map(move |it| PartitionId::new(topic, it)))
             .collect();
-        // As long as it helps, they move only from the readers that have the most.
+        // Move only from the most loaded readers while that makes progress.
         let mut only_from_most = true;
         for _ in 0..PASSES_MAX {
             let mut has_moved = false;
@@ -340,7 +341,7 @@ mod tests {
     }
 
     proptest! {
-        /// Members come, go and fall silent; at each moment a partition has one owner, and shares become even.
+        /// Members join, leave and expire; ownership stays exclusive and ends up balanced.
         #[test]
         fn each_partition_has_one_owner(steps in prop::collection::vec((0..5_usize, 0..4_u8), 1..60)) {
             const IDS: [&str; 5] = ["a", "b", "c", "d", "e"];

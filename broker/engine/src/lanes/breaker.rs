@@ -1,5 +1,5 @@
-//! Pauses a deployment whose module traps, hangs or runs out of memory on many records in a row. Otherwise
-//! all records of its topics would become dead letters.
+//! Pauses a deployment whose module traps, times out or runs out of memory on many consecutive
+//! records. Otherwise every record of its topics would be dead-lettered.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -9,17 +9,17 @@ use tokio::sync::mpsc;
 
 use crate::limits::BROKEN_RECORDS_MAX;
 
-/// How many records in a row became dead letters because the module broke.
+/// Number of consecutive records dead-lettered for a trap, deadline or memory failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FailureStreak {
     length: u32,
-    /// Whether it began after another record: then it does not continue an earlier streak.
+    /// Whether the streak was reset, and so does not extend an earlier one.
     is_new: bool,
 }
 
 impl FailureStreak {
-    /// Adds the next attempt. A verdict of the module ends the streak. A retry and an error it returned
-    /// neither end nor extend it.
+    /// Records an attempt. A verdict resets the streak; a retry or an error returned by the module
+    /// leaves it unchanged.
     pub(crate) fn count(&mut self, decision: Decision) {
         match decision {
             Decision::Done
@@ -34,14 +34,13 @@ impl FailureStreak {
         }
     }
 
-    /// Its length when it follows a streak of this length.
+    /// Returns the total length when appended to a streak of length `before`.
     pub(crate) fn after(self, before: u32) -> u32 {
         if self.is_new { self.length } else { before.saturating_add(self.length) }
     }
 }
 
-/// The failure streak of a deployment, over all its lanes. It starts again with the lanes: a restart or a
-/// `resume` gives the module another chance.
+/// Tracks a deployment's failure streak across its lanes. A restart or `resume` resets it.
 pub(crate) struct CircuitBreaker {
     deployment: String,
     version: u32,
@@ -50,7 +49,7 @@ pub(crate) struct CircuitBreaker {
     pauses: mpsc::Sender<PauseRequest>,
 }
 
-/// A version of a deployment to pause.
+/// A request to pause a deployment version.
 #[derive(Debug)]
 pub(crate) struct PauseRequest {
     pub(crate) deployment: String,
@@ -73,20 +72,20 @@ impl CircuitBreaker {
         self.streak.load(Ordering::Relaxed)
     }
 
-    /// Adds a run that is durable.
+    /// Records the streak of a committed run.
     pub(crate) fn add(&self, run: FailureStreak) {
-        // Never an error: the closure always returns a value.
+        // Cannot fail: the closure always returns `Some`.
         let _ = self
             .streak
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(run.after(before)));
     }
 
-    /// Whether the deployment has to be paused.
+    /// Whether the deployment must be paused.
     pub(crate) fn is_open(&self) -> bool {
         self.length() >= BROKEN_RECORDS_MAX
     }
 
-    /// Has the deployment paused. Only the first lane that calls this sends the request.
+    /// Requests that the deployment be paused. Only the first call sends the request.
     pub(crate) async fn request_pause(&self, dlq: &str) {
         if self.is_pause_requested.swap(true, Ordering::Relaxed) {
             return;
@@ -98,7 +97,7 @@ impl CircuitBreaker {
              `logmill module resume {deployment}`",
             self.length()
         );
-        // An error: the engine stops.
+        // Fails only during shutdown.
         let _ = self.pauses.send(PauseRequest { deployment, version, reason }).await;
     }
 }

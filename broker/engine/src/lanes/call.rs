@@ -1,4 +1,4 @@
-//! One record, one call, one outcome; and what all calls of a consumer share.
+//! Calls a consumer module for one record and classifies the outcome.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use crate::seed::{SeedKey, mix, seed};
 use crate::spans::Tracer;
 use crate::views::catalog::Catalog;
 
-/// A version of a consumer on one partition: what each call of its module requires.
+/// Context shared by all calls of a consumer version on one partition.
 pub(crate) struct Consumer {
     pub(crate) deployment: DeploymentName,
     pub(crate) version: u32,
     pub(crate) digest: ModuleDigest,
-    /// When the version was deployed: the time that `init` is given.
+    /// When the version was deployed. Passed to `init` as the current time.
     pub(crate) created_ts: Timestamp,
     pub(crate) topic: TopicName,
     pub(crate) partition: u32,
@@ -45,25 +45,25 @@ pub(crate) struct Consumer {
     pub(crate) log: Arc<ModuleLog>,
     /// Runs before each call of the module, and may replace it.
     pub(crate) before_call: Option<BeforeCall>,
-    /// Gets the spans of its calls.
+    /// Receives a span for each call.
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
-    /// Where a record has its idempotency key.
+    /// The source of a record's idempotency key.
     pub(crate) idempotency: Idempotency,
     /// How long a claimed key is kept.
     pub(crate) window_ms: u64,
     pub(crate) max_state_bytes: u64,
     pub(crate) seed_key: SeedKey,
-    /// Whether a replay repeats a call of a broker whose seeds had no key.
+    /// Set when replaying calls of a broker that used unkeyed seeds.
     pub(crate) uses_legacy_seeds: bool,
 }
 
-/// What handling records requires. The same for all runs of a lane.
+/// Context shared by all runs of a lane.
 pub(crate) struct LaneContext {
     pub(crate) consumer: Consumer,
     /// How many records a run handles before it commits.
     pub(crate) run_records: usize,
     pub(crate) clock: Clock,
-    /// Where runs note which records they handle.
+    /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
     pub(crate) breaker: Arc<CircuitBreaker>,
     /// Limits the workers that the deployment may use at once.
@@ -82,9 +82,9 @@ impl Deref for LaneContext {
 /// A record to handle.
 pub(crate) struct Call<'a> {
     pub(crate) offset: Offset,
-    /// Of its batch.
+    /// The envelope of the record's batch.
     pub(crate) envelope: &'a Envelope,
-    /// What the module gets.
+    /// The message passed to the module.
     pub(crate) message: Message,
     /// The dead letter that the record was read from, if it was redriven.
     pub(crate) dead_letter: Option<Record>,
@@ -103,7 +103,7 @@ impl Call<'_> {
         Self { dead_letter: Some(dead_letter), ..self }
     }
 
-    /// The next attempt at the same record.
+    /// Prepares the next attempt at the same record.
     pub(crate) fn retry(&mut self, now: Timestamp, failed: FailedAttempts) {
         self.now = now;
         self.message.attempt = failed.attempts.saturating_add(1);
@@ -111,26 +111,26 @@ impl Call<'_> {
         self.failed = Some(failed);
     }
 
-    /// How many modules the record has come through. Its dead letter has come through one more.
+    /// Number of modules the record has passed through, excluding the hop of dead-lettering.
     fn hops(&self) -> u8 {
         let hops = self.envelope.hops;
         if self.dead_letter.is_some() { hops.saturating_sub(1) } else { hops }
     }
 }
 
-/// How a call ended, or why there was none.
+/// The outcome of a call, or the reason it was skipped.
 pub(crate) enum CallOutcome {
-    /// With these outputs.
+    /// Succeeded with these outputs.
     Done(Vec<RecordWrite>),
-    /// The module may say why.
+    /// Dropped by the module, with an optional reason.
     Dropped(String),
-    /// No call: an earlier record has its idempotency key.
+    /// Skipped: an earlier record has the same idempotency key.
     Duplicate,
-    /// No call: it has come through too many modules, and is dropped.
+    /// Skipped and dropped: the record exceeded the hop limit.
     TooManyHops,
-    /// No call: its time to live has passed, and it is dropped.
+    /// Skipped and dropped: the record's TTL has expired.
     Expired,
-    /// The module may ask for the delay before the next attempt, in milliseconds.
+    /// Failed, with the retry delay that the module requested, in milliseconds.
     Failed(Failure, Option<u64>),
 }
 
@@ -142,7 +142,7 @@ impl CallOutcome {
             Self::Dropped(_) | Self::TooManyHops => AttemptResult::Dropped,
             Self::Duplicate => AttemptResult::Duplicate,
             Self::Expired => AttemptResult::Expired,
-            // The delay begins when the attempt has failed, not when it began.
+            // The retry delay counts from the failure, not from the start of the attempt.
             Self::Failed(Failure { reason, .. }, after_ms) => {
                 AttemptResult::Failed { reason: *reason, at: now(), after_ms: *after_ms }
             }
@@ -151,7 +151,7 @@ impl CallOutcome {
 }
 
 impl Consumer {
-    /// A version of a deployment on a partition.
+    /// Creates the context for a deployment version on a partition.
     pub(crate) fn new(
         name: &DeploymentName,
         (number, version): (u32, &VersionRecord),
@@ -181,7 +181,7 @@ impl Consumer {
         }
     }
 
-    /// The first attempt at a record.
+    /// Builds the call for the first attempt at a record.
     pub(crate) fn first_attempt<'a>(
         &self,
         (offset, envelope, record): (Offset, &'a Envelope, Record),
@@ -199,8 +199,8 @@ impl Consumer {
         Call { offset, envelope, message, dead_letter: None, now, failed: None }
     }
 
-    /// Calls the module for a record, unless its attempt has failed already, an earlier record has its
-    /// key, or it goes in circles. An error costs the record no attempt.
+    /// Calls the module, unless the attempt has already failed, or the record is a duplicate or
+    /// exceeds the hop limit. An error does not count as an attempt.
     pub(crate) fn call(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
@@ -251,7 +251,7 @@ impl Consumer {
         }
     }
 
-    /// Calls the module, with a new instance if there is none.
+    /// Calls the module, instantiating it if needed.
     fn call_module(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
@@ -264,7 +264,7 @@ impl Consumer {
         let instance = match handler {
             Some(instance) => instance,
             None => {
-                // The same for each instance of the version, whichever record needs it.
+                // Identical for every instance of the version, regardless of the record.
                 let (now, seed) = (self.created_ts, self.init_seed());
                 let context = CallContext { now, seed, log: &mut log, state: None };
                 handler.insert(self.handlers.instantiate(context).map_err(Blocker::Init)?)
@@ -308,7 +308,7 @@ impl Consumer {
         }
     }
 
-    /// The outcome of a call. Outputs and delays that break a rule make it a failure.
+    /// Classifies a call's result. Invalid outputs or delays turn it into a failure.
     fn outcome(&self, result: Result<Verdict, Failure>, call: &Call<'_>) -> CallOutcome {
         let failed = |reason, detail, after_ms| {
             CallOutcome::Failed(Failure { reason, detail, instance_lost: false }, after_ms)
@@ -338,7 +338,7 @@ impl Consumer {
         }
     }
 
-    /// The dead letter of a record. That of a redriven one keeps the history of the first.
+    /// Builds a record's dead letter. A redriven record keeps its earlier history.
     pub(crate) fn dead_letter(
         &self,
         call: &Call<'_>,
@@ -364,13 +364,13 @@ impl Consumer {
 }
 
 impl LaneContext {
-    /// The topics that the module may write to, and that don't exist.
+    /// Returns the module's output and dead-letter topics that do not exist.
     pub(crate) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
         let topics = self.grants.topics().chain([&self.dlq]);
         topics.filter(|it| catalog.topic(it).is_none()).cloned().collect()
     }
 
-    /// Reports that a redriven record has no outcome, because its dead letter was removed.
+    /// Logs that a redriven record was lost because its dead letter was deleted.
     pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition) {
         let (dead_letter, now) = (position.offset, self.clock.now());
         let text = format!(

@@ -1,4 +1,4 @@
-//! Waits until a record can be handled that has stopped at a claim, and expires old claims.
+//! Waits for a record that is blocked on a claim, and expires old claims.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use crate::limits::{CLAIMS_MAX, EXPIRE_EVERY, LANE_RETRY_WAIT};
 use crate::seed::mix;
 use crate::services::Services;
 
-/// The most that a lane waits in addition, as a power of two milliseconds.
+/// Caps the random backoff at 2^n milliseconds.
 const BACKOFF_BITS_MAX: u32 = 6;
 
 impl Lane {
-    /// Waits for what a claim needs. The lane has no results without an outcome.
+    /// Waits until a blocked claim can be retried. The lane must have no pending commits.
     pub(super) async fn wait_for_claim(&mut self, wait: ClaimWait) {
         let why = match wait {
             ClaimWait::Key(key) => return self.wait_for_key(key).await,
@@ -35,8 +35,8 @@ impl Lane {
 
     /// Waits until no other lane holds a key. This lane holds none meanwhile, so there is no deadlock.
     ///
-    /// Two lanes that claim two keys in opposite orders would block each other again if both continued at
-    /// once: so each waits a little longer every time, for a random time of its own.
+    /// Two lanes that claim two keys in opposite orders would livelock if both resumed at once, so
+    /// each adds an exponential backoff with jitter.
     async fn wait_for_key(&mut self, key: Fingerprint) {
         self.report(0, None);
         let next = self.delivery.cursor().next;
@@ -55,7 +55,7 @@ impl Lane {
     }
 }
 
-/// Expires claims after a while. A busy deployment does so when it claims keys; an idle one would keep them.
+/// Expires an idle deployment's claims after a delay. Busy ones expire them while claiming.
 pub(super) async fn expire_later(claims: &Claims, services: &Services) {
     tokio::time::sleep(EXPIRE_EVERY).await;
     while claims.expire(services.entry_time()) {

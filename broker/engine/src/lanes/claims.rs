@@ -1,9 +1,9 @@
 //! The idempotency keys that a deployment has claimed, over all its lanes: durable claims within
 //! its window, and keys held by records in flight.
 //!
-//! **No lane waits while it holds keys.** A lane that asks for a key held by another lane's record
-//! gets [`ClaimLookup::Held`], releases its own keys, and tries again when that record is settled.
-//! So lanes can't deadlock.
+//! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
+//! [`ClaimLookup::Held`], releases its own keys, and retries once the holder is settled, so lanes
+//! cannot deadlock.
 
 mod read;
 mod ring;
@@ -72,7 +72,7 @@ pub(crate) struct Holder {
     /// The source partition of its lane.
     pub(crate) source: PartitionId,
     pub(crate) offset: Offset,
-    /// Whether a live replay handles it, and not the lane.
+    /// Whether a live replay handles the record instead of the lane.
     pub(crate) is_replayed: bool,
 }
 
@@ -82,12 +82,12 @@ impl Holder {
     }
 }
 
-/// The holder of a key.
+/// The result of claiming a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimLookup {
-    /// The key was free, and is now held for the record that asked.
+    /// The key was free, and is now held by the requesting record.
     First,
-    /// The record that asked already holds it.
+    /// The requesting record already holds it.
     Own,
     /// An earlier record of the lane holds it, in the same run or in a commit in flight.
     Earlier(Offset),
@@ -118,8 +118,7 @@ impl Claims {
         self.window_ms
     }
 
-    /// Recovers the durable claims within the window, once. The deployment's lanes start
-    /// afterwards.
+    /// Loads the durable claims within the window, once, before the deployment's lanes start.
     ///
     /// # Errors
     /// [`Error::Quarantined`] if some claims may be lost; [`Error::Log`].
@@ -185,12 +184,11 @@ impl Claims {
                 .is_none_or(|holder| holder.source == source && !holder.is_replayed)
         };
         let mut settled = self.settled.subscribe();
-        // This can't fail, because `self` owns the sender.
+        // Cannot fail: `self` owns the sender.
         let _ = settled.wait_for(is_free).await;
     }
 
-    /// Removes a limited number of claims that have left the window; returns whether there may be
-    /// more.
+    /// Removes a bounded number of expired claims, and returns whether there may be more.
     pub(crate) fn expire(&self, now: Timestamp) -> bool {
         self.known.lock().durable.expire(now, EXPIRE_MAX)
     }
@@ -203,7 +201,7 @@ impl Claims {
     }
 }
 
-/// Number of keys that are looked up per lock, so that others can ask in between.
+/// Keys looked up per lock acquisition, so that other lanes are not starved.
 const LOOK_AHEAD_MAX: usize = 32;
 /// Overhead of a held key, in bytes.
 pub(crate) const HELD_OVERHEAD_BYTES: usize = 64;
@@ -295,7 +293,7 @@ impl HeldKeys {
     pub(crate) fn mark_durable(mut self, base: Offset, time: Timestamp) {
         let keys = std::mem::take(&mut self.keys);
         for (offset, held) in (base.0..).map(Offset).zip(&keys) {
-            // Locked for each key, so that the lane's next run can ask in between.
+            // Lock per key, so that the lane's next run can claim in between.
             let mut known = self.claims.known.lock();
             known.durable.insert(offset, time, held.fingerprint);
             known.release(held.fingerprint);

@@ -1,14 +1,14 @@
-//! The commits of a lane: each is built, proposed, and then its outcome is handled.
+//! Builds and proposes a lane's commits, and processes their outcomes.
 //!
-//! A commit waits for the disk, and a run for the module. So that a lane does not wait for each in turn,
-//! the next runs start while commits are in flight, up to `COMMITS_AHEAD_MAX` of them. The result of a
-//! run is *unsent* until the next run has started, because building its commit takes time as well.
+//! To overlap disk and module time, later runs start while up to `COMMITS_AHEAD_MAX` commits are in
+//! flight. A run's result stays *unsent* until the next run has started, because building its
+//! commit also takes time.
 //!
-//! Each commit requires the cursor that the one before leaves: if one is refused, so are all after it, and
-//! nothing of them has happened. This rests on three things: the sequencer validates a lane's commits in
-//! the order in which they were proposed; a lane that waits to propose one is not interrupted; and anything
-//! else that moves a cursor starts a new generation. While a result has no outcome, a lane does nothing but
-//! handle records: it does not stop, halt or wait for anything else.
+//! Each commit is conditional on the cursor that the previous one leaves, so if one is rejected,
+//! none of the later ones take effect. This relies on three invariants: the sequencer validates a
+//! lane's commits in proposal order; a lane waiting to propose is not interrupted; and anything
+//! else that moves a cursor starts a new generation. While a commit is pending, a lane only handles
+//! records: it does not stop, halt or wait for anything else.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::lanes::claims::HeldKeys;
 use crate::lanes::pipeline::{CommitPipeline, Completion};
 use crate::views::batches::batches;
 
-/// The results of runs that have no outcome yet. The lane's `Delivery` is ahead of them.
+/// Run results that are not durable yet. The lane's `Delivery` already includes them.
 pub(super) struct Commits {
     pub(super) unsent: Option<(RunResult, DeliveryChanges)>,
     pub(super) pipeline: CommitPipeline<InFlightCommit>,
@@ -66,9 +66,9 @@ impl Lane {
         finished.unwrap_or_else(|next| next)
     }
 
-    /// Whether the next run may start before this result is durable. It sees what this run has settled, parked,
-    /// claimed and stored. When anything is out of the ordinary, such as a failing module, the lane does one
-    /// thing after another.
+    /// Whether the next run may start before this result is durable. That run sees what this one
+    /// settled, parked, claimed and stored. In any unusual state, such as a failing module, the
+    /// lane does not pipeline.
     fn may_run_ahead(&self, result: &RunResult) -> bool {
         result.records > 0
             && result.blocker.is_none()
@@ -77,7 +77,7 @@ impl Lane {
             && self.poison.is_empty()
     }
 
-    /// Builds and proposes the commit of the unsent result. An error: it was refused, or one before it.
+    /// Builds and proposes the unsent commit. Fails if it or an earlier one was rejected.
     pub(super) async fn send_commit(&mut self) -> Result<(), Next> {
         let Some((mut result, changes)) = self.commits.unsent.take() else { return Ok(()) };
         while !self.commits.pipeline.has_room() {
@@ -120,8 +120,8 @@ impl Lane {
         all
     }
 
-    /// Sends the unsent result and waits for the next outcome. An error: a commit was refused, and the lane
-    /// continues from the last durable one.
+    /// Sends the unsent result and waits for the next outcome. If a commit was rejected, reloads
+    /// the last durable state and fails.
     pub(super) async fn finish_commit(&mut self) -> Result<Next, Next> {
         self.send_commit().await?;
         self.next_outcome().await
@@ -185,7 +185,7 @@ impl Lane {
             Refusal::DiskFull => Next::WaitForSpace(commit.class),
             Refusal::TooLarge { .. } | Refusal::TooManyAppends { .. } => {
                 if commit.result.records > 1 {
-                    // Half as many each time, until the record with too many outputs is alone.
+                    // Halve the run until the record with too many outputs is isolated.
                     self.records_max = commit.result.records / 2;
                 } else {
                     let (reason, detail) = (FailureReason::OutputLimit, refusal.to_string());

@@ -1,4 +1,4 @@
-//! Who may change a deployment: one request at a time, which never waits for those of other deployments.
+//! Per-deployment locks that serialize changes without blocking other deployments.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,7 +13,7 @@ type DeploymentLock = tokio::sync::Mutex<()>;
 pub(crate) struct Control {
     /// Held by a change that counts against a quota.
     pub(crate) quota: tokio::sync::Mutex<()>,
-    /// Locked shared during each change.
+    /// Read-locked during each change.
     changes: RwLock<()>,
     /// The locks that are held or waited for.
     locks: Mutex<HashMap<DeploymentName, Weak<DeploymentLock>>>,
@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a future is ready at once.
+    /// Whether a future is ready on its first poll.
     async fn is_ready<T>(future: impl Future<Output = T>) -> bool {
         let mut future = pin!(future);
         std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_ready())).await

@@ -24,9 +24,9 @@ use crate::queues::Queue;
 pub(crate) enum ModuleStatus {
     Compiling,
     Ready(Arc<ActiveVersion>),
-    /// It has none.
+    /// The deployment has no module.
     NotNeeded,
-    /// A binding, which needs none.
+    /// A binding, which runs without a module.
     Binding(Arc<Binding>),
     Failed(String),
 }
@@ -40,11 +40,11 @@ pub(crate) struct Deployment {
     lanes: Mutex<Lanes>,
     /// The state of its lanes; None before its first use, and after a lane has panicked.
     deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
-    /// Limits the workers that the deployment occupies, so that a slow one leaves some to others.
+    /// Limits the deployment's workers, so that a slow deployment cannot starve others.
     pub(super) slots: Arc<Semaphore>,
 }
 
-/// The lanes of a deployment that runs.
+/// The lanes of a running deployment.
 #[derive(Default)]
 pub(crate) struct Lanes {
     pub(crate) stop: Option<watch::Sender<bool>>,
@@ -54,7 +54,7 @@ pub(crate) struct Lanes {
     pub(crate) statuses: BTreeMap<LaneId, Arc<Mutex<LaneStatus>>>,
     /// Sends redrive requests to the running lanes.
     pub(crate) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
-    /// For workers, if it is a queue.
+    /// Set if the deployment is a queue.
     pub(crate) queue: Option<Arc<Queue>>,
 }
 
@@ -98,23 +98,23 @@ impl Deployment {
         }
     }
 
-    /// Sends redrive requests to a lane; None if it doesn't run. While the caller holds the deployment's
-    /// lock, this can't change.
+    /// Returns a lane's redrive sender, or `None` if the lane is not running. Stable while the
+    /// caller holds the deployment's lock.
     pub(crate) fn redrives(&self, lane: LaneId) -> Option<mpsc::Sender<Redrive>> {
         self.lanes.lock().redrives.get(&lane).cloned()
     }
 
-    /// The queue, if it is one and runs.
+    /// Returns the queue, if the deployment is a running queue.
     pub(crate) fn queue(&self) -> Option<Arc<Queue>> {
         self.lanes.lock().queue.clone()
     }
 
-    /// Whether it is a queue whose records nobody has wanted for a while.
+    /// Whether this is a queue that no worker has polled recently.
     pub(crate) fn is_abandoned(&self, now: Timestamp) -> bool {
         self.queue().is_some_and(|it| it.is_abandoned(now))
     }
 
-    /// Makes the lanes recover their claims before they start again, since the durable ones have changed.
+    /// Makes the lanes reload their claims on restart, after the durable claims have changed.
     pub(crate) fn forget_claims(&self) {
         let deployment_store = self.deployment_store.lock();
         if let Some(deployment_store) = &*deployment_store {
@@ -122,8 +122,8 @@ impl Deployment {
         }
     }
 
-    /// Stops the lanes. Each first commits the records that it has handled. A running call is canceled: it
-    /// costs no attempt, and its record is handled again.
+    /// Stops the lanes after each commits the records it has handled. A running call is canceled;
+    /// it does not count as an attempt, and its record is reprocessed.
     pub(crate) async fn stop_lanes(&self) {
         let mut ended_well = true;
         for mut task in self.begin_stop() {
@@ -142,10 +142,10 @@ impl Deployment {
             stop.send_replace(true);
         }
         if let Some(queue) = &stopped.queue {
-            // Workers that wait find out that it has stopped.
+            // Wake waiting workers so that they notice the stop.
             queue.available.send_replace(());
         }
-        // Only now: a lane that is not stopped would call again.
+        // Cancel last: a lane that has not been stopped would repeat the call.
         stopped.cancel.cancel();
         stopped.tasks
     }

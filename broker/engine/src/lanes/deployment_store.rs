@@ -19,9 +19,9 @@ use crate::views::recovery::recover;
 pub(crate) struct DeploymentStore {
     deployment: DeploymentId,
     is_read: OnceCell<()>,
-    /// Locked for a look-up, an insert or a copy only.
+    /// Locked only for a lookup, insert or copy.
     lanes: Mutex<BTreeMap<PartitionId, Arc<SharedKeyedState>>>,
-    /// Locked for a look-up only.
+    /// Locked only for a lookup.
     claims: Mutex<Option<Arc<Claims>>>,
 }
 
@@ -36,7 +36,7 @@ impl DeploymentStore {
         self.deployment
     }
 
-    /// Reads the durable state, once. No lane of the deployment starts before.
+    /// Loads the durable state, once. The deployment's lanes start afterward.
     ///
     /// # Errors
     /// [`Error::Quarantined`] if some of it may be lost; [`Error::Log`].
@@ -85,7 +85,7 @@ impl DeploymentStore {
         self.lanes.lock().iter().map(|(source, state)| (*source, Arc::clone(state))).collect()
     }
 
-    /// Drops the state of a lane that has ended, after its deletion is durable.
+    /// Drops the state of a removed lane, once the deletion is durable.
     pub(crate) fn forget(&self, source: PartitionId) {
         self.lanes.lock().remove(&source);
     }

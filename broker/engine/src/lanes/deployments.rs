@@ -1,8 +1,8 @@
 //! The running deployments: their compiled modules, their lanes and their instances.
 //!
-//! The catalog says what is deployed; this module runs it. The lock of a deployment ([`Control`]) serializes
-//! its deploys, pauses and resumes, so that only one of them at a time starts or stops its lanes. A call of
-//! its module is canceled then, so that none of them waits for it.
+//! The catalog records what is deployed; this module runs it. A per-deployment lock ([`Control`])
+//! serializes deploys, pauses and resumes, so only one of them starts or stops lanes at a time.
+//! They cancel running module calls instead of waiting for them.
 
 mod bindings;
 
@@ -51,9 +51,9 @@ pub(crate) struct Deployments {
     pub(crate) itself: Weak<Self>,
 }
 
-/// What all lanes share, besides [`Services`].
+/// Resources shared by all lanes, in addition to [`Services`].
 pub(crate) struct LaneServices {
-    /// Where runs note the records that they handle.
+    /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
     /// A fail point for tests.
     pub(crate) before_call: Option<BeforeCall>,
@@ -107,7 +107,7 @@ impl Deployments {
         self.by_name.write().remove(name);
     }
 
-    /// Starts a deployment when the broker starts, unless it was deployed again or deleted in the meantime.
+    /// Starts a deployment at broker startup, unless it has since been redeployed or deleted.
     pub(crate) async fn start(&self, name: &DeploymentName) {
         let condition = self.get(name).map(|it| it.condition());
         if let Some(ModuleStatus::Compiling) = condition {
@@ -115,8 +115,7 @@ impl Deployments {
         }
     }
 
-    /// Restarts the lanes of a running deployment, so that they recover their claims. The caller holds its
-    /// lock.
+    /// Restarts a deployment's lanes so that they reload their claims. The caller holds its lock.
     pub(crate) async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };
         if let ModuleStatus::Ready(_) = deployment.condition() {
@@ -214,8 +213,7 @@ impl Deployments {
         deployment.set_lanes(lanes);
     }
 
-    /// Stops all lanes, but doesn't wait long for one: what it has not committed has not happened, and doesn't
-    /// count as an attempt.
+    /// Stops all lanes, with a timeout. Uncommitted work is discarded and costs no attempt.
     pub(crate) async fn stop(&self) {
         let all: Vec<_> = self.by_name.read().values().cloned().collect();
         let stopping: Vec<_> = all.iter().map(|it| (it, it.begin_stop())).collect();
@@ -237,7 +235,7 @@ impl Deployments {
         }
     }
 
-    /// The module of a deployment that is ready, or the state that it is in instead.
+    /// Returns a deployment's active version, or its state if it is not ready.
     pub(crate) fn ready(
         &self,
         catalog: &Catalog,
@@ -249,7 +247,7 @@ impl Deployments {
         }
     }
 
-    /// What a deployment runs that is ready, or the state that it is in instead.
+    /// Returns a deployment's module status, or its state if it is not ready.
     fn status(&self, catalog: &Catalog, name: &DeploymentName) -> Result<ModuleStatus, String> {
         if let Some(why) = self.services.quarantine.everything() {
             return Err(format!("paused: {why}"));
@@ -291,7 +289,7 @@ impl Deployments {
 }
 
 impl Deployments {
-    /// Why a lane can't run, because internal records are lost.
+    /// Returns the reason a lane must stay halted because internal records are lost, if any.
     pub(crate) fn halted(
         &self,
         name: &DeploymentName,

@@ -20,7 +20,7 @@ use crate::delivery::DeliveryChanges;
 use crate::limits::COMMITS_AHEAD_MAX;
 use crate::services::Services;
 
-/// The commits of a lane that have no outcome yet. `T` is what the lane needs to complete one.
+/// A lane's pending commits. `T` is the data that the lane needs to complete one.
 pub(crate) struct CommitPipeline<T> {
     services: Arc<Services>,
     lane: LaneId,

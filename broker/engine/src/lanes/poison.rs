@@ -1,9 +1,9 @@
-//! Finds the record that ends the process, among those that were being handled when it ended.
+//! Isolates a poison record: one that crashes the process, among those in flight at a crash.
 //!
-//! Records before them are handled as usual. They themselves are parked, whatever the order, and then handled
-//! alone, one at a time, each with its crash count committed before the call. An innocent record is settled as
-//! usual. One that ends the process again has one more crash, and becomes a dead letter when it has more than
-//! the attempts allow.
+//! Earlier records are handled as usual. The suspects are parked, regardless of ordering, and then
+//! handled one at a time, each with its crash count committed before the call. A harmless record is
+//! settled as usual. One that keeps crashing the process is dead-lettered once its crash count
+//! exceeds the attempt limit.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,11 +20,11 @@ use crate::modules::in_flight::InFlightRanges;
 
 #[derive(Default)]
 pub(super) struct PoisonCheck {
-    /// What was being handled when the process ended, until it is parked. In order.
+    /// Sorted ranges that were in flight at the crash and are not parked yet.
     ranges: Vec<Range<Offset>>,
-    /// The records to handle alone.
+    /// The records to handle in isolation.
     candidates: BTreeSet<Offset>,
-    /// The one whose crash count is committed, and that has not been handled since.
+    /// The record whose crash count is committed but that has not been handled since.
     counted: Option<Offset>,
 }
 
@@ -36,7 +36,7 @@ impl PoisonCheck {
         Self { ranges, ..Self::default() }
     }
 
-    /// Where the next records begin that have to be parked first.
+    /// The start of the next range that must be parked first.
     pub(super) fn next_range(&self) -> Option<Offset> {
         self.ranges.first().map(|range| range.start)
     }
@@ -45,7 +45,7 @@ impl PoisonCheck {
         self.ranges.is_empty() && self.candidates.is_empty()
     }
 
-    /// Removes the records that are to be handled alone.
+    /// Removes the records that must be handled in isolation.
     pub(super) fn exclude(&self, mut due: BTreeSet<Offset>) -> BTreeSet<Offset> {
         due.retain(|offset| !self.candidates.contains(offset));
         due
@@ -53,8 +53,8 @@ impl PoisonCheck {
 }
 
 impl Lane {
-    /// Parks the records that may have ended the process, so that each can be handled alone. None: the lane is
-    /// not there yet, or there are none.
+    /// Parks the records that may have crashed the process, so that each can be isolated. Returns
+    /// `None` if there are none, or the lane has not reached them.
     pub(super) async fn park_candidates(&mut self) -> Option<Next> {
         let before = self.poison.candidates.len();
         for range in &self.poison.ranges {
@@ -82,7 +82,7 @@ impl Lane {
         Some(self.commit_delivery().await)
     }
 
-    /// The new records in a range, and where they end.
+    /// Reads the new records in a range, and returns them with their end offset.
     async fn read_candidates(
         &mut self,
         range: Range<Offset>,
@@ -95,7 +95,7 @@ impl Lane {
                 break;
             }
             for stored in batches {
-                // The run that comes to an unreadable batch reports it.
+                // The run that reaches an unreadable batch reports it.
                 let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else {
                     return Ok((found, next));
                 };
@@ -110,7 +110,7 @@ impl Lane {
         Ok((found, next))
     }
 
-    /// Commits changes of the `Delivery` that come from no run.
+    /// Commits `Delivery` changes made outside a run.
     async fn commit_delivery(&mut self) -> Next {
         if !self.delivery.has_changes() {
             return Next::Continue;
@@ -118,7 +118,7 @@ impl Lane {
         self.commit(RunResult::default()).await
     }
 
-    /// Handles the first of these records that is due and has to be handled alone. None: there is none.
+    /// Handles the first due record that must be isolated, if any.
     pub(super) async fn handle_isolated(&mut self, due: &BTreeSet<Offset>) -> Option<Next> {
         let now = self.services.clock.now();
         let mut candidates = due.intersection(&self.poison.candidates);
@@ -136,7 +136,7 @@ impl Lane {
             return Some(self.run_alone(offset).await);
         }
         self.delivery.count_crash(offset);
-        // Durable before the call, or the next start would not know.
+        // Must be durable before the call, to survive a crash.
         let next = self.commit_delivery().await;
         let Next::Continue = next else { return Some(next) };
         self.poison.counted = Some(offset);
@@ -150,7 +150,7 @@ impl Lane {
             Err(next) => return next,
         };
         let next = self.handle_batches(batches).await;
-        // Otherwise it was not handled, or its commit was refused.
+        // Otherwise it was not handled, or its commit was rejected.
         if self.delivery.cursor().revision != revision {
             self.poison.candidates.remove(&offset);
             self.poison.counted = None;

@@ -23,7 +23,7 @@ pub(crate) struct Batches {
 /// A batch with parked records that are due.
 pub(crate) struct DueBatch {
     pub(crate) stored: StoredBatch,
-    /// Offsets in the batch's partition, each with its offset in the source. They differ for dead letters.
+    /// Maps offsets in the batch's partition to source offsets. They differ for dead letters.
     pub(crate) records: BTreeMap<Offset, Offset>,
 }
 
@@ -37,7 +37,7 @@ impl DueBatch {
 }
 
 impl Batches {
-    /// How many records there are, at most `max`.
+    /// Returns the number of records, capped at `max`.
     pub(crate) fn records(&self, max: u64) -> u64 {
         let due: usize = self.due.iter().map(|batch| batch.records.len()).sum();
         let new: u64 = self.new.iter().map(|stored| u64::from(stored.envelope.records)).sum();
@@ -53,9 +53,9 @@ impl Lane {
     /// Reads the parked records that are due, and new ones if they may be handled.
     pub(super) async fn read(&mut self, due: BTreeSet<Offset>) -> Result<Batches, Next> {
         let mut batches = self.read_due(due).await?;
-        // A run of one record takes the one that is due.
+        // A single-record run prefers the due record.
         let is_enough = self.records_max == 1 && batches.has_due();
-        // Settling what is due may make room.
+        // Settling due records may make room.
         if !is_enough && (self.delivery.has_room() || batches.has_due()) {
             batches.new = self.read_at(self.delivery.cursor().next, READ_BYTES_MAX).await?;
         }
@@ -94,14 +94,14 @@ impl Lane {
         Ok(batches)
     }
 
-    /// The batch of a dead letter. None: retention has removed it, or its topic was deleted.
+    /// Reads a dead letter's batch. Returns `None` if retention or topic deletion removed it.
     async fn read_dead_letter(
         &mut self,
         position: RecordPosition,
         source: Offset,
     ) -> Result<Option<StoredBatch>, Next> {
         match self.services.read(position.partition, position.offset, 1).await {
-            // If it is missing, this is a later batch: then the run does not find the record in it.
+            // If the record is missing, this is a later batch and the run will not find it.
             Ok(batches) => Ok(batches.into_iter().next()),
             Err(Error::OffsetOutOfRange { .. }) => Ok(None),
             Err(error) => Err(match error.corrupt() {
@@ -128,7 +128,7 @@ impl Lane {
         }
     }
 
-    /// The next offsets of the lane that can't be read, if an operator has accepted their loss.
+    /// Returns the lane's next unreadable offsets, if an operator has accepted their loss.
     pub(super) fn accepted_loss(&self, due: &BTreeSet<Offset>) -> Option<LostOffsets> {
         let is_in_source = |offset: &&Offset| {
             self.delivery.parked_record(**offset).is_none_or(|parked| parked.place.is_none())

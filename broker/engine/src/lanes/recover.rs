@@ -9,7 +9,7 @@ use crate::services::Services;
 use crate::views::keyed_state::StateChanges;
 
 impl Lane {
-    /// Returns false when the lane is stopped first.
+    /// Returns `false` if the lane is stopped first.
     pub(super) async fn recover(&mut self) -> bool {
         while !self.is_stopped() {
             let (deployment_store, claims) = (&self.context.deployment_store, &self.store.claims);
@@ -23,7 +23,7 @@ impl Lane {
                     self.store.state.apply(StateChanges::new(), revision);
                     return true;
                 }
-                // Only a restart finds that the loss was accepted.
+                // An accepted loss takes effect only after a restart.
                 Err(Error::Quarantined(why)) => {
                     self.report_corrupt(why, None);
                     self.wait_for_stop().await;

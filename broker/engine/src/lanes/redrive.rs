@@ -1,8 +1,9 @@
-//! Redrives dead letters: their records are parked again where they were in the source, so each comes
-//! before all later ones of its key that have no outcome yet.
+//! Redrives dead letters. Each record is parked again at its source offset, so it precedes all
+//! later unsettled records with the same key.
 //!
-//! The mark of a dead letter and its parked record are one commit, which requires the lane's cursor and the
-//! end of `_letters`: a dead letter is redriven once, and is never marked without being handled.
+//! Marking a dead letter and parking its record are one commit, conditional on the lane's cursor
+//! and the end of `_letters`. A dead letter is thus redriven once, and never marked without being
+//! handled.
 
 use logmill_model::{Commit, CommitClass, DeadLetterStatus, LaneId};
 use tokio::sync::oneshot;
@@ -22,7 +23,7 @@ pub(crate) struct Redrive {
 }
 
 impl Redrive {
-    /// The request and its reply. The reply fails when the lane stops first.
+    /// Creates a request and its reply receiver, which fails if the lane stops first.
     pub(crate) fn new(
         candidates: Vec<RedriveCandidate>,
     ) -> (Self, oneshot::Receiver<Result<Vec<RedriveOutcome>, Error>>) {
@@ -30,7 +31,7 @@ impl Redrive {
         (Self { candidates, reply }, replied)
     }
 
-    /// The dead letters, and where the outcome of each goes.
+    /// Returns the dead letters and the sender for their outcomes.
     pub(crate) fn into_parts(
         self,
     ) -> (Vec<RedriveCandidate>, oneshot::Sender<Result<Vec<RedriveOutcome>, Error>>) {
@@ -69,7 +70,7 @@ pub(crate) async fn redrive(
 }
 
 impl Lane {
-    /// Drops the waiting requests: the callers may try again.
+    /// Drops pending requests; the callers may retry.
     pub(super) fn reject_redrives(&mut self) {
         while self.redrives.try_recv().is_ok() {}
     }
@@ -93,7 +94,7 @@ impl Lane {
                 Next::Continue
             }
         };
-        // A caller that is gone finds out when it tries again.
+        // A caller that has disconnected learns the outcome when it retries.
         let _ = reply.send(outcomes);
         next
     }

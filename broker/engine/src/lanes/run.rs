@@ -1,8 +1,7 @@
-//! A run: records of one lane, handled one after another on a worker thread.
+//! A run: records of one lane, handled sequentially on a worker thread.
 //!
-//! Parked records that are due come first, then new ones. A run ends with the records that were read, at a
-//! record that blocks the rest, or when it has used its share: then its result becomes one commit. It does
-//! no IO.
+//! Due parked records come first, then new ones. A run ends when it exhausts its input or its
+//! budget, or at a record that blocks the rest. Its result becomes one commit. It does no IO.
 
 mod blocker;
 mod share;
@@ -43,19 +42,19 @@ pub(crate) struct Run {
     pub(crate) lane: LaneId,
     pub(crate) context: Arc<LaneContext>,
     pub(crate) catalog: Arc<CatalogCopy>,
-    /// The topics that it may write to, and that don't exist.
+    /// Writable topics that do not exist.
     pub(crate) missing_topics: Vec<TopicName>,
     /// None when there is no instance yet, or when the last one was lost.
     pub(crate) handler: Option<Box<dyn Handler>>,
     pub(crate) delivery: Delivery,
     pub(crate) store: RunStore,
-    /// A record whose attempt has failed already: it is settled without a call.
+    /// A record whose attempt has already failed. It is settled without a call.
     pub(crate) failed: Option<(Offset, Failure)>,
-    /// The run ends before this new record: it has to be handled alone.
+    /// The run ends before this new record, which must be isolated.
     pub(crate) end: Option<Offset>,
     /// On a full disk, the run ends before the first record that writes anything.
     pub(crate) disk_level: DiskLevel,
-    /// Whether no more outputs may be delayed.
+    /// Whether the limit on delayed records has been reached.
     pub(crate) is_delay_full: bool,
     pub(crate) expiry: ExpiryPolicy,
     pub(crate) share: Share,
@@ -69,7 +68,7 @@ pub(crate) struct Run {
 #[derive(Clone)]
 pub(super) struct QueuedRun(Arc<Mutex<Option<(Run, Batches)>>>);
 
-/// What a run adds to the commit, besides the changes of its [`Delivery`].
+/// A run's contribution to its commit, besides the changes to its [`Delivery`].
 #[derive(Default)]
 pub(crate) struct RunResult {
     /// The outputs and dead letters.
@@ -87,11 +86,11 @@ pub(crate) struct RunResult {
     pub(crate) blocker: Option<Blocker>,
 }
 
-/// For the metrics.
+/// Call counts and timings for metrics.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Times {
     pub(crate) calls: u64,
-    /// How long the first call took. A sample: timing each of a million calls a second costs too much.
+    /// Duration of the first call, as a sample: timing every call is too expensive.
     pub(crate) first_call: Option<Duration>,
     pub(crate) run: Duration,
 }
@@ -111,9 +110,9 @@ impl QueuedRun {
         Some(run.execute(batches))
     }
 
-    /// Waits until the lane is stopped, then takes the run back; None if it has begun.
+    /// Waits until the lane is stopped, then takes the run back, unless it has started.
     pub(super) async fn take_back(&self, stop: &mut watch::Receiver<bool>) -> Option<Run> {
-        // An error: the deployment is gone, which stops the lane as well.
+        // An error means the deployment is gone, which also stops the lane.
         let _ = stop.wait_for(|stop| *stop).await;
         self.take().map(|(run, _)| run)
     }
@@ -143,7 +142,7 @@ impl Run {
             slot.note(&InFlightRanges { left: *first..last.next(), ..InFlightRanges::default() });
         }
         for DueBatch { stored, records: mut wanted } in due {
-            // When a record fails again, the later ones of its key are not due any more.
+            // When a record fails again, later records with its key are no longer due.
             if !wanted.values().any(|offset| self.delivery.is_due(*offset, now)) {
                 continue;
             }
@@ -222,7 +221,7 @@ impl Run {
         }
     }
 
-    /// Looks up the idempotency keys of the next records, all at once. Returns for how many.
+    /// Prefetches the idempotency keys of the next records. Returns the number of records covered.
     fn prefetch_claims<'r>(
         &self,
         records: impl Iterator<Item = RecordRef<'r>>,
@@ -349,7 +348,7 @@ impl Run {
     ) -> Option<u32> {
         self.written.clear();
         for write in writes {
-            // Without the trace, which a replay doesn't have.
+            // Hash before adding the trace header, which a replay lacks.
             self.hash.add(write);
             let continued = traced.and_then(|it| it.continued(write));
             let write = continued.as_ref().unwrap_or(write);
@@ -360,7 +359,7 @@ impl Run {
         self.hash.take()
     }
 
-    /// Ends the run as if the record had not been handled: it costs no attempt, and its claims are free.
+    /// Ends the run before the current record, releasing its claims without counting an attempt.
     fn end_before(&mut self, blocker: Blocker) -> Next {
         self.store.forget();
         self.result.blocker = Some(blocker);

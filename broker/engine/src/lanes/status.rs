@@ -1,4 +1,4 @@
-//! What a lane is doing, as reported to operators.
+//! Lane status, as reported to operators.
 
 use logmill_model::LostOffsets;
 
@@ -9,14 +9,14 @@ pub(crate) struct LaneStatus {
     pub(crate) in_flight: u64,
     pub(crate) waiting: Option<String>,
     pub(crate) is_corrupt: bool,
-    /// It has reached a limit of its deployment.
+    /// Whether the lane has reached a limit of its deployment.
     pub(crate) is_halted: bool,
-    /// The offsets that can't be read.
+    /// The unreadable offsets.
     pub(crate) lost: Option<LostOffsets>,
 }
 
 impl LaneStatus {
-    /// It is halted, because something it needs can't be read.
+    /// The status of a lane that is halted by unreadable data.
     pub(crate) fn corrupt(why: String, lost: Option<LostOffsets>) -> Self {
         Self { in_flight: 0, waiting: Some(why), is_corrupt: true, is_halted: false, lost }
     }
@@ -27,7 +27,7 @@ impl Lane {
         self.status.lock().in_flight = in_flight;
     }
 
-    /// Reports what the lane is doing. A new reason to wait also goes to the broker's log.
+    /// Updates the lane's status, and logs the wait reason if it has changed.
     pub(super) fn report(&self, in_flight: u64, waiting: Option<String>) {
         let mut status = self.status.lock();
         if let Some(why) = &waiting

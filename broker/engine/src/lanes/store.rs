@@ -1,8 +1,8 @@
 //! The module state and the claims, as a run sees them.
 //!
-//! A call sees what is durable, with the changes of the records before it in the run, and its own. Its own
-//! are kept if its outcome allows it, and go into the commit of the run. When a run is refused or fails,
-//! its changes are dropped, and the keys that it claimed are free again.
+//! A call sees the durable state, the changes of earlier records in the run, and its own. Its
+//! changes join the run's commit if its outcome allows. If a run fails or is rejected, its changes
+//! are discarded and its claimed keys are released.
 
 mod claims;
 mod state;
@@ -26,15 +26,15 @@ use claims::ClaimBuffer;
 pub(crate) use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub(crate) use state::{StateAhead, StateBuffer};
 
-/// What a call asks of the store that its module uses.
+/// The store interface that a module call needs.
 pub(crate) trait CallStore {
-    /// Starts a record. Changes of the one before that were not kept are dropped.
+    /// Starts a record, discarding any changes of the previous one that were not kept.
     fn begin(&self, offset: Offset, now: Timestamp);
 
     /// Claims the idempotency key of the record.
     fn claim(&self, key: Bytes) -> ClaimCheck;
 
-    /// What the record waits for, after its call has ended at a claim.
+    /// Returns the wait condition after a call was aborted at a claim.
     fn take_wait(&self) -> ClaimWait;
 
     /// Whether the record has grown the lane's state beyond a limit.
@@ -48,7 +48,7 @@ pub(crate) struct LaneStore {
     services: Arc<Services>,
     id: LaneId,
     topic: TopicName,
-    /// As it is durable.
+    /// The durable state.
     pub(crate) state: Arc<SharedKeyedState>,
     pub(crate) ahead: StateAhead,
     pub(crate) claims: Arc<Claims>,
@@ -63,9 +63,9 @@ pub(crate) struct RunStore(Arc<Mutex<Buffered>>);
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     pub(crate) state: Arc<StateChanges>,
-    /// The size of the module's state with them.
+    /// The size of the module's state after the changes.
     pub(crate) state_bytes: usize,
-    /// None: the run has claimed no keys.
+    /// `None` if the run claimed no keys.
     pub(crate) claims: Option<HeldKeys>,
 }
 
@@ -148,7 +148,7 @@ impl CallStore for RunStore {
 }
 
 impl RunStore {
-    /// Looks up the idempotency keys of the next records, all at once.
+    /// Prefetches the idempotency keys of the next records.
     pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
         let claims = Arc::clone(self.lock().claims.of_deployment());
         claims.look_ahead(keys, now);
@@ -166,8 +166,7 @@ impl RunStore {
         self.lock().state.is_changed()
     }
 
-    /// Keeps the changes of the record, as far as its outcome allows. Returns how many bytes they add to the
-    /// commit.
+    /// Keeps the changes that the record's outcome allows, and returns their size in bytes.
     pub(crate) fn settle(&self, decision: Decision) -> usize {
         let mut buffered = self.lock();
         let bytes = match kept(decision) {

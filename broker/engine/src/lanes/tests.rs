@@ -46,12 +46,12 @@ const OUT: PartitionId = PartitionId::new(TopicId(17), 0);
 const DEAD: PartitionId = PartitionId::new(TopicId(18), 0);
 const LANE: LaneId = LaneId { deployment: DeploymentId(3), source: SOURCE };
 const MAX_ATTEMPTS: u32 = 3;
-/// Few, so that lanes run ahead of their commits.
+/// Small, so that lanes run ahead of their commits.
 const RUN_RECORDS: usize = 4;
 
 type Script = fn(u64, u32) -> Result<Verdict, Failure>;
 
-/// A module that does what its script says of (offset, attempt).
+/// A module whose script maps (offset, attempt) to a result.
 struct Scripted {
     script: Script,
     init_fails: AtomicBool,
@@ -110,7 +110,7 @@ struct Bench {
     services: Arc<Services>,
     stop: watch::Sender<bool>,
     status: Arc<Mutex<LaneStatus>>,
-    /// Of the lane that was created last.
+    /// The redrive sender of the most recently created lane.
     redrives: Mutex<Option<mpsc::Sender<Redrive>>>,
     log: Arc<ModuleLog>,
     order: Order,
@@ -157,7 +157,7 @@ impl Bench {
         }
     }
 
-    /// Topics, a cursor at 0, and this many records to handle.
+    /// Creates the topics, a cursor at 0, and this many input records.
     async fn prepare(&self, records: usize) {
         for (name, topic) in [("in", SOURCE), ("out", OUT), ("dead", DEAD)] {
             self.create(name, topic.topic).await;
@@ -271,7 +271,7 @@ impl Bench {
         self.run_lane_until(lane, |cursor| cursor.low_watermark() >= Offset(until)).await;
     }
 
-    /// Runs a lane until its durable cursor is as wanted, or the journal has failed.
+    /// Runs a lane until its durable cursor satisfies `is_done`, or the journal has failed.
     async fn run_lane_until(&self, lane: Lane, is_done: impl Fn(LaneCursor) -> bool) {
         let mut cursors = self.services.views.watch(PartitionId::CURSORS);
         let lane = tokio::spawn(lane.run());

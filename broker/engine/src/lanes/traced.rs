@@ -1,4 +1,4 @@
-//! A call of a module as a span of a trace, which its outputs continue.
+//! Traces a module call as a span and propagates the trace to its outputs.
 
 use std::time::Instant;
 
@@ -12,13 +12,13 @@ use crate::spans::{HEADER, Span, TraceParent, Work};
 /// An attempt that is traced.
 pub(super) struct TracedCall {
     parent: TraceParent,
-    /// The same if the broker handles the same attempt again after a crash.
+    /// Deterministic, so an attempt repeated after a crash gets the same ID.
     id: u64,
     started: (Timestamp, Instant),
 }
 
 impl TracedCall {
-    /// Begins a span, if somebody wants spans and the record belongs to a trace.
+    /// Starts a span if tracing is enabled and the record belongs to a trace.
     #[inline]
     pub(super) fn begin(context: &LaneContext, call: &Call<'_>) -> Option<Self> {
         context.tracer.as_ref()?;
@@ -58,7 +58,7 @@ impl TracedCall {
         });
     }
 
-    /// An output that continues the trace; None if the module has set a header itself.
+    /// Returns the output with a trace header, or `None` if the module set one itself.
     pub(super) fn continued(&self, write: &RecordWrite) -> Option<RecordWrite> {
         if write.record.header(HEADER).is_some() {
             return None;

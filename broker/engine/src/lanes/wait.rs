@@ -1,4 +1,4 @@
-//! What a lane waits for when it handles no records. Each wait ends when the lane is stopped.
+//! A lane's idle waits. Each returns when the lane is stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{Lane, Next, claim_wait};
 
 impl Lane {
-    /// Halts a lost lane. An operator has to move its cursor, which starts a new lane.
+    /// Halts a lost lane. An operator must move its cursor, which starts a new lane.
     pub(super) async fn halt_lost(&mut self) {
         let to = self.services.log.start_offset(self.id.source);
         tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention removed a record without an outcome");
@@ -18,14 +18,14 @@ impl Lane {
     }
 
     pub(super) async fn wait_for_stop(&mut self) {
-        // Callers get no reply, and do not wait for one.
+        // Close the channel so that callers do not wait for a reply.
         self.redrives.close();
         self.reject_redrives();
-        // An error: the deployment is gone, which stops the lane as well.
+        // An error means the deployment is gone, which also stops the lane.
         let _ = self.stop.wait_for(|stop| *stop).await;
     }
 
-    /// Has the deployment paused, and handles no more records: each would become a dead letter.
+    /// Requests a pause and stops handling records, since each would be dead-lettered.
     pub(super) async fn halt_for_pause(&mut self) {
         self.report(0, Some("the module fails on every record; it is being paused".to_owned()));
         tokio::select! {
@@ -50,7 +50,7 @@ impl Lane {
         }
     }
 
-    /// Waits for new records, if any may be handled, and for a parked one that is due after this time.
+    /// Waits for new records, if there is room for them, or until a parked record is `due`.
     pub(super) async fn wait_for_records(&mut self, due: Option<Duration>) {
         let has_room = self.delivery.has_room();
         if let Some(why) = self.delivery.describe_limit() {

@@ -1,7 +1,7 @@
-//! Where bindings send records, besides the topic that those were produced to. Pure.
+//! Computes the topics that bindings copy a record to. Pure.
 //!
-//! A copy passes the bindings of the topic that it goes to. Each topic gets a record once, however many bindings
-//! lead there, so a loop of bindings ends.
+//! A copy is routed again by the bindings of its destination. Each topic receives a record at most
+//! once, so cycles terminate.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(crate) struct Binding {
 }
 
 impl Binding {
-    /// Compiles the conditions of a deployment, or returns what is wrong.
+    /// Compiles the conditions of a deployment, or returns why they are invalid.
     pub(crate) fn new(
         conditions: &RecordConditions,
         settings: &DeploymentSettings,
@@ -57,7 +57,7 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 #[derive(Debug, Default)]
 pub(crate) struct Bindings(HashMap<TopicName, Vec<NamedBinding>>);
 
-/// A record that can't go on, so that its batch is refused.
+/// An unroutable record, which causes its batch to be rejected.
 #[derive(Debug, PartialEq)]
 pub(crate) struct NoRoute {
     pub(crate) binding: DeploymentName,
@@ -76,7 +76,7 @@ impl Bindings {
         self.0.get(topic)?.first()
     }
 
-    /// The topics that get a copy of a record that is produced to `source`, with the number of bindings on the way.
+    /// The topics that receive a copy of a record produced to `source`, with their hop counts.
     pub(crate) fn destinations<'a>(
         &'a self,
         source: &'a TopicName,

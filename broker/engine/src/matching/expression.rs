@@ -1,7 +1,8 @@
 //! CEL expressions on records, for bindings and subscriptions.
 //!
-//! Whoever writes one may be careless or hostile, and nothing can interrupt its evaluation from outside. So
-//! `check.rs` refuses what could build large values, and adds checks of the time to the rest.
+//! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
+//! therefore rejects constructs that could build large values, and instruments the rest with
+//! deadline checks.
 
 mod check;
 
@@ -23,7 +24,7 @@ use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX};
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
 
-/// Evaluations within this time don't ask for the thread's CPU time, which is a system call.
+/// Evaluations shorter than this skip reading the thread's CPU time, which is a system call.
 const UNMEASURED: Duration = Duration::from_millis(1);
 
 /// A name that no expression can contain. It is true until the time is up, and then unknown.
@@ -58,12 +59,12 @@ enum NoResult {
 }
 
 impl Expression {
-    /// Compiles an expression, or returns where it is wrong, and why.
+    /// Compiles an expression, or returns the position and cause of the error.
     pub(crate) fn new(source: &str) -> Result<Self, String> {
         if source.len() > EXPRESSION_BYTES_MAX {
             return Err(format!("it has more than {EXPRESSION_BYTES_MAX} bytes"));
         }
-        // On a thread of its own: its stack suffices for whatever the parser makes of so few bytes.
+        // Parse on a dedicated thread whose stack is large enough for any input of this size.
         let parser = thread::Builder::new().stack_size(PARSER_STACK_BYTES);
         thread::scope(|scope| {
             let parsing = parser.spawn_scoped(scope, || Self::parse(source));
@@ -97,8 +98,8 @@ impl Expression {
         Ok(Self { checked: expression, uses_value, failures: Arc::default() })
     }
 
-    /// Whether it is true for this record of this topic. If it fails, such as for a field that the record doesn't
-    /// have, the record doesn't match. That is counted.
+    /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
+    /// field, is counted and treated as no match.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
         match self.is_true(topic, input) {
             Ok(is_true) => Ok(is_true),
@@ -113,7 +114,7 @@ impl Expression {
 
     fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
         if self.uses_value {
-            // Before the time begins: one parse serves all expressions.
+            // Parse before the timer starts: all expressions share the result.
             input.value();
         }
         let (since, cpu_time, is_over) = (Instant::now(), OnceLock::new(), AtomicBool::new(false));
@@ -132,12 +133,12 @@ impl Expression {
     }
 }
 
-/// What an expression can name, and the time that it has taken.
+/// The variables of an evaluation, and its timer.
 struct Variables<'a, 'r> {
     topic: &'a str,
     input: &'a MatchInput<'r>,
     since: Instant,
-    /// The thread's CPU time when it was first measured. So waiting for a core doesn't count.
+    /// The thread's CPU time at the first measurement. Time spent descheduled does not count.
     cpu_time: OnceLock<Duration>,
     is_over: AtomicBool,
 }
@@ -159,7 +160,7 @@ impl Variables<'_, '_> {
 impl VariableResolver for Variables<'_, '_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         match name {
-            // Unknown, it ends loops, which skip what is false.
+            // Resolve to unknown on timeout: that aborts loops, whereas `false` would only skip.
             HAS_TIME => self.has_time().then(|| CowVal::owned(CelBool::from(true))),
             "key" => Some(CowVal::Borrowed(self.input.key())),
             "value" => Some(CowVal::Borrowed(self.input.value())),

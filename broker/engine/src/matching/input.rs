@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::number::Number;
 
-/// A record to match. Its parts are converted when the first expression needs them, and once for all.
+/// A record to match. Each field is converted lazily, and only once.
 pub(crate) struct MatchInput<'r> {
     pub(super) record: RecordRef<'r>,
     key: OnceLock<Box<dyn Val + 'r>>,
@@ -64,10 +64,10 @@ fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
-/// A JSON value. Texts without escapes are borrowed.
+/// A JSON value. Strings without escapes are borrowed.
 ///
-/// Converted without a value of serde_json between, which would take several times as much memory. Recursion is
-/// bounded: the parser refuses more than 128 levels.
+/// Converted without an intermediate `serde_json::Value`, which would use several times as much
+/// memory. Recursion is bounded: the parser rejects more than 128 levels.
 struct Json<'r>(Box<dyn Val + 'r>);
 
 #[derive(Deserialize)]

@@ -21,7 +21,7 @@ pub(crate) struct KeyPattern {
 }
 
 impl KeyPattern {
-    /// Compiles a pattern, or returns what is wrong with it.
+    /// Compiles a pattern, or returns why it is invalid.
     pub(crate) fn new(text: &str) -> Result<Self, String> {
         let (mut pattern, mut position) = (Self { last: 1, ..Self::default() }, 1_u128);
         let words = words(text.as_bytes());

@@ -8,7 +8,7 @@ use proptest::test_runner::{Config, TestRunner};
 
 use super::*;
 
-/// What RabbitMQ's documentation says, without a thought for speed.
+/// A naive implementation of RabbitMQ's documented semantics.
 fn matches_words(pattern: &[&str], words: &[&str]) -> bool {
     match pattern {
         [] => words.is_empty(),
@@ -58,7 +58,7 @@ fn a_matcher_agrees_with_a_simple_one() {
     });
     let cases = (key, headers(), prop::collection::vec(conditions, 20));
     for _ in (0..).take_while(|round| *round < rounds_min || Instant::now() < end) {
-        // A runner ends for good after its number of cases.
+        // A runner cannot be reused after its configured number of cases.
         let config = Config { cases: 1000, failure_persistence: None, ..Config::default() };
         let mut runner = TestRunner::new(config);
         let result = runner.run(&cases, |(key, headers, conditions)| {

@@ -12,13 +12,13 @@ use crate::limits::{BATCHES_MAX, ROUTER_INSTANCES_MAX};
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
 
-/// One version in use. Callers keep all of it, so that settings and instances of two versions never
-/// mix.
+/// An active version. Callers hold it as a unit, so the settings and instances of two versions
+/// never mix.
 pub(crate) struct ActiveVersion {
     pub(crate) guest: Guest,
     pub(crate) grants: Grants,
     pub(crate) unrouted: Unrouted,
-    /// Permits for batches that a router handles, and for reads from disk of subscriptions that it filters.
+    /// Limits concurrent router batches, and disk reads of filtered subscriptions.
     pub(crate) permits: Semaphore,
     /// Counts the calls of a router.
     pub(crate) calls: AtomicU64,

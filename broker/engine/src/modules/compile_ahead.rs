@@ -1,4 +1,4 @@
-//! Compiles the modules of a log that another broker owns, so that this one can run them at once when it takes over.
+//! Precompiles the modules of a log that another broker owns, to speed up failover.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ const LOOK_EVERY: Duration = Duration::from_secs(15);
 /// Compiles modules into the cache of the data directory, for as long as it is polled.
 ///
 /// # Errors
-/// [`Error::Wasm`] if this machine can't run modules.
+/// [`Error::Wasm`] if this machine cannot run modules.
 pub async fn compile_ahead(options: &Options) -> Result<(), Error> {
     let objects = options.log.objects();
     let runtime = runtime_of(options)?;
     let modules = Arc::new(Modules::open(Arc::clone(&objects), runtime, &HashSet::new()).await?);
     let mut seen = HashSet::new();
     loop {
-        // A failure is tried again; one of a module is its owner's to report.
+        // A failed listing is retried. The log's owner reports modules that fail.
         for digest in list(&*objects).await.unwrap_or_default() {
             if seen.insert(digest) && modules.get(digest).await.is_ok() {
                 tracing::debug!(%digest, "compiled a module ahead");

@@ -1,8 +1,8 @@
-//! Crash reports: the records that were being handled when a broker of a cluster crashed.
+//! Crash reports: the records that were in flight when a cluster broker crashed.
 //!
-//! Its in-flight file is on its own machine, and another broker has its log by now. So when it starts again, it
-//! leaves the notes of that file next to the log. Whoever opens the log next handles these records one at a time, as
-//! after a crash of its own: no record ends broker after broker.
+//! The in-flight file is local, and by the time the broker restarts, another one owns its log. It
+//! therefore uploads the file's notes next to the log. The next broker to open the log isolates
+//! these records as after its own crash, so one record cannot crash every broker in turn.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,14 +15,14 @@ use super::in_flight::{self, InFlightRanges};
 
 const DIRECTORY: &str = "crashes";
 
-/// What lanes were handling.
+/// In-flight ranges by lane.
 pub(crate) type InFlight = BTreeMap<LaneId, Vec<InFlightRanges>>;
 
 /// Reports the crash of an earlier process with this data directory, if there was one. Call it before the
 /// directory is used again.
 ///
 /// # Errors
-/// If the report can't be written; it is made again at the next start.
+/// If the report cannot be written. The next startup retries.
 pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), Error> {
     let notes = in_flight::notes_after_crash(data_dir);
     if !notes.is_empty() {
@@ -41,7 +41,7 @@ pub(crate) async fn take(objects: &dyn Objects) -> InFlight {
     let report = |error: &Error| tracing::warn!(%error, "can't take a crash report");
     for name in objects.list(DIRECTORY).await.inspect_err(report).unwrap_or_default() {
         let name = format!("{DIRECTORY}/{name}");
-        // What can't be read is read by the next owner.
+        // An unreadable report is left for the next owner.
         if let Ok(Some(notes)) = objects.get(&name).await.inspect_err(report) {
             for (lane, ranges) in in_flight::decode_notes(&notes) {
                 found.entry(lane).or_default().push(ranges);

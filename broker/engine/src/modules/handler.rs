@@ -59,7 +59,7 @@ impl Guest {
         self.module.instantiate(options, call)
     }
 
-    /// As [`instance`](Self::instance), and writes to the deployment's log during initialization.
+    /// Like [`instance`](Self::instance), but logs initialization output to the deployment's log.
     pub(crate) fn logged_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, None, text);
         self.instance(CallContext {

@@ -1,24 +1,22 @@
 //! The in-flight file: which records modules are handling, kept outside of the log, so that a
 //! record that kills the *process* is found after the crash.
 //!
-//! Before up to `IN_FLIGHT_RECORDS_MAX` calls, their lane and their ranges of offsets are written to a slot of
-//! a small file: one plain write, never synced. The file survives the process, not the machine: each note has
-//! the ID of the machine's boot, so that a power cut blames no record. When a run ends, its slot is cleared,
-//! and a clean shutdown removes the file. After a crash,
-//! the next start handles the noted records one at a time (`lanes/poison.rs`), but only if a fatal
-//! signal ended the process or the kernel was out of memory. If the process was killed from
-//! outside, no record is blamed.
+//! Before each group of up to `IN_FLIGHT_RECORDS_MAX` calls, the lane and its offset ranges are
+//! written to a slot of a small file, without syncing. The file survives the process but not the
+//! machine: each note has the boot ID, so a power failure blames no record. A run clears its slot
+//! when it finishes, and a clean shutdown removes the file. After a crash, the next startup
+//! isolates the noted records (`lanes/poison.rs`), but only after a fatal signal or an OOM kill,
+//! not an external kill.
 //!
 //! The file has blocks of 80 bytes, in little-endian:
 //!
 //! - Each begins with 0 CRC-32C of the rest · 4 version · 8 boot (16).
-//! - The first one, the *head*, has the number of processes that the kernel had killed for lack of
-//!   memory when this process started: 24 on the machine · 32 ID of the control group · 40 in that
-//!   group; all ones if unknown · 48 zeros.
+//! - The first one, the *head*, has the kernel's OOM kill counts at process startup: 24 on the
+//!   machine · 32 cgroup ID · 40 in that cgroup; all ones if unknown · 48 zeros.
 //! - The others are notes: 24 deployment · 32 topic · 40 partition · 44 zero
 //!   · 48 and 56 parked records, from and to · 64 and 72 new records, from and to.
 //!
-//! The last byte of the file is not 0 if a fatal signal has ended the process.
+//! The last byte of the file is nonzero if a fatal signal terminated the process.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -38,7 +36,7 @@ use crate::modules::oom_kills::OomKills;
 const FILE: &str = "board";
 const NOTE_BYTES: usize = 80;
 const VERSION: u32 = 2;
-/// In notes for other machines.
+/// The boot ID of notes that are meant for other machines.
 const ANY_BOOT: BootId = [0; 16];
 
 /// The records of a lane that are being handled.
@@ -50,12 +48,11 @@ pub(crate) struct InFlightRanges {
     pub(crate) new: Range<Offset>,
 }
 
-/// The file in which runs note the records that they handle. Each slot belongs to one run at a
-/// time.
+/// The file in which runs note their in-flight records. Each slot belongs to one run at a time.
 pub(crate) struct InFlightFile {
     file: Option<Open>,
     free: Mutex<Vec<u64>>,
-    /// The records in flight when the previous process ended.
+    /// The records in flight when the previous process exited.
     found: Mutex<BTreeMap<LaneId, Vec<InFlightRanges>>>,
 }
 
@@ -65,7 +62,7 @@ struct Open {
     boot: BootId,
 }
 
-/// A slot that is reserved until its run has ended.
+/// A slot reserved for the duration of a run.
 pub(crate) struct Slot<'a> {
     in_flight: &'a InFlightFile,
     slot: u64,
@@ -73,7 +70,7 @@ pub(crate) struct Slot<'a> {
 }
 
 impl Slot<'_> {
-    /// Notes the records that are handled next, instead of those before.
+    /// Records the ranges that are handled next, replacing the previous ones.
     pub(crate) fn note(&self, ranges: &InFlightRanges) {
         if let Some(open) = &self.in_flight.file {
             open.write(self.slot, &encode(open.boot, self.lane, ranges));
@@ -91,13 +88,13 @@ impl Drop for Slot<'_> {
 }
 
 impl InFlightFile {
-    /// Without a file: no record is blamed for a crash.
+    /// Creates an instance without a file, so no record is blamed for a crash.
     pub(crate) fn none() -> Self {
         Self { file: None, free: Mutex::default(), found: Mutex::default() }
     }
 
     /// Reads the notes in the data directory, and starts a new file with `slots` slots. If the file
-    /// can't be used, the broker runs without it.
+    /// cannot be used, the broker runs without it.
     pub(crate) fn open(data_dir: &Path, slots: usize) -> Self {
         Self::open_after(data_dir, slots, &OomKills::now())
     }
@@ -119,7 +116,7 @@ impl InFlightFile {
         }
     }
 
-    /// Adds what other processes were handling when they crashed.
+    /// Adds the records that other processes had in flight when they crashed.
     pub(crate) fn with_found(self, others: InFlight) -> Self {
         let mut found = self.found.lock();
         others.into_iter().for_each(|(lane, ranges)| found.entry(lane).or_default().extend(ranges));
@@ -133,8 +130,7 @@ impl InFlightFile {
         Some(Slot { in_flight: self, slot, lane })
     }
 
-    /// The records of a lane that were in flight when the previous process ended; returned only
-    /// once.
+    /// Takes the records of a lane that were in flight when the previous process exited.
     pub(crate) fn take(&self, lane: LaneId) -> Vec<InFlightRanges> {
         let mut found = self.found.lock();
         found.remove(&lane).unwrap_or_default()
@@ -160,7 +156,7 @@ impl Open {
 }
 
 /// Creates the file without notes. It is written at its full size, and reuses the space of an older
-/// one, so that a full disk can't prevent notes.
+/// one, so that a full disk cannot prevent notes.
 fn begin(path: &Path, slots: usize, head: [u8; NOTE_BYTES]) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
@@ -195,7 +191,7 @@ pub(super) fn remove(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(FILE));
 }
 
-/// The notes of this boot, if the previous process was ended by a fatal signal or a lack of memory.
+/// Returns this boot's notes, if the previous process died of a fatal signal or an OOM kill.
 fn read(bytes: &[u8], boot: BootId, kills: &OomKills) -> BTreeMap<LaneId, Vec<InFlightRanges>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     let (notes, last) = bytes.as_chunks();
@@ -317,7 +313,7 @@ pub(super) mod tests {
         slot
     }
 
-    /// Leaves a data directory as a process does that crashed while it handled these records.
+    /// Simulates a process that crashed with these records in flight.
     pub(in crate::modules) fn crashed_with(data: &Path, lane: LaneId, ranges: &InFlightRanges) {
         let in_flight = InFlightFile::open(data, 1);
         std::mem::forget(note(&in_flight, lane, ranges));

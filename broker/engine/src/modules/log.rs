@@ -29,8 +29,8 @@ struct Lines {
 }
 
 impl ModuleLog {
-    /// Creates a log that begins at this time. Its lines have higher numbers than those of an
-    /// earlier log, so that a reader who follows the log also gets the lines after a restart.
+    /// Creates a log that starts at `time`. Its line numbers exceed those of any earlier log, so a
+    /// following reader continues across a restart.
     pub(crate) fn starting_at(time: Timestamp) -> Self {
         let lines = Lines { next: time.0.saturating_mul(LINES_PER_MS_MAX), ..Lines::default() };
         Self { lines: Mutex::new(lines), ..Self::default() }
@@ -60,8 +60,7 @@ impl ModuleLog {
         self.written.notify_waiters();
     }
 
-    /// Returns at most `max` lines after number `after`, or from the oldest line on if that is
-    /// None.
+    /// Returns at most `max` lines after number `after`, or from the oldest if that is `None`.
     pub(crate) fn read(&self, after: Option<u64>, max: usize) -> Vec<ModuleLogLine> {
         let lines = self.lines.lock();
         let first = after.map_or(0, |after| after.saturating_add(1));

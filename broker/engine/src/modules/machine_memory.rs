@@ -1,4 +1,4 @@
-//! How much memory the broker may use.
+//! Detects the memory available to the broker.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ pub(crate) fn total_bytes() -> u64 {
     machine.unwrap_or(u64::MAX).min(limit.unwrap_or(u64::MAX))
 }
 
-/// The line `MemTotal:  24689308 kB`, in bytes.
+/// Parses the line `MemTotal: 24689308 kB` into bytes.
 fn total(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)

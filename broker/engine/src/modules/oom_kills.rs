@@ -1,15 +1,14 @@
-//! How many processes the kernel has killed for lack of memory, to determine whether the previous
-//! broker was one of them.
+//! Reads the kernel's OOM kill counters, to detect whether the previous broker process was killed.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// The kernel's counts since the machine started.
+/// The kernel's counts since boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct OomKills {
     /// On this machine.
     pub(crate) machine: Option<u64>,
-    /// In the process's control group: its id, and the count. None in the root group.
+    /// The ID and count of the process's cgroup. `None` in the root cgroup.
     pub(crate) cgroup: Option<(u64, u64)>,
 }
 

@@ -17,7 +17,7 @@ use crate::schedules::ScheduleIds;
 use crate::views::batches::batches;
 use crate::views::catalog::Catalog;
 
-/// Larger fields are not copied to be hashed, in bytes.
+/// Fields larger than this many bytes are hashed in place instead of being buffered.
 const GATHERED_FIELD_MAX: usize = 1 << 10;
 
 /// The topics that a deployment may write to, by the names that its module uses.
@@ -35,7 +35,7 @@ pub(crate) struct RecordWrite {
     pub(crate) record: Record,
     /// Number of modules that it has passed through.
     pub(crate) hops: u8,
-    /// When to deliver it; None is now.
+    /// When to deliver it; `None` means immediately.
     pub(crate) deliver_at: Option<Timestamp>,
 }
 
@@ -55,7 +55,7 @@ impl Grants {
         Self { http: Arc::new(http), ..Self::new(&settings.out) }
     }
 
-    /// The topics.
+    /// The granted topics.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicName> {
         self.by_name.values()
     }
@@ -83,7 +83,7 @@ impl Grants {
         })
     }
 
-    /// Converts outputs to records, or returns which rule they break.
+    /// Validates outputs and converts them to records.
     pub(crate) fn writes(
         &self,
         outputs: Vec<Output>,
@@ -116,7 +116,7 @@ fn invalid(index: usize, what: String) -> Failure {
     kept(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
 
-/// Removes the header that delays an output. None: it is not delayed, or its time has passed.
+/// Removes an output's delay header. Returns `None` if it is not delayed, or is already due.
 fn take_delay(
     index: usize,
     headers: &mut Vec<Header>,
@@ -132,7 +132,7 @@ fn take_delay(
 }
 
 impl Grants {
-    /// An HTTP request, with its host as key.
+    /// Validates an HTTP request and converts it to a record keyed by its host.
     fn request(&self, index: usize, record: &Record) -> Result<RecordWrite, Failure> {
         let invalid = |what| kept(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
         let mut request = HttpOutput::of(record).map_err(invalid)?;
@@ -183,14 +183,13 @@ fn kept(reason: FailureReason, detail: String) -> Failure {
     Failure { reason, detail, instance_lost: false }
 }
 
-/// A hash of a record's outputs: topics, keys, values and headers, in order. The times of outputs
-/// don't count, so that a record that is handled again can be compared. CRC-32C, with the length of
-/// each field before it.
+/// A hash of a record's outputs: topics, keys, values and headers, in order. Creation times are
+/// excluded, so that a reprocessed record can be compared. CRC-32C over length-prefixed fields.
 #[derive(Debug, Default)]
 pub(crate) struct OutputsHash {
     /// None without outputs.
     crc: Option<u32>,
-    /// Small fields that are not in `crc` yet: one long CRC takes less time than many short ones.
+    /// Small fields not yet in `crc`: one long CRC is faster than many short ones.
     gathered: Vec<u8>,
 }
 
@@ -201,7 +200,7 @@ impl OutputsHash {
         self.field(Some(write.topic.as_str().as_bytes()));
         self.field(key.as_deref());
         self.field(value.as_deref());
-        // Without the broker's own headers, which a dry run does not add.
+        // Skip the broker's own headers, which a dry run does not add.
         for Header { name, value, .. } in headers.iter().filter(|header| !header.is_reserved()) {
             self.field(Some(name.as_bytes()));
             self.field(Some(value));
@@ -239,11 +238,11 @@ impl OutputsHash {
 #[derive(Debug, Default)]
 pub(crate) struct BatchAccumulator {
     batches: Vec<OutputBatch>,
-    /// The newest batch of each partition. Only that one grows, so that the order is kept.
+    /// The newest batch of each partition. Only that one grows, to preserve order.
     open: HashMap<PartitionId, usize>,
     delayed: Vec<(ScheduleRecord, Record)>,
     bytes: usize,
-    /// The source of the next records, if it may turn out to be a duplicate: its append, and its index there.
+    /// The source of the next records, as append and record index, if it may be a duplicate.
     pub(crate) source: Option<(u32, u32)>,
 }
 
@@ -331,7 +330,7 @@ impl BatchAccumulator {
         self.bytes
     }
 
-    /// The finished appends, in the order of their first records. Those of delayed ones are last.
+    /// Returns the appends, ordered by first record, with delayed records last.
     pub(crate) fn into_appends(self, ids: &ScheduleIds) -> impl Iterator<Item = Append> {
         let delayed = self.delayed.iter().map(|(it, record)| it.encode(ids.next(), record));
         let delayed = batches(delayed).expect("a checked record fits a batch");
@@ -413,7 +412,7 @@ mod tests {
         };
         let one = write("a", Some("k"), Some("v"), 1);
         assert_eq!(hash(&[]), None);
-        // Decisions in the log have such hashes.
+        // These hashes are persisted in decisions, so they must not change.
         let long = "v".repeat(GATHERED_FIELD_MAX + 1);
         let known = [write("a", Some("k"), Some("v"), 1), write("b", None, Some(&long), 1)];
         let fields = [

@@ -1,4 +1,4 @@
-//! The threads that run modules: their calls are synchronous, so none runs on the async runtime.
+//! The thread pool that runs modules. Calls are synchronous, so they stay off the async runtime.
 //!
 //! As many jobs run at once as there are cores. Each is paid for by a deployment, and the one that has used the
 //! least time goes first (`pool/turns.rs`). A guest that computes for long is paused when it is the turn of
@@ -24,27 +24,26 @@ use crate::Error;
 use crate::limits::{SLOW_JOB, WORKERS_MAX};
 use turns::Turns;
 
-/// How often a paused guest looks whether it was canceled.
+/// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
 
-/// The niceness that is added for a slow job. With more, the others would wait for locks that it holds.
+/// Niceness added for a slow job. Any more would delay others that wait for its locks.
 const SLOW_NICENESS: i32 = 5;
 
-/// The deployment whose share of time a job uses. The modules that are tried before they are deployed have one
-/// share together.
+/// The deployment charged for a job's CPU time. Trials of undeployed modules share one account.
 pub(crate) type Payer = Option<DeploymentName>;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A handle on the workers.
+/// A handle to the workers.
 #[derive(Clone)]
 pub(crate) struct Pool(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
-    /// A job may run, or the pool was closed.
+    /// Signaled when a job may run, or the pool is closed.
     work: Condvar,
-    /// How many wait for a core, or have one too many.
+    /// Number of jobs that wait for a core, plus those running in excess of the cores.
     waiting: AtomicUsize,
     cores: usize,
     niceness: i32,
@@ -54,15 +53,15 @@ struct State {
     turns: Turns<Payer, Waiting>,
     /// Jobs that have a core, and no worker yet.
     granted: VecDeque<(Payer, Job)>,
-    /// Up to twice as many as there are cores, for a moment.
+    /// Number of running jobs. May briefly reach twice the number of cores.
     running: usize,
     workers: usize,
-    /// Workers without a job, also those that are starting.
+    /// Workers without a job, including those that are starting.
     idle: usize,
     closed: bool,
 }
 
-/// What waits for a core.
+/// Work that is waiting for a core.
 enum Waiting {
     Job(Job),
     Paused(Arc<Paused>),
@@ -78,9 +77,9 @@ struct Paused {
 struct Turn {
     pool: Arc<Shared>,
     payer: Payer,
-    /// Since when it has a core.
+    /// When it last got a core.
     since: Instant,
-    /// How long it had one before.
+    /// CPU time used before `since`.
     before: Duration,
     is_slow: bool,
 }
@@ -116,7 +115,7 @@ impl Pool {
         self.0.cores + WORKERS_MAX
     }
 
-    /// Whether anything waits for a core.
+    /// Whether any job is waiting for a core.
     pub(crate) fn has_waiting(&self) -> bool {
         self.0.waiting.load(Ordering::Relaxed) > 0
     }
@@ -164,7 +163,7 @@ impl Pool {
         Ok(async move { result.await.map_err(panicked) })
     }
 
-    /// Closes the pool: the workers end when nothing waits.
+    /// Closes the pool. Workers exit once the queue is empty.
     pub(crate) fn close(&self) {
         self.0.lock().closed = true;
         self.0.work.notify_all();
@@ -176,7 +175,7 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Gives free cores to those whose turn it is. The caller takes `taken` of the jobs itself.
+    /// Grants free cores to the next jobs. The caller runs `taken` of them itself.
     fn grant<'a>(
         self: &'a Arc<Self>,
         mut state: MutexGuard<'a, State>,
@@ -220,7 +219,7 @@ impl Shared {
     }
 
     fn work(self: &Arc<Self>) {
-        // If this fails, guests only compete with the broker.
+        // On failure, guests merely compete with the broker for CPU.
         let _ = rustix::process::nice(self.niceness);
         let mut state = self.lock();
         loop {
@@ -241,7 +240,7 @@ impl Shared {
                     is_slow = turn.is_slow;
                 }
                 if is_slow {
-                    // A thread can't raise its priority again.
+                    // Exit, because a thread cannot raise its priority again.
                     (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
                     return drop(self.grant(state, 0));
                 }
@@ -276,7 +275,7 @@ impl Turn {
         let ran = self.since.elapsed();
         if !self.is_slow && self.before + ran >= SLOW_JOB {
             self.is_slow = true;
-            // If this fails, it only competes with others.
+            // On failure, the job merely keeps its priority.
             let _ = rustix::process::nice(SLOW_NICENESS);
         }
         if self.pool.waiting.load(Ordering::Relaxed) == 0 {
@@ -302,7 +301,7 @@ impl Turn {
         (self.since, self.before) = (Instant::now(), self.before + ran);
     }
 
-    /// Continues out of turn, to end at once; false if it is its turn now.
+    /// Resumes a canceled guest ahead of the queue. Returns `false` if it was already scheduled.
     fn take_back(&self, guest: &Arc<Paused>) -> bool {
         let mut state = self.pool.lock();
         let is_it = |it: &Waiting| matches!(it, Waiting::Paused(it) if Arc::ptr_eq(it, guest));
@@ -322,7 +321,7 @@ mod tests {
         Some(name.parse().unwrap())
     }
 
-    /// Computes until it is told to end.
+    /// Spins until `end` is set.
     fn spin(end: Arc<AtomicBool>) -> impl FnOnce() {
         move || {
             while !end.load(Ordering::Relaxed) {
@@ -344,7 +343,7 @@ mod tests {
         for _ in 0..20 {
             pool.run(payer("d"), || ()).await.unwrap();
         }
-        // One more of the same payer comes to its turn as well.
+        // Another job of a busy payer is scheduled too.
         pool.run(payer("a"), || ()).await.unwrap();
         end.store(true, Ordering::Relaxed);
         for job in loops {
@@ -368,7 +367,7 @@ mod tests {
         };
         let first = pool.begin(payer("a"), first).unwrap();
         has_begun.recv().unwrap();
-        // This one never gives way.
+        // This one never yields.
         let other = Arc::clone(&end);
         let (begun, has_begun) = mpsc::sync_channel(1);
         let other = pool.begin(payer("b"), move || {

@@ -1,5 +1,4 @@
-//! Removes modules that no version uses, and drops compiled code that was not used for
-//! a while.
+//! Removes modules that no version uses, and evicts idle compiled code.
 
 use std::collections::HashSet;
 use std::time::Instant;

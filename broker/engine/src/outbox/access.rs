@@ -1,4 +1,4 @@
-//! Checks the requests that modules ask for: the host, the headers and the secrets.
+//! Validates the host, headers and secrets of a module's HTTP requests.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::url::{host_of, parse};
 
 const HOSTS_MAX: usize = 64;
 const SECRETS_MAX: usize = 64;
-/// Headers that belong to a connection, or that the broker sets.
+/// Hop-by-hop headers, and headers that the broker sets.
 const OWN_HEADERS: [HeaderName; 9] = [
     HOST,
     CONNECTION,
@@ -27,7 +27,7 @@ const OWN_HEADERS: [HeaderName; 9] = [
     HeaderName::from_static("idempotency-key"),
 ];
 
-/// What the requests of a module may reach.
+/// The hosts and secrets that a module's requests may use.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HttpAccess {
     /// Each `HOST:PORT`.
@@ -41,7 +41,7 @@ pub(crate) type Refused = (FailureReason, String);
 
 impl HttpAccess {
     /// # Errors
-    /// What is wrong with the grants.
+    /// If the grants are invalid.
     pub(crate) fn new(grants: &HttpGrants) -> Result<Self, String> {
         let HttpGrants { hosts, allow_private, secrets, .. } = grants;
         if hosts.len() > HOSTS_MAX || secrets.len() > SECRETS_MAX {
@@ -85,7 +85,7 @@ impl HttpAccess {
         }
     }
 
-    /// Refuses grants of hosts that no request will reach.
+    /// Rejects granted hosts that the client would never connect to.
     pub(crate) fn check_hosts(&self, client: &dyn HttpClient) -> Result<(), String> {
         self.hosts.iter().try_for_each(|host| {
             let url = parse(&format!("http://{host}/"))?;

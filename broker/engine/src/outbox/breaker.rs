@@ -1,5 +1,5 @@
-//! The circuit breaker of a host: after several failures in a row nothing is sent there for a while, so that
-//! a host that is down costs its records no attempts. Then one request tries it.
+//! A per-host circuit breaker. After several consecutive failures it opens, so that an outage does
+//! not use up the records' attempts. Later, a single request probes the host.
 
 use logmill_model::Timestamp;
 
@@ -8,12 +8,12 @@ use crate::limits::{BREAKER_FAILURES, BREAKER_MS, SEND_TIME_MAX};
 /// How often to ask whether the request that tries a host has ended, in milliseconds.
 const TRYING_MS: u64 = 100;
 
-/// What an answer says about its host.
+/// A host's health, as inferred from a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
     Up,
     Down,
-    /// It wants no request for this time, in milliseconds.
+    /// The host asked for no requests for this many milliseconds.
     Busy(u64),
 }
 
@@ -34,7 +34,7 @@ enum State {
 }
 
 impl Breaker {
-    /// How long nothing may be sent, in milliseconds.
+    /// Time until a request may be sent, in milliseconds.
     pub(crate) fn wait_ms(&self, now: Timestamp) -> u64 {
         match self.state {
             State::Closed => 0,
@@ -47,7 +47,7 @@ impl Breaker {
         self.state == State::Closed
     }
 
-    /// Lets a request pass, or says how long it must wait, in milliseconds.
+    /// Admits a request, or returns how long it must wait, in milliseconds.
     pub(crate) fn admit(&mut self, now: Timestamp) -> Result<(), u64> {
         match self.wait_ms(now) {
             0 if self.is_closed() => Ok(()),
@@ -60,12 +60,12 @@ impl Breaker {
         }
     }
 
-    /// The result of a request that has passed.
+    /// Records the result of an admitted request.
     pub(crate) fn report(&mut self, health: Health, now: Timestamp) {
         let is_open = matches!(self.state, State::Open(_));
         match health {
             Health::Up => *self = Self::default(),
-            // Requests that were sent before it opened say nothing new.
+            // Ignore requests that were sent before the breaker opened.
             _ if is_open => {}
             Health::Busy(ms) => self.state = State::Open(now.plus_ms(ms.min(*BREAKER_MS.end()))),
             Health::Down => {

@@ -1,4 +1,4 @@
-//! Limits what is sent to a host: so many requests at once from the whole broker, and none from a deployment
+//! Limits traffic to a host: caps concurrent requests across the broker, and blocks deployments
 //! whose [breaker](super::breaker) is open.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use crate::limits::{HOST_REQUESTS_MAX, SENDS_MAX};
 #[derive(Default)]
 pub(crate) struct Hosts(Mutex<HashMap<String, Weak<Semaphore>>>);
 
-/// A deployment's way to one host.
+/// Admission control for one deployment's requests to one host.
 pub(crate) struct Gate {
     /// `HOST:PORT`.
     host: String,
@@ -29,7 +29,7 @@ pub(crate) struct Gate {
 }
 
 impl Hosts {
-    /// The way to `HOST:PORT`.
+    /// Creates a gate for `HOST:PORT`.
     pub(crate) fn gate(&self, host: &str) -> Gate {
         let mut hosts = self.0.lock();
         let known = hosts.get(host).and_then(Weak::upgrade);
@@ -54,7 +54,7 @@ impl Gate {
         self.breaker.lock()
     }
 
-    /// The result of a request that the breaker has admitted.
+    /// Records the result of a request that the breaker admitted.
     pub(super) fn report(&self, outcome: &Outcome, now: Timestamp) {
         if outcome.health != Health::Up {
             let mut failure = self.failure.lock();
@@ -63,7 +63,7 @@ impl Gate {
         self.breaker().report(outcome.health, now);
     }
 
-    /// Why nothing is sent, for people.
+    /// Describes for operators why nothing is being sent.
     pub(super) fn describe(&self) -> String {
         let failure = self.failure.lock();
         format!("{} is down: {failure}; its records wait, and are sent when it answers", self.host)

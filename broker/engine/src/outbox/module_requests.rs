@@ -1,4 +1,4 @@
-//! The requests that the module of a consumer has asked for.
+//! HTTP requests emitted by a consumer's module.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +16,23 @@ use super::{HttpRequest, HttpResponse, Outbox};
 use crate::limits::{ANSWER_BYTES_MAX, ANSWER_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 use crate::modules::outputs::RecordWrite;
 
-/// What the sender of a consumer needs.
+/// The configuration of a consumer's sender.
 pub(crate) struct ModuleRequests {
     access: HttpAccess,
     secrets: BTreeMap<String, Secret>,
-    /// The way to each granted `HOST:PORT`.
+    /// The gate of each granted `HOST:PORT`.
     gates: BTreeMap<String, Gate>,
 }
 
-/// The key of a request to a host, so that those for records of the same key are sent in order. For a record
-/// without a key it has none.
+/// Builds a request's ordering key from its host and source key, so that requests for the same key
+/// are sent in order. `None` for a record without a key.
 pub(crate) fn key_of(host: Option<Bytes>, source: Option<&Bytes>) -> Option<Bytes> {
     Some([&host?[..], b" ", source?].concat().into())
 }
 
 impl ModuleRequests {
     /// # Errors
-    /// Why it can't run, such as a secret that can't be read.
+    /// If the sender cannot run, for example because a secret is unreadable.
     pub(crate) fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, String> {
         let access = HttpAccess::new(grants)?;
         access.check_hosts(&*outbox.client()?)?;
@@ -89,7 +89,7 @@ impl ModuleRequests {
     }
 }
 
-/// The answer as a record, if its request wants one.
+/// Converts a response to a record, if the request has a reply topic.
 pub(super) fn reply(
     (record, hops): (&Record, u8),
     id: &str,
@@ -108,7 +108,7 @@ pub(super) fn reply(
     if response.is_cut {
         headers.push(Header::new("http-cut", "true"));
     }
-    // After the host.
+    // Strip the host prefix.
     let key = record.key.as_ref().and_then(|key| {
         let space = key.iter().position(|byte| *byte == b' ')?;
         Some(key.slice(space + 1..))

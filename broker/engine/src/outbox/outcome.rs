@@ -1,10 +1,10 @@
-//! What an answer means for its record and for its host.
+//! Classifies an HTTP response for its record and its host.
 //!
-//! | answer | the record | its host |
+//! | response | record | host |
 //! |---|---|---|
-//! | 2xx | is done | is up |
-//! | 408, 425, 429, 5xx, 3xx, no answer | is tried again, after `retry-after` if 429 or 503 say so | is down |
-//! | other 4xx | becomes a dead letter | is up |
+//! | 2xx | done | up |
+//! | 429, 5xx, 3xx, none | retried, honoring `retry-after` on 429 and 503 | down |
+//! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,7 +16,7 @@ use super::breaker::Health;
 use super::{HttpError, HttpResponse};
 use crate::delivery::AttemptResult;
 
-/// Characters of an answer's body in a dead letter and in the log.
+/// Maximum characters of a response body quoted in a dead letter or the log.
 const QUOTED_MAX: usize = 200;
 
 /// The result of a request.
@@ -72,7 +72,7 @@ fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String
     format!("the receiver answered {status}{colon}{quoted}")
 }
 
-/// How long the receiver wants to be left alone: seconds, or a date.
+/// Parses `retry-after`, given in seconds or as a date.
 fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let ms = match text.parse::<u64>() {

@@ -18,7 +18,7 @@ pub(crate) struct Origin {
     pub(crate) source: PartitionId,
     pub(crate) offset: Offset,
     pub(crate) append_ts: Option<Timestamp>,
-    /// When an operator asked to process it again.
+    /// When an operator requested reprocessing.
     pub(crate) reset_ts: Option<Timestamp>,
     /// When it was edited as a dead letter.
     pub(crate) edited_ts: Option<Timestamp>,
@@ -44,7 +44,7 @@ impl Origin {
     }
 }
 
-/// What the keys of one sending lane have in common.
+/// Inputs shared by all keys of one sending lane.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyScope {
     pub(crate) lane: LaneId,

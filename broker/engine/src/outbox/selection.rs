@@ -16,10 +16,10 @@ use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
 use crate::queues::QueuedRecord;
 use crate::requests::subscribe::Filter;
 
-/// How long records wait for a filter that can't run, in milliseconds.
+/// Retry delay while the filter is unavailable, in milliseconds.
 const NO_FILTER_MS: u64 = 1000;
 
-/// What selects the records of a webhook on one partition.
+/// Selects a webhook's records on one partition.
 pub(crate) struct Selection {
     deployments: Weak<Deployments>,
     expression: Option<Arc<Expression>>,
@@ -77,7 +77,7 @@ impl Selection {
             });
             compared.collect()
         };
-        // An error: the broker stops.
+        // Fails only during shutdown.
         services.front_pool.run(None, compare).await.unwrap_or_default()
     }
 
@@ -143,7 +143,7 @@ impl Selection {
             }
             (done, records.collect())
         };
-        // An error: the broker stops.
+        // Fails only during shutdown.
         Ok(services.front_pool.run(payer, job).await.unwrap_or_default())
     }
 }

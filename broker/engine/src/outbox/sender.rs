@@ -1,7 +1,7 @@
 //! Sends the records of one lane, as its only worker.
 //!
-//! It takes as many records as may be sent at once, and reports each result to the lane. What it has when it
-//! ends is sent again after the next start, without an attempt being counted.
+//! It leases as many records as it may send concurrently, and reports each result to the lane.
+//! Records in flight at exit are resent after a restart, without counting an attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::limits::{LANE_RETRY_WAIT, SEND_LEASE_MS, SENDER_KIB_MAX, SENDING_BYTE
 use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, SettledRecord};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// How long a wait may be until the clock is looked at again, which may have been set.
+/// Maximum sleep before rechecking the clock, which may have been adjusted.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a record waits if a slow host has its places, in milliseconds.
 const NO_PLACE_MS: u64 = 100;
@@ -41,29 +41,29 @@ pub(crate) struct Sender {
     outbox: Arc<Outbox>,
     client: Arc<dyn HttpClient>,
     clock: Clock,
-    /// Makes the ids of requests.
+    /// Key for deriving request IDs.
     key: hmac::Key,
     requests: Requests,
 }
 
-/// What a sender makes of records.
+/// How a sender converts records to requests.
 pub(crate) enum Requests {
     Webhook(Webhook),
     Module(ModuleRequests),
 }
 
-/// The way to a lane.
+/// A sender's connection to its lane.
 pub(crate) struct SenderLane {
     pub(crate) keys: KeyScope,
     pub(crate) requests: mpsc::Sender<QueueRequest>,
-    /// Changes when the lane has a record again after it had none.
+    /// Notified when a drained lane has records again.
     pub(crate) available: Arc<watch::Sender<()>>,
     pub(crate) status: Arc<Mutex<LaneStatus>>,
     /// None: all records are sent.
     pub(crate) selection: Option<Selection>,
 }
 
-/// The place of a record among those that are in flight.
+/// The permits held by an in-flight record.
 struct Slot {
     _number: OwnedSemaphorePermit,
     _memory: OwnedSemaphorePermit,
@@ -73,7 +73,7 @@ struct Slot {
 
 impl Sender {
     /// # Errors
-    /// Why this broker can't send.
+    /// If this broker cannot send HTTP requests.
     pub(crate) fn new(
         outbox: Arc<Outbox>,
         clock: Clock,
@@ -84,7 +84,7 @@ impl Sender {
         Ok(Self { client: outbox.client()?, outbox, clock, key, requests })
     }
 
-    /// Sends what the lane has until the deployment is stopped.
+    /// Sends the lane's records until the deployment is stopped.
     pub(crate) async fn run(self: Arc<Self>, lane: SenderLane, mut stop: watch::Receiver<bool>) {
         let (report, reports) = mpsc::channel(SENDS_MAX);
         tokio::select! {
@@ -94,7 +94,7 @@ impl Sender {
         }
     }
 
-    /// Takes records and sends them.
+    /// Leases records and sends them.
     async fn take(
         self: &Arc<Self>,
         lane: &SenderLane,
@@ -103,7 +103,7 @@ impl Sender {
         let slots = Arc::new(Semaphore::new(SENDS_MAX));
         let share = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
         let mut available = lane.available.subscribe();
-        // Dropping it cancels them.
+        // Dropping the set cancels the sends.
         let mut sends = JoinSet::new();
         loop {
             let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
@@ -138,14 +138,14 @@ impl Sender {
                 let (slot, lease) = (Slot { _number, _memory, _share }, leased.id);
                 let work = Arc::clone(self).handle((lane.keys, lease), record, instead);
                 let report = report.clone();
-                // An error: the sender has ended.
+                // Fails only if the sender has exited.
                 sends.spawn(async move { drop(report.send((work.await, slot)).await) });
             }
             while sends.try_join_next().is_some() {}
         }
     }
 
-    /// Waits while nothing may be sent to a webhook's host. Returns whether one request must try it first.
+    /// Waits while a webhook's breaker is open. Returns whether a single probe must be sent first.
     async fn wait_for_host(&self, lane: &SenderLane) -> bool {
         let Requests::Webhook(webhook) = &self.requests else { return false };
         let mut is_reported = false;
@@ -170,7 +170,7 @@ impl Sender {
         }
     }
 
-    /// Sends a record, unless something else happens to it.
+    /// Sends a record, unless the selection has skipped it.
     async fn handle(
         self: Arc<Self>,
         (keys, lease): (KeyScope, u64),
@@ -184,7 +184,7 @@ impl Sender {
                 let id = keys.key(&self.key, &record);
                 let sent = self.send(&id, &record).await;
                 sent.unwrap_or_else(|(reason, detail)| {
-                    // Another attempt would end the same way.
+                    // A retry would fail the same way.
                     let (reason, detail) = (FailureReason::Rejected, format!("{reason}: {detail}"));
                     let result =
                         AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
@@ -239,7 +239,7 @@ impl Sender {
     }
 }
 
-/// The next records; none if there are none now. None if the lane has stopped.
+/// Leases the available records, possibly none. Returns `None` if the lane has stopped.
 async fn receive(requests: &mpsc::Sender<QueueRequest>, max: usize) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
     let (records_max, bytes_max) = (max, SENDING_BYTES_MAX);
@@ -248,7 +248,7 @@ async fn receive(requests: &mpsc::Sender<QueueRequest>, max: usize) -> Option<Le
     replied.await.ok()
 }
 
-/// Reports results until the lane has stored them.
+/// Reports results to the lane, retrying until they are stored.
 async fn settle(
     requests: &mpsc::Sender<QueueRequest>,
     mut reports: mpsc::Receiver<(SettledRecord, Slot)>,

@@ -8,25 +8,25 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::secrets_key::SecretsKeyError;
 
-/// The text form of a secret begins with it, the key follows in base64.
+/// Prefix of a secret's text form. The base64-encoded key follows.
 const PREFIX: &str = "whsec_";
 const KEY_BYTES: usize = 32;
 
-/// A new secret, as text.
+/// Generates a secret in text form.
 pub(crate) fn new_secret() -> Result<Secret, SecretsKeyError> {
     let mut key = [0; KEY_BYTES];
     SystemRandom::new().fill(&mut key).map_err(|_| SecretsKeyError::NoRandom)?;
     Ok(Secret::new(format!("{PREFIX}{}", BASE64_STANDARD.encode(key))))
 }
 
-/// The key of a secret; None if it has another form.
+/// Parses a secret's key. Returns `None` if it is malformed.
 pub(super) fn key_of(secret: &Secret) -> Option<hmac::Key> {
     let text = std::str::from_utf8(secret.expose()).ok()?;
     let key = BASE64_STANDARD.decode(text.strip_prefix(PREFIX)?).ok()?;
     Some(hmac::Key::new(hmac::HMAC_SHA256, &key))
 }
 
-/// The signature of a message with each of the keys.
+/// Signs a message with each of the keys.
 pub(super) fn sign<'k>(
     keys: impl Iterator<Item = &'k hmac::Key>,
     (id, seconds, body): (&str, u64, &[u8]),

@@ -1,4 +1,4 @@
-//! The URLs that requests may go to.
+//! Parses and validates request URLs.
 
 use url::{Host, Url};
 
@@ -7,9 +7,9 @@ const URL_BYTES_MAX: usize = 8 * 1024;
 /// Parses a URL for requests.
 ///
 /// # Errors
-/// What is wrong with it, and what to do.
+/// A message that describes the problem and the fix.
 pub(crate) fn parse(text: &str) -> Result<Url, String> {
-    // Errors don't quote it: many a URL is a secret.
+    // Errors never quote the URL, because it may contain a secret.
     let bad = |why: &str| Err(format!("bad URL: {why}; use https://HOST/PATH"));
     if text.len() > URL_BYTES_MAX {
         return bad("it has more than 8 KiB");

@@ -15,23 +15,23 @@ const ID: HeaderName = HeaderName::from_static("webhook-id");
 const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
 const SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
-/// A webhook that runs.
+/// A running webhook.
 pub(crate) struct Webhook {
     url: ::url::Url,
-    /// With the time until which each is used.
+    /// Signing keys, each with its expiry time.
     keys: Vec<(hmac::Key, Option<Timestamp>)>,
     allow_private: bool,
     pub(super) gate: Gate,
 }
 
-/// What the secrets of a webhook are encrypted for.
+/// The encryption context of a webhook's secrets.
 pub(crate) fn purpose(name: &DeploymentName) -> String {
     format!("outgoing-webhook/{name}")
 }
 
 impl Webhook {
     /// # Errors
-    /// Why it can't run, and what to do.
+    /// The reason the webhook cannot run, and how to fix it.
     pub(crate) fn new(
         name: &DeploymentName,
         settings: &WebhookSettings,
@@ -76,7 +76,7 @@ impl Webhook {
     }
 }
 
-/// The type of a record's value: that of its header `content-type`, or what the value looks like.
+/// A record's content type: its `content-type` header, or else sniffed from its value.
 fn content_type(Record { value, headers, .. }: &Record) -> Option<HeaderValue> {
     let declared = headers.iter().rev().find(|it| it.name.eq_ignore_ascii_case("content-type"));
     let declared = declared.and_then(|it| HeaderValue::from_bytes(&it.value).ok());

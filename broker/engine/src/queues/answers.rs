@@ -1,4 +1,4 @@
-//! Settles records by what their workers answer, or because they did not answer in time.
+//! Settles leased records on a worker's verdict or on lease expiry.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ impl QueueLane {
         outcomes
     }
 
-    /// Why the answer to a request can't be written now.
+    /// Checks that the response to an HTTP request can be written now.
     fn check_reply(&self, reply: Option<&RecordWrite>) -> Result<(), String> {
         let Some(RecordWrite { topic, .. }) = reply else { return Ok(()) };
         self.check_topic(topic).map_err(|why| {
@@ -77,8 +77,8 @@ impl QueueLane {
         })
     }
 
-    /// Why no record can be written to a topic now. A commit that is refused would take the results of other
-    /// records with it.
+    /// Checks that a topic is writable now. A rejected commit would also discard the results of
+    /// other records.
     fn check_topic(&self, name: &TopicName) -> Result<(), String> {
         if !self.services.space_level().admits(CommitClass::Produce) {
             return Err("disk full".to_owned());
@@ -109,7 +109,7 @@ impl QueueLane {
         AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
     }
 
-    /// Ends leases whose time is over: each is a failed attempt.
+    /// Settles each expired lease as a failed attempt.
     pub(super) async fn expire(&mut self) {
         let now = self.services.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
@@ -128,8 +128,8 @@ impl QueueLane {
         }
     }
 
-    /// Settles a record that a worker has. False if its lease is lost; an error if its dead letter can't be
-    /// written, and then nothing has changed.
+    /// Settles a leased record. Returns `false` if the lease is lost. Fails without changing
+    /// anything if its dead letter cannot be written.
     pub(super) async fn settle(
         &mut self,
         (lease, offset): (u64, Offset),
@@ -220,7 +220,7 @@ impl QueueLane {
         });
     }
 
-    /// Why no dead letter can be written now.
+    /// Checks that dead letters can be written now.
     fn check_dead_letters(&mut self) -> Result<(), String> {
         if let Some((at, why)) = &self.undeliverable
             && *at > Instant::now()

@@ -21,10 +21,10 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// Replies to the workers. Returns the leases that reached no worker: a worker is gone, or would have no time.
+    /// Replies to the workers. Returns the leases that have expired or whose worker is gone.
     fn reply(self, now: Timestamp) -> Vec<Leased> {
         for (reply, outcomes) in self.answered {
-            // A worker that is gone may send its answer again: then it finds that the lease has ended.
+            // A disconnected worker may retry, and then finds that the lease is gone.
             let _ = reply.send(outcomes);
         }
         let unsent = self.leased.into_iter().filter_map(|(reply, it)| {
@@ -34,7 +34,7 @@ impl Replies {
         unsent.filter(|it| !it.records.is_empty()).collect()
     }
 
-    /// Nothing of it has happened. Workers that wait for records learn that by the end of the channel.
+    /// Fails all replies. Workers waiting for records see their channel close.
     pub(super) fn fail(self, why: &str) {
         for (reply, outcomes) in self.answered {
             let failed = |outcome| match outcome {
@@ -47,9 +47,9 @@ impl Replies {
 }
 
 impl QueueLane {
-    /// Proposes what has changed since the last commit. Breaks at shutdown.
+    /// Proposes the changes since the last commit. Breaks at shutdown.
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
-        // That a sender has got records is of no interest until one has its outcome: a start gives them to it again.
+        // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
         if self.context.has_sender
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
@@ -108,7 +108,7 @@ impl QueueLane {
         Continue(())
     }
 
-    /// Releases records that reached no worker. Costs no attempt.
+    /// Releases records that reached no worker, without counting an attempt.
     pub(super) fn release(&mut self, Leased { id, records, .. }: Leased) {
         for record in records {
             self.delivery.settle_leased(id, record.offset, AttemptResult::Released);

@@ -1,4 +1,4 @@
-//! Settles expired records instead of handing them out.
+//! Settles expired records instead of delivering them.
 
 use logmill_model::FailureReason;
 
@@ -7,7 +7,8 @@ use super::{Leased, QueuedRecord};
 use crate::delivery::{AttemptResult, ExpiryPolicy};
 
 impl QueueLane {
-    /// Leaves out what has expired. If no dead letter can be written now, that is tried again when the lease ends.
+    /// Removes expired records from a lease. If a dead letter cannot be written now, it is retried
+    /// when the lease expires.
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
         let catalog = self.services.views.catalog();
         let Some(topic) = catalog.topic(&self.topic) else { return leased };

@@ -1,8 +1,8 @@
-//! One queue on one partition. It alone moves its cursor while it runs.
+//! One queue on one partition. While it runs, it is the only writer of its cursor.
 //!
-//! A step takes what workers ask, up to a limit, and commits all of it at once; the next steps run while
-//! commits are in flight. If one is refused, none of the changes after it have happened: the lane continues
-//! from the durable state, and the workers learn that their answers were not stored.
+//! A step processes a bounded number of worker requests and commits them together; later steps run
+//! while commits are in flight. If one is rejected, no later change takes effect: the lane reloads
+//! its durable state, and the workers learn that their acks were not stored.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -44,26 +44,27 @@ pub(crate) struct QueueLane {
     pub(super) decisions: Option<DecisionsRecord>,
     /// The open span of each leased record that belongs to a trace.
     pub(super) spans: HashMap<Offset, (TraceParent, Timestamp)>,
-    /// What the next commit holds besides the changes of `delivery`.
+    /// The replies that wait for the next commit.
     pub(super) next_commit: Replies,
-    /// Dead letters, and answers to requests.
+    /// Dead letters and HTTP responses.
     pub(super) writes: BatchAccumulator,
-    /// No record is handed out before this time, after an error outside of the workers.
+    /// No record is leased before this time, after a broker-side error.
     pub(super) paused_until: Option<Instant>,
-    /// No record is dead-lettered before this time, for this reason. Meanwhile no lease of a last attempt ends.
+    /// No record is dead-lettered before this time, for this reason. Until then, leases on final
+    /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, String)>,
     requests: mpsc::Receiver<QueueRequest>,
     redrives: mpsc::Receiver<Redrive>,
     ends: watch::Receiver<Offset>,
     stop: watch::Receiver<bool>,
     status: Arc<Mutex<LaneStatus>>,
-    /// Somebody wanted a record, and there was none.
+    /// Whether a worker polled and got no record.
     is_awaited: bool,
-    /// The start of the source when the lane last looked whether records are lost.
+    /// The source's start offset at the last check for lost records.
     start: Offset,
 }
 
-/// How others reach a lane.
+/// The channels that connect a lane to its callers.
 pub(crate) struct LaneChannels {
     pub(crate) requests: mpsc::Receiver<QueueRequest>,
     pub(crate) redrives: mpsc::Receiver<Redrive>,
@@ -71,12 +72,12 @@ pub(crate) struct LaneChannels {
     pub(crate) status: Arc<Mutex<LaneStatus>>,
 }
 
-/// What ends a wait.
+/// An event that wakes the lane.
 enum Event {
     Request(QueueRequest),
     Redrive(Redrive),
     Outcome,
-    /// Records may be available, or a time has come.
+    /// Records may be available, or a timer has fired.
     Due,
     Deleted,
     Stop,
@@ -123,7 +124,7 @@ impl QueueLane {
         lane
     }
 
-    /// Continues from what is durable.
+    /// Reloads the durable state.
     pub(super) fn load(&mut self) {
         if let Some(cursor) = self.services.views.cursor(self.id) {
             let now = self.services.clock.now();
@@ -166,7 +167,7 @@ impl QueueLane {
         ControlFlow::Continue(())
     }
 
-    /// Does what workers ask, as much as may be in one commit.
+    /// Processes as many worker requests as fit in one commit.
     async fn step(&mut self, first: QueueRequest) {
         let (mut next, mut done) = (Some(first), 0);
         while let Some(request) = next {
@@ -189,8 +190,8 @@ impl QueueLane {
                     let are_postponed = sent.iter().all(is_postponed);
                     let outcomes = self.settle_sent(sent).await;
                     match are_postponed {
-                        // Nothing has been sent, so a start may forget it. Records that wait for a slow host would
-                        // make many commits.
+                        // Nothing was sent, so this need not be durable. Records waiting for a slow
+                        // host would otherwise cause many commits.
                         true => drop(reply.send(outcomes)),
                         false => self.next_commit.answered.push((reply, outcomes)),
                     }
@@ -205,7 +206,7 @@ impl QueueLane {
         }
     }
 
-    /// Leases records to a worker: those that are due again, then new ones.
+    /// Leases records to a worker: due retries first, then new records.
     async fn receive(&mut self, wanted: &Receive) -> Leased {
         if self.context.is_paused || self.paused_until.is_some() {
             return Leased::default();
@@ -255,7 +256,7 @@ impl QueueLane {
         leased
     }
 
-    /// Leases a record whose turn it is. False if it is too large for what the worker still wants.
+    /// Leases a record. Returns `false` if it would exceed the worker's byte limit.
     fn add(
         &mut self,
         wanted: &Receive,
@@ -282,7 +283,7 @@ impl QueueLane {
         true
     }
 
-    /// Wakes the workers that wait, if there may be a record for one of them.
+    /// Wakes waiting workers if a record may be available.
     fn announce(&mut self) {
         if self.hands_out() && self.has_available() {
             self.is_awaited = false;
@@ -322,7 +323,7 @@ impl QueueLane {
         }
     }
 
-    /// How long until the lane has something to do by itself.
+    /// Time until the lane's next timer.
     fn next_due(&mut self) -> Option<Duration> {
         let elapsed = |at: &Instant| at.saturating_duration_since(Instant::now());
         let paused = self.paused_until.as_ref().map(elapsed);
@@ -345,7 +346,7 @@ impl QueueLane {
         self.is_awaited && !self.context.is_paused && self.paused_until.is_none()
     }
 
-    /// Whether retention has removed a record without an outcome.
+    /// Whether retention has deleted an unsettled record.
     fn is_lost(&mut self) -> bool {
         let start = self.services.log.start_offset(self.id.source);
         let has_moved = std::mem::replace(&mut self.start, start) != start;
@@ -362,7 +363,7 @@ impl QueueLane {
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
         while self.redrives.try_recv().is_ok() {}
-        // An error: the deployment is gone.
+        // An error means the deployment is gone.
         let _ = self.stop.wait_for(|stop| *stop).await;
         ControlFlow::Break(())
     }
@@ -373,11 +374,11 @@ impl QueueLane {
         if redriven.is_err() {
             self.load();
         }
-        // A caller that is gone finds out when it tries again.
+        // A caller that has disconnected learns the outcome when it retries.
         let _ = reply.send(redriven);
     }
 
-    /// Reports why the lane waits. A new reason also goes to the broker's log.
+    /// Updates the lane's wait reason, and logs it if it has changed.
     pub(super) fn report(&self, waiting: Option<String>) {
         let mut status = self.status.lock();
         if let Some(why) = &waiting
@@ -388,7 +389,7 @@ impl QueueLane {
         *status = LaneStatus { waiting, ..LaneStatus::default() };
     }
 
-    /// Hands out no record for a while, after an error outside of the workers.
+    /// Briefly stops leasing records after a broker-side error.
     pub(super) fn pause_for(&mut self, why: String) {
         self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
         self.report(Some(why));
@@ -398,7 +399,7 @@ impl QueueLane {
 impl QueuedRecord {
     fn info(&self, order: Order) -> RecordInfo {
         match order {
-            // Its key is of no interest.
+            // The key is irrelevant without ordering.
             Order::None => {
                 let bytes = BatchBuilder::encoded_bytes(&self.record);
                 RecordInfo { key: 1, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) }

@@ -1,4 +1,4 @@
-//! Reads the records that a queue hands out: new ones, and those that were handed out before.
+//! Reads the records that a queue delivers, both new and redelivered.
 
 use logmill_model::internal::RecordPosition;
 use logmill_model::limits::BATCH_BYTES_MAX;
@@ -23,7 +23,7 @@ pub(super) struct StoredRecord {
     pub(super) record: Record,
     /// When it was appended to the source, if that is known.
     pub(super) append_ts: Option<Timestamp>,
-    /// How many modules it has come through.
+    /// Number of modules it has passed through.
     pub(super) hops: u8,
 }
 
@@ -40,7 +40,7 @@ impl DecodedBatch {
 }
 
 impl QueueLane {
-    /// The next record that was never handed out; None at the end of the source.
+    /// Returns the next undelivered record, or `None` at the end of the source.
     pub(super) async fn new_record(&mut self) -> Result<Option<QueuedRecord>, String> {
         let source = self.id.source;
         loop {
@@ -76,7 +76,7 @@ impl QueueLane {
         }
     }
 
-    /// A parked record, as workers get it. None: it no longer exists, and the queue forgets it.
+    /// Reads a parked record for delivery. If it no longer exists, drops it and returns `None`.
     pub(super) async fn parked_record(
         &mut self,
         offset: Offset,

@@ -1,4 +1,4 @@
-//! Starts the lanes of deployments whose records workers handle, or a sender of this broker.
+//! Starts leased lanes, whose records go to external workers or to this broker's sender.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::views::cursors::LaneCursor;
 type Parts<'a> = (&'a Deployment, &'a DeploymentRecord, &'a VersionRecord);
 
 impl Deployments {
-    /// Starts what a deployment without a module does.
+    /// Starts a deployment that has no module.
     ///
     /// # Errors
     /// Why it can't run.
@@ -44,7 +44,7 @@ impl Deployments {
         }
     }
 
-    /// Starts the lanes of a queue, also of a paused one: it accepts answers.
+    /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
     fn start_queue(&self, parts: Parts<'_>, lease_ms: u64) {
         let (deployment, record, version) = parts;
         let Some(key) = record.lease_key else { return };
@@ -66,7 +66,7 @@ impl Deployments {
         deployment.set_lanes(lanes);
     }
 
-    /// Starts the lanes of a webhook, and what sends their records.
+    /// Starts a webhook's lanes and their senders.
     fn start_webhook(&self, parts: Parts<'_>, settings: &WebhookSettings) -> Result<(), String> {
         let (deployment, record, version) = parts;
         let webhook = Webhook::new(&deployment.name, settings, &self.lane_parts().outbox)?;
@@ -131,7 +131,7 @@ impl Deployments {
         Ok(Arc::new(Sender::new(outbox, clock, key, requests)?))
     }
 
-    /// Starts a lane and what sends its records.
+    /// Starts a lane and its sender.
     fn start_sending(
         &self,
         parts: Parts<'_>,
@@ -152,7 +152,7 @@ impl Deployments {
         }
     }
 
-    /// Starts a lane that leases records. None if it is halted.
+    /// Starts a lane that leases records. Returns `None` if it is halted.
     fn start_leased(
         &self,
         (id, topic, cursor): (LaneId, &TopicName, &LaneCursor),

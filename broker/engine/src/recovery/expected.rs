@@ -1,5 +1,5 @@
-//! What the objects next to a log say about it: its snapshot names an entry that was durable. A log that ends
-//! earlier has lost acknowledged records.
+//! Derives the expected state of a log from its objects. A snapshot names an entry that was
+//! durable, so a log that ends earlier has lost acknowledged records.
 
 use logmill_log::{ExpectedState, Objects};
 
@@ -27,7 +27,7 @@ pub(crate) async fn known_with(
 /// A snapshot or a module: only a broker with a journal leaves one.
 async fn journal_proof(objects: &dyn Objects) -> Option<String> {
     for dir in [snapshot::DIRECTORY, modules::DIRECTORY] {
-        // Who needs the objects reports errors.
+        // Errors are reported later, when the objects are needed.
         let names = objects.list(dir).await.unwrap_or_default();
         let is_ours = |name: &&String| **name == snapshot::NAME || digest_of(name).is_some();
         if let Some(name) = names.iter().find(is_ours) {

@@ -1,11 +1,11 @@
-//! Compares the outcomes of records, and counts what has changed. Pure.
+//! Compares record outcomes and counts the differences. Pure.
 
 use logmill_model::internal::Decision;
 use logmill_model::{
     OutputsChange, RecordSource, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
 
-/// The outcome of a record, with what identifies its outputs. A dead letter is not an output.
+/// A record's outcome, with a digest of its outputs. A dead letter is not an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) decision: Decision,
@@ -15,7 +15,7 @@ pub(crate) struct Outcome {
     pub(crate) hash: Option<u32>,
 }
 
-/// What differs in two outcomes of a record; None if they are the same.
+/// Returns how two outcomes of a record differ, or `None` if they are equal.
 pub(crate) fn compare(before: &Outcome, after: &Outcome) -> Option<OutputsChange> {
     let outputs = match (before.outputs, after.outputs) {
         (0, 0) => OutputsChange::Same,

@@ -1,4 +1,4 @@
-//! Runs a module like a deployment does, but without a broker and without waiting: for `logmill module test`.
+//! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
 
 use logmill_model::internal::{Decision, VersionRecord};
 use logmill_model::{
@@ -18,7 +18,7 @@ use crate::seed::{SeedKey, seed};
 use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 
-/// When the tests run, for the module: 2026-01-01. Each record is a millisecond later.
+/// The time that modules see in tests: 2026-01-01, plus one millisecond per record.
 const BEGIN: u64 = 1_767_225_600_000;
 
 /// A module under test. It handles records of one partition, in order.
@@ -34,11 +34,11 @@ enum Kind {
     Other { grants: Grants, seed: u64, instance: Option<Instance> },
 }
 
-/// What a module did with a record.
+/// The result of running a module on a record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TestedRecord {
     pub attempts: Vec<TestedAttempt>,
-    /// Its outputs, with how many modules each has come through.
+    /// Its outputs, each with its hop count.
     pub outputs: Vec<(TopicName, Record, u8)>,
 }
 
@@ -46,14 +46,14 @@ pub struct TestedRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestedAttempt {
     pub verdict: TracedVerdict,
-    /// What the module gave as a reason, or how it failed.
+    /// The reason that the module gave, or how it failed.
     pub reason: Option<String>,
-    /// The wait before the next attempt that the module asked for, in milliseconds.
+    /// The retry delay that the module requested, in milliseconds.
     pub after_ms: Option<u64>,
 }
 
 impl ModuleTest {
-    /// The most modules that a record may have come through.
+    /// The maximum hop count of a record.
     pub const HOPS_MAX: u8 = HOPS_MAX;
 
     /// Prepares a module with the settings that a deploy of it would have.
@@ -117,7 +117,7 @@ impl ModuleTest {
         }
     }
 
-    /// Drops the instance: the next record gets a new one. The state stays.
+    /// Drops the instance but keeps the state. The next record gets a new instance.
     pub fn restart(&mut self) {
         match &mut self.kind {
             Kind::Consumer(runner) => runner.restart(),
@@ -125,7 +125,7 @@ impl ModuleTest {
         }
     }
 
-    /// Handles a record until it has its outcome. A retry takes no time.
+    /// Handles a record until it is settled. Retries are immediate.
     ///
     /// # Errors
     /// If the module's `init` fails.
@@ -233,7 +233,7 @@ impl From<Handled> for TestedRecord {
                 let reason = match failure.reason {
                     FailureReason::Rejected | FailureReason::Retry => failure.detail,
                     FailureReason::Error => format!("error: {}", failure.detail),
-                    // The text has positions in the source, which change with every edit.
+                    // Omit the detail: it has source positions, which change with every edit.
                     reason => reason.to_string(),
                 };
                 let verdict =

@@ -1,8 +1,8 @@
-//! Replays one partition, on a thread of its own, and commits how far it is.
+//! Replays one partition on a dedicated thread, and commits its progress.
 //!
-//! Each commit requires the progress that the one before has left. In a live replay it also has the outputs,
-//! the claims and the decisions, so a record has its outputs once, whenever the broker stops. After a restart,
-//! a module that has set state handles the records before its progress again, without effect.
+//! Each commit is conditional on the previous one's progress. In a live replay it also holds the
+//! outputs, claims and decisions, so outputs are written exactly once across restarts. After a
+//! restart, a stateful module reprocesses the earlier records without side effects.
 
 mod differences;
 mod effects;
@@ -33,10 +33,10 @@ use crate::outbox::request_key::Origin;
 use crate::views::cursors::LaneCursor;
 use crate::views::keyed_state::KeyedState;
 
-/// How long a replay sleeps at once while it waits.
+/// Poll interval while a replay waits.
 const WAIT: Duration = Duration::from_millis(20);
 
-/// Why a replay of a partition has ended early.
+/// The reason a partition's replay ended early.
 pub(super) enum End {
     /// It is paused, canceled, or the broker is stopping.
     Stopped,
@@ -62,14 +62,14 @@ pub(super) struct PartitionReplay<'a> {
     /// Runs the version that the outcomes are compared with, if there is one.
     baseline: Option<Runner>,
     durable: Option<Arc<ReplayProgressRecord>>,
-    /// Where the module's state is known: it handles the records from there to `next` without effect.
+    /// Where the module's state is known. Records from here to `next` only rebuild state.
     state_from: Offset,
-    /// Whether the module keeps state: then records that are left out still change the copy of it.
+    /// Whether the module keeps state. If so, skipped records still update the state copy.
     uses_state: bool,
     upgrade: Option<UpgradePoint>,
     next: Offset,
     counts: ReplayCounts,
-    /// What the next commit adds.
+    /// Changes for the next commit.
     unsent: Unsent,
     committed: Instant,
 }
@@ -155,7 +155,7 @@ impl<'a> PartitionReplay<'a> {
         self.job.record.mode == ReplayMode::Live
     }
 
-    /// Whether it leaves out records by what has happened to them.
+    /// Whether the replay skips records based on their earlier outcome.
     fn selects(&self) -> bool {
         self.is_live() || self.job.record.failed
     }
@@ -233,7 +233,7 @@ impl<'a> PartitionReplay<'a> {
             _ => ClaimCheck::First,
         });
         let is_real = self.is_live() && !is_silent;
-        // A record that is completed for the first time must not get predictable numbers.
+        // A record that completes for the first time must not get predictable random numbers.
         let repeated = first.filter(|first| !is_real || first.decision == Decision::Done);
         let is_legacy =
             repeated.zip(self.upgrade).is_some_and(|(first, upgrade)| first.csn <= upgrade.csn);
@@ -297,15 +297,14 @@ impl<'a> PartitionReplay<'a> {
             match self.job.wait(self.dead_letter(offset, *decision))? {
                 Some((position, DeadLetterStatus::Open)) => open.push(position),
                 Some(_) => {}
-                // Retention has removed it: nobody can redrive it.
+                // Retention deleted it, so it cannot be redriven.
                 None => is_lost = true,
             }
         }
         Ok((open.is_empty() && !is_lost && !self.job.record.again, open))
     }
 
-    /// Calls the module. If the record is handled for real, its retries take time. A live replay waits for
-    /// keys that others hold.
+    /// Calls the module, honoring retry delays if `is_real`. A live replay waits for held keys.
     fn call(
         &mut self,
         (offset, envelope, record): (Offset, &Envelope, Record),
@@ -320,7 +319,7 @@ impl<'a> PartitionReplay<'a> {
         loop {
             match self.runner.handle((offset, envelope, record.clone()), &time) {
                 Err(Blocker::Claim(ClaimWait::Key(_) | ClaimWait::Room)) => {
-                    // The keys of this replay are free as soon as they are committed.
+                    // Committing releases this replay's keys.
                     self.commit()?;
                     job.sleep(WAIT)?;
                 }

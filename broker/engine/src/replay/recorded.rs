@@ -1,5 +1,5 @@
-//! What the log says of records that were handled: the outcome of each, when its attempts were made, and the
-//! state that its module had.
+//! Reads the recorded history of handled records: their outcomes, their attempt times, and the
+//! module's state.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -23,18 +23,18 @@ pub(super) struct Recorded {
     dead_letters: HashMap<Offset, Vec<Offset>>,
     /// Number of records without an outcome.
     missing: usize,
-    /// The commit of the first decision, and where its records begin: the state between them is not known.
+    /// The commit of the first decision and its first offset. The state within a commit is unknown.
     pub(super) first_commit: Option<(Csn, Timestamp, Offset)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct RecordedRecord {
     first: Option<RecordedOutcome>,
-    /// Whether any attempt, also after a redrive, has left nothing to do.
+    /// Whether any attempt, including after a redrive, settled the record.
     is_settled: bool,
 }
 
-/// The first outcome that a record had.
+/// A record's first outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordedOutcome {
     pub(super) decision: Decision,
@@ -57,8 +57,8 @@ impl Recorded {
         Self { from: range.start, records, missing, ..Self::default() }
     }
 
-    /// Reads the decisions about these records. If `to_end`, later ones count too: a record may have been
-    /// redriven since.
+    /// Reads the decisions for these records. With `to_end`, also reads later ones, since a record
+    /// may have been redriven.
     pub(super) async fn read(
         services: &Services,
         lane: LaneId,
@@ -158,7 +158,7 @@ impl Recorded {
         self.dead_letters.get(&offset).map_or(&[], |it| it)
     }
 
-    /// The time that the module was given in an attempt, from 1.
+    /// The time that the module was given in an attempt, numbered from 1.
     pub(super) fn time(&self, offset: Offset, attempt: u32) -> Option<Timestamp> {
         let retries = self.retries.get(&offset).map_or(&[][..], |times| times);
         let last = || self.first(offset).and_then(|it| it.time);

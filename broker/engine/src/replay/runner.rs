@@ -1,8 +1,8 @@
-//! Handles records of one partition again, one after another, each until it has its outcome.
+//! Reprocesses the records of one partition sequentially, each until it is settled.
 //!
-//! The caller says what time it is. In a dry run that is the time when the record was handled first, or when its
-//! retry is due, so **no time passes**, and the same module always decides the same. Nothing is written: the
-//! caller gets the outputs.
+//! The caller supplies the time. In a dry run that is when the record was first handled, or when
+//! its retry is due, so **no real time passes** and results are deterministic. Nothing is written;
+//! outputs are returned to the caller.
 
 use logmill_model::internal::{Decision, ParkedRecord};
 use logmill_model::{Envelope, Offset, Record, Timestamp};
@@ -15,7 +15,7 @@ use crate::lanes::run::Blocker;
 use crate::modules::handler::Handler;
 use crate::modules::outputs::RecordWrite;
 
-/// One instance of a module, with the state that its records have left.
+/// One module instance and its accumulated state.
 pub(crate) struct Runner {
     pub(crate) consumer: Consumer,
     pub(crate) store: ReplayStore,
@@ -29,10 +29,9 @@ pub(crate) struct Handled {
     pub(crate) decision: Decision,
     pub(crate) outputs: Vec<RecordWrite>,
     pub(crate) dead_letter: Option<RecordWrite>,
-    /// The failed attempts, in order: why, and the wait before the next one that the module asked for, in
-    /// milliseconds.
+    /// The failed attempts in order, each with its requested retry delay in milliseconds.
     pub(crate) failures: Vec<(Failure, Option<u64>)>,
-    /// Why the module has dropped it.
+    /// The module's reason for dropping the record.
     pub(crate) dropped: Option<String>,
 }
 
@@ -41,7 +40,7 @@ impl Runner {
         Self { consumer, store, handler: None }
     }
 
-    /// Drops the instance; the state stays.
+    /// Drops the instance but keeps the state.
     pub(crate) fn restart(&mut self) {
         self.handler = None;
     }
@@ -58,8 +57,8 @@ impl Runner {
         self.handler.as_ref().map_or(0, |it| it.memory_bytes())
     }
 
-    /// Handles a record. `time` gets the number of an attempt, from 1, and when it is due, and returns when
-    /// it is made; None if it is not made any more.
+    /// Handles a record. `time` maps an attempt's number, from 1, and due time to the time at which
+    /// it runs, or to `None` to cancel it.
     ///
     /// # Errors
     /// The record was not handled.

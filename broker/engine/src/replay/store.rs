@@ -1,7 +1,7 @@
-//! The state and the claims that a replayed module sees: a copy, which ends with the replay.
+//! The state and claims that a replayed module sees: a copy that is discarded with the replay.
 //!
-//! A key that the record itself has claimed before is free for it. In a live replay, the claims are those of the
-//! deployment, so that no other record with the key is handled too.
+//! A record may reclaim a key that it claimed itself. A live replay uses the deployment's claims,
+//! so that no other record with the key is also handled.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,15 +42,15 @@ struct Buffered {
     lane: Arc<SharedKeyedState>,
     state: StateBuffer,
     claims: ReplayClaims,
-    /// Whether the next record has its own idempotency key for itself, if that is recorded.
+    /// The recorded claim result for the next record's idempotency key, if any.
     recorded: Option<ClaimCheck>,
-    /// Whether the next record has no effect: a live replay then claims no keys for it.
+    /// Whether the next record has no side effects. A live replay then claims no keys for it.
     is_silent: bool,
-    /// Whether anything was kept: then the replay depends on the records before.
+    /// Whether any change was kept, which makes the replay depend on earlier records.
     has_changed: bool,
 }
 
-/// Who has claimed which keys, as a replay sees it.
+/// The claims visible to a replay.
 struct ReplayClaims {
     source: Source,
     /// The claims of the deployment, and their records; None for a module without one.
@@ -66,16 +66,16 @@ struct ReplayClaims {
 }
 
 enum OwnClaims {
-    /// Nobody else sees them.
+    /// Visible only to this replay.
     Private(PrivateClaims),
-    /// They are committed as those of the deployment.
+    /// Committed as the deployment's claims.
     Live(HeldKeys),
 }
 
 /// The keys that records of a replay have claimed.
 struct PrivateClaims {
     window_ms: u64,
-    /// None before the first claim, whose time it counts from.
+    /// `None` until the first claim, whose time is the table's base.
     table: Option<Table>,
     /// The records of the claims in the table, oldest first, and the number of the next one.
     owners: VecDeque<Offset>,
@@ -86,7 +86,7 @@ struct PrivateClaims {
 }
 
 impl ReplayStore {
-    /// Begins with this state.
+    /// Creates a store with private claims, starting from `state`.
     pub(crate) fn new(
         state: KeyedState,
         source: Source,
@@ -104,7 +104,7 @@ impl ReplayStore {
         Self::with(state, source, deployment, own)
     }
 
-    /// The same for a live replay.
+    /// Creates a store for a live replay.
     pub(crate) fn live(
         state: KeyedState,
         source: Source,
@@ -131,12 +131,12 @@ impl ReplayStore {
         Self(Arc::new(Mutex::new(buffered)))
     }
 
-    /// Says what the declared idempotency key of the next record was found to be when it was handled first.
+    /// Sets the claim result that the next record's declared key had when it was first handled.
     pub(crate) fn expect(&self, recorded: Option<ClaimCheck>) {
         self.lock().recorded = recorded;
     }
 
-    /// Says whether the next record only changes the copy of the state.
+    /// Sets whether the next record only changes the copy of the state.
     pub(crate) fn set_silent(&self, is_silent: bool) {
         self.lock().is_silent = is_silent;
     }
@@ -156,7 +156,7 @@ impl ReplayStore {
         if kept != Kept::Nothing && keeps_claims {
             buffered.has_changed |= buffered.claims.keep();
         }
-        // Others may have the keys that are not kept.
+        // Release the keys that were not kept.
         buffered.claims.release();
     }
 
@@ -170,7 +170,7 @@ impl ReplayStore {
         self.lock().has_changed
     }
 
-    /// Whether a live replay has keys to commit: lanes that ask for them wait.
+    /// Whether a live replay holds uncommitted keys, which block lanes that need them.
     pub(crate) fn holds_keys(&self) -> bool {
         matches!(&self.lock().claims.own, OwnClaims::Live(held) if !held.is_empty())
     }
@@ -458,7 +458,7 @@ mod tests {
         assert!(live.take_claims().is_none());
         assert_eq!((ask(&live, 6, "new"), ask(&live, 7, "new")), (Claim::First, seen(6)));
         assert!(live.take_claims().is_some());
-        // A dry run repeats what happened: the record before had it for itself.
+        // A dry run repeats history: the earlier record had the key to itself.
         let dry = ReplayStore::new(KeyedState::default(), source(), Some((claims, find())), 1000);
         assert_eq!(ask(&dry, 6, "k"), seen(5));
         let dry_claims = dry.lock().claims.deployment.take();

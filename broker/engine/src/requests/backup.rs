@@ -27,7 +27,7 @@ impl Backups {
     }
 }
 
-/// A backup, until this is dropped.
+/// A guard that marks a backup as running until it is dropped.
 struct Running(Engine);
 
 impl Running {
@@ -62,10 +62,10 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Backup`] if the directory holds other files, or another backup is running. [`Error::Log`] if
-    /// a file of the log is damaged, or the directory can't be written: the backup is then marked as
+    /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn backup(&self, to: PathBuf) -> Result<BackupReport, Error> {
-        // It ends with the copying, even if the caller is canceled.
+        // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(self.clone())?;
         let request = BackupRequest {
             to,

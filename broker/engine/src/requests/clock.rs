@@ -5,8 +5,8 @@ use logmill_model::{CommitClass, Outcome};
 use crate::{Engine, Error};
 
 impl Engine {
-    /// Accepts the wall clock as it is now. Entries from its future count as written now, also for claims and
-    /// for the due times of retries.
+    /// Accepts the current wall clock. Entries with later timestamps count as written now, also for
+    /// claims and retry deadlines.
     ///
     /// # Errors
     /// [`Error::DiskFull`]: nothing has changed. [`Error::Unknown`], [`Error::ShuttingDown`].

@@ -11,7 +11,7 @@ use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
 use crate::schedules::Expression;
 use crate::{Engine, Error};
 
-/// Next times that a description has.
+/// Number of upcoming run times in a description.
 const NEXT_TIMES: usize = 3;
 
 impl Engine {

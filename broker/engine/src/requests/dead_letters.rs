@@ -1,7 +1,7 @@
-//! Requests about dead letters: list, redrive, edit and purge them.
+//! Lists, redrives, edits and purges dead letters.
 //!
-//! Each change of a dead letter's status requires that `_letters` has not changed since it was read. So
-//! concurrent changes can't conflict, and a dead letter is redriven once.
+//! Each status change is conditional on `_letters` being unchanged since it was read, so concurrent
+//! changes are serialized and a dead letter is redriven only once.
 
 mod edit;
 mod find;

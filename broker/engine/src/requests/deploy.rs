@@ -38,9 +38,9 @@ use settings::ResolvedSettings;
 const BY_HAND: &str = "by hand";
 
 impl Engine {
-    /// Deploys a module under a name, as a new deployment or as a new version, which continues where the
-    /// previous one stopped. With [`ModuleDigest::NONE`] it deploys what needs no module, such as a queue. Creates the missing topics that it needs. If the module and all settings are the
-    /// same, the active version stays.
+    /// Deploys a module as a new deployment or as a new version, which continues where the previous
+    /// one stopped. [`ModuleDigest::NONE`] deploys a built-in, such as a queue. Creates missing
+    /// topics. If the module and all settings are unchanged, the active version stays.
     ///
     /// # Errors
     /// [`Error::UnknownModule`]; [`Error::Forbidden`]; [`Error::DeploymentRefused`] with the reason.
@@ -67,8 +67,8 @@ impl Engine {
         Some(self.deployments().control.quota.lock().await)
     }
 
-    /// Compiles the module and tries its `init` before it locks the deployment, so that other changes of it
-    /// don't wait for the module. Prepares again if the deployment has changed meanwhile.
+    /// Compiles the module and runs its `init` before locking the deployment, so that other changes
+    /// do not wait for the module. Retries if the deployment changed meanwhile.
     async fn prepare_deploy(
         &self,
         principal: &Principal,
@@ -130,7 +130,7 @@ impl Engine {
         {
             tracing::warn!(deployment = %name, %error, "can't delete the state of ended lanes; the next deploy will try again");
         }
-        // Also after an error: the stopped lanes must run again.
+        // Restart the stopped lanes even after an error.
         self.deployments().activate(name).await;
         if deployed.is_err() && self.services().views.catalog().deployment(name).is_none() {
             self.deployments().remove(name);
@@ -141,8 +141,8 @@ impl Engine {
         Ok(deployed)
     }
 
-    /// Keeps the active version. Applies the requested state (paused or running), and tries a failed version
-    /// again.
+    /// Keeps the active version, applies the requested state (paused or running), and retries a
+    /// failed version.
     async fn keep_version(
         &self,
         name: &DeploymentName,
@@ -180,8 +180,8 @@ impl Engine {
         Ok(plan.deployed(name, record.active_version, version.digest, start.collect()))
     }
 
-    /// Creates one instance, so that a module whose init fails is refused now and doesn't fail in production.
-    /// It has a thread of its own: all workers may be busy with other modules.
+    /// Creates one instance, so that a module whose `init` fails is rejected at deploy time. Uses a
+    /// dedicated thread, since all workers may be busy with other modules.
     async fn try_init(
         &self,
         settings: &DeploymentSettings,
@@ -209,7 +209,7 @@ impl Engine {
     }
 
     /// Pauses a deployment, after it has committed the records that it has handled. A running call is
-    /// canceled, and its record is handled again later.
+    /// canceled, and its record is reprocessed later.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].

@@ -134,7 +134,7 @@ impl Engine {
     ) -> Option<GroupPartition> {
         let services = self.services();
         if let Some(shard) = services.group_topic(&topic).ok()?.shard {
-            // A backup that is served alone has no other shards.
+            // A backup served by a standalone broker has no other shards.
             self.options().cluster.as_ref()?;
             // Only its owner knows the end.
             let end = committed.unwrap_or_default();
@@ -150,7 +150,7 @@ impl Engine {
         Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard: None })
     }
 
-    /// The protocol of a group of Kafka's clients, its state and its members. None if it has none.
+    /// The protocol, state and members of a group of Kafka clients; None if there is no such group.
     #[must_use]
     pub fn classic_group(&self, name: &GroupName) -> Option<ClassicGroup> {
         let group = self.groups().find(name)?;
@@ -180,7 +180,7 @@ impl Engine {
         self.services().views.groups().by_name.contains_key(name)
     }
 
-    /// Moves the committed offsets of a group without members, durably; with `dry_run`, only says what it would do.
+    /// Durably moves the committed offsets of an empty group; `dry_run` only reports the changes.
     ///
     /// # Errors
     /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`].
@@ -199,7 +199,7 @@ impl Engine {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
             let id = services.group_partition(&partition)?;
             let offset = match (services.partition(topic, index), to) {
-                // Clients ask the other shard first.
+                // The client has already resolved the position in the other shard.
                 (Err(_), StartPosition::Offset(offset)) => *offset,
                 (found, _) => services.position(found?, *to).await?,
             };
@@ -257,12 +257,12 @@ impl Engine {
     }
 }
 
-/// A group of Kafka's clients.
+/// A group of Kafka clients.
 #[derive(Debug, Clone)]
 pub struct ClassicGroup {
-    /// What it does.
+    /// The group's state.
     pub state: GroupState,
-    /// The kind of protocols, such as `consumer`.
+    /// The protocol type, such as `consumer`.
     pub protocol_type: String,
     /// The protocol that its members use.
     pub protocol: String,

@@ -1,8 +1,9 @@
 //! Moves a topic to another shard of the cluster, for modules whose topics are in several.
 //!
-//! Shards have different owners, so the client that wants it goes from step to step, and copies the records. Offsets stay,
-//! and so do the offsets of groups and the last batches of producers: each record is stored once. Until the topic is
-//! sealed, it can be used as before. If the client fails, the next one continues where it was.
+//! Shards have different owners, so the client drives the steps and copies the records. Record
+//! offsets, group offsets and the last batches of producers are preserved, so no record is
+//! duplicated. The topic stays usable until it is sealed. If the client fails, another one can
+//! resume the move.
 
 use logmill_model::internal::{
     CatalogRecord, CommittedRecord, GroupsRecord, Moving, PlaceRecord, PlacedName, SegmentsRecord,
@@ -26,7 +27,7 @@ fn refused(topic: &TopicName, what: impl Into<String>) -> Error {
 }
 
 impl Engine {
-    /// Takes a step of moving a topic to `shard`. Taking it again changes nothing.
+    /// Performs one step of moving a topic to `shard`. Idempotent.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::TopicInUse`], [`Error::MoveRefused`]; [`Error::NoAnswer`] if the other shard has
@@ -106,7 +107,8 @@ impl Engine {
         self.services().change_catalog(plan).await
     }
 
-    /// Appends copied batches at their offsets. Returns the end of the partition. Those that it has already are left out.
+    /// Appends copied batches at their offsets, skipping existing ones. Returns the partition's
+    /// end.
     ///
     /// # Errors
     /// [`Error::MoveRefused`] if the topic is not on its way here, or the batches are not in order.
@@ -149,7 +151,7 @@ impl Engine {
         Ok(end)
     }
 
-    /// Shows the topic in its new shard.
+    /// Makes the topic visible in its new shard.
     async fn finish(&self, name: &TopicName, starts: &[Offset]) -> Result<(), Error> {
         let services = self.services();
         let catalog = services.views.catalog();
@@ -178,7 +180,7 @@ impl Engine {
         services.change_catalog(plan).await
     }
 
-    /// Deletes the topic in its old shard, once the new one shows it.
+    /// Deletes the topic in its old shard, once it is visible in the new one.
     async fn end_move(&self, name: &TopicName, shard: ShardId) -> Result<TopicDescription, Error> {
         let services = self.services();
         let before = services.describe(name, &*services.topic(name)?);
@@ -200,7 +202,7 @@ impl Engine {
                 ..CatalogChange::default()
             };
             if !services.directory.needs_claims() {
-                // Groups know it by the same id.
+                // Groups keep using the same id.
                 let (id, partitions) = (topic.id, topic.partitions);
                 let place = PlaceRecord { id, shard, claim: 0, partitions };
                 let name = PlacedName::Topic(name.clone());
@@ -214,7 +216,7 @@ impl Engine {
 }
 
 impl Services {
-    /// Groups continue in a topic that has another id now.
+    /// Copies the committed offsets of groups to a topic's new id.
     async fn copy_group_offsets(&self, from: TopicId, to: TopicId) -> Result<(), Error> {
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {

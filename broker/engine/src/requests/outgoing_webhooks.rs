@@ -12,11 +12,11 @@ use crate::outbox::url;
 use crate::outbox::webhook::purpose;
 use crate::{Engine, Error, Principal};
 
-/// The most secrets that sign a request.
+/// Maximum number of secrets that sign a request.
 const WEBHOOK_KEYS_MAX: usize = 16;
 
 impl Engine {
-    /// Creates a webhook with a new secret. Only this answer has the secret.
+    /// Creates a webhook with a new secret, which only this response contains.
     ///
     /// # Errors
     /// [`Error::DeploymentRefused`] with the reason, [`Error::Secret`]; nothing has changed then.
@@ -78,7 +78,7 @@ impl Engine {
         let now = self.services().clock.now();
         let until = now.plus_ms(WEBHOOK_KEY_MS);
         let (secret, key) = self.new_key(&name)?;
-        // A repeated rotation must not end a secret that receivers still use.
+        // A repeated rotation must not expire a secret that receivers still use.
         let previous = settings
             .keys
             .into_iter()

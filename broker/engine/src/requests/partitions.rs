@@ -14,8 +14,8 @@ use crate::views::catalog::Catalog;
 use crate::{Engine, Error};
 
 impl Engine {
-    /// Adds partitions to a topic until it has this many, durably. Later records of a key may then be in another partition than
-    /// earlier ones. So it is refused while a consumer that needs them together reads the topic, unless `accepts_moved_keys`.
+    /// Durably grows a topic to this many partitions. Keys may then map to other partitions, so the
+    /// request is rejected while a consumer depends on key affinity, unless `accepts_moved_keys`.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysMove`].
@@ -91,7 +91,7 @@ impl Services {
         self.commit_groups(&records).await
     }
 
-    /// Commits offsets of groups. Their members are not asked.
+    /// Commits group offsets without checking membership.
     pub(super) async fn commit_groups(&self, records: &[GroupsRecord]) -> Result<(), Error> {
         for records in records.chunks(GROUP_RECORDS_MAX) {
             let records: Vec<Record> = records.iter().map(GroupsRecord::encode).collect();

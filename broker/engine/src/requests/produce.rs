@@ -30,9 +30,9 @@ pub struct Produce {
     /// [`check_produced`](logmill_model::PlainBatch::check_produced). The batch is stored unchanged, compressed or
     /// not.
     pub batch: RecordBatch,
-    /// The registered producer, and the batch's place in the producer's sequence for this partition.
+    /// The registered producer, and the batch's position in the producer's sequence for this partition.
     pub producer: Option<ProducerStamp>,
-    /// The end that the partition must have, or else the batch is refused.
+    /// The end offset that the partition must have, or else the batch is rejected.
     pub expected_end: Option<Offset>,
 }
 
@@ -154,7 +154,7 @@ impl Engine {
         if batches.iter().all(|it| it.producer.is_none()) {
             services.check_space(commit.class)?;
         }
-        // Until the memory for the outputs is reserved.
+        // The permits are held until memory for the outputs is reserved.
         let router = routers.first().map(|first| Arc::clone(&first.active));
         let _routing = match &router {
             Some(router) => Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?),

@@ -1,4 +1,4 @@
-//! What workers ask of queues.
+//! Leases queue records to workers, and settles the leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive};
 use crate::{Engine, Error, QueuedRecord};
 
-/// What a worker gets.
+/// The result of a queue poll.
 #[derive(Debug, Default)]
 pub struct Polled {
     /// What happened to each answer, in their order.
@@ -24,14 +24,14 @@ pub struct Polled {
     pub topic: String,
     /// Their partition.
     pub partition: u32,
-    /// When their leases end.
+    /// When their leases expire.
     pub until: Timestamp,
     /// The records, with the ids of their leases.
     pub records: Vec<(LeaseId, QueuedRecord)>,
 }
 
 impl Engine {
-    /// Settles records that a worker has, and leases new ones to it. Returns when both are durable.
+    /// Settles a worker's leases, and leases new records to it. Returns when both are durable.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::QueueRefused`]; nothing has changed then.
@@ -50,7 +50,7 @@ impl Engine {
                 _ => self.lease_records(&poll, until).await,
             }
         };
-        // Together, so that they can be one commit.
+        // Run concurrently, so that they can share a commit.
         let (outcomes, received) = tokio::join!(answers, received);
         let Some((queue, lane, Leased { id, until, records })) = received? else {
             return Ok(Polled { outcomes: outcomes?, ..Polled::default() });
@@ -61,7 +61,7 @@ impl Engine {
         Ok(Polled { outcomes: outcomes?, topic, partition, until, records })
     }
 
-    /// Whether a lease may be one of this queue: its id was not made up. It may have ended.
+    /// Whether this queue may have issued a lease: its id is not forged. It may have expired.
     #[must_use]
     pub fn has_issued(&self, queue: &DeploymentName, lease: &LeaseId) -> bool {
         let running = self.deployments().get(queue).and_then(|it| it.queue());
@@ -71,7 +71,7 @@ impl Engine {
     /// The settings of a queue.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], also if it is no queue.
+    /// [`Error::UnknownDeployment`], also if it is not a queue.
     pub fn queue_settings(&self, name: &DeploymentName) -> Result<DeploymentSettings, Error> {
         let catalog = self.services().views.catalog();
         let version = catalog.active_version(name).filter(|it| it.settings.world == World::Queue);
@@ -88,7 +88,7 @@ impl Engine {
         queues.filter_map(|(name, _)| Some((name.clone(), settings(name)?))).collect()
     }
 
-    /// The queue with this name, which runs.
+    /// The running queue with this name. Waits briefly if it is restarting.
     async fn queue(&self, name: &DeploymentName) -> Result<Arc<Queue>, Error> {
         let until = Instant::now() + QUEUE_RESTART_WAIT;
         loop {
@@ -103,7 +103,7 @@ impl Engine {
             if Instant::now() > until {
                 return Err(Error::QueueRefused(format!("queue {name} is not running; try again")));
             }
-            // It is being changed.
+            // The queue is restarting after a change.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -143,7 +143,7 @@ impl Engine {
         Ok(outcomes)
     }
 
-    /// Asks each partition in turn, and waits if none has a record.
+    /// Polls the partitions round-robin, and waits if none has a record.
     async fn lease_records(
         &self,
         poll: &QueuePoll,

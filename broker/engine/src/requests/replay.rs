@@ -24,7 +24,7 @@ fn refused(why: impl Into<String>) -> Error {
 }
 
 impl Engine {
-    /// Starts a replay, and returns its description at once.
+    /// Starts a replay, and returns its description immediately.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRefused`] with the reason.
@@ -152,7 +152,7 @@ impl Engine {
         for topic in on.iter().filter(|it| only.as_ref().is_none_or(|only| *it == only)) {
             let record = match catalog.topic(topic) {
                 Some(record) => record,
-                // Its deploy would create it.
+                // Deploying the candidate would create it.
                 None if request.deploy.is_some() => continue,
                 None => return Err(Error::UnknownTopic(topic.clone())),
             };
@@ -232,7 +232,7 @@ impl Engine {
         }
     }
 
-    /// Continues the replays that ran when the broker stopped.
+    /// Resumes the replays that were running when the broker stopped.
     pub(crate) fn resume_replays(&self) {
         self.replays().resume_all(|record| self.store_of(record));
     }
@@ -333,7 +333,7 @@ impl Engine {
         }
     }
 
-    /// Ends the replays of a deleted deployment. A running call is canceled.
+    /// Stops the replays of a deleted deployment. A running call is canceled.
     pub(crate) async fn end_replays_of(&self, deployment: DeploymentId) {
         let _turn = self.replays().turn.lock().await;
         let replays = self.services().views.replays();
@@ -348,7 +348,7 @@ impl Engine {
         }
     }
 
-    /// Pauses, resumes or cancels a replay. What it has written stays.
+    /// Pauses, resumes or cancels a replay. Its outputs are kept.
     ///
     /// # Errors
     /// [`Error::ReplayRefused`] if it has ended, or if there is none with this id.

@@ -13,9 +13,8 @@ use crate::views::catalog::Catalog;
 use crate::{Engine, Error};
 
 impl Engine {
-    /// Delays a record: it is produced to its topic when it is due, as if a client did it then. Returns when that is
-    /// durable. A record with an idempotency key is delayed once, however often this is called, until ten minutes after its
-    /// delivery.
+    /// Durably schedules a record, which is produced to its topic when due, as if by a client.
+    /// Requests with the same idempotency key are deduplicated until ten minutes after delivery.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record breaks a rule or the delay is
@@ -64,7 +63,7 @@ impl Engine {
         Ok(ScheduleDescription { id, topic, deliver_ts: due, duplicate: false })
     }
 
-    /// Cancels a delayed record. Returns whether that was in time: if not, it was delivered or canceled before, or never
+    /// Cancels a delayed record. Returns false if it was already delivered or canceled, or never
     /// existed.
     ///
     /// # Errors
@@ -82,8 +81,8 @@ impl Engine {
         Ok(true)
     }
 
-    /// Commits a change of `_schedules`. It ends as it should, even if the client doesn't wait for it: until then, `lock`
-    /// protects what it is about.
+    /// Commits a change to `_schedules`, holding `lock` until it completes, even if the caller is
+    /// canceled.
     pub(crate) async fn change_schedules(
         &self,
         record: Record,
@@ -101,7 +100,7 @@ impl Engine {
         changed.map_err(|_| Error::Panicked("a change of delayed records"))?.map(drop)
     }
 
-    /// The next delayed records of the topics that `sees` selects, at most `max`.
+    /// The next delayed records of the topics that `is_visible` selects, at most `max`.
     #[must_use]
     pub fn schedules(&self, max: usize, sees: impl Fn(&TopicName) -> bool) -> SchedulesPage {
         let (view, catalog) = (self.services().views.schedules(), self.services().views.catalog());

@@ -9,8 +9,8 @@ use crate::limits::CONFIRM_MAX;
 use crate::{Engine, Error};
 
 impl Engine {
-    /// Waits until it is certain that no other broker owned the log when the last answer was made. Call it before an
-    /// answer is sent.
+    /// Waits until it is certain that no other broker owned the log when the last response was
+    /// computed. Call it before sending a response.
     ///
     /// # Errors
     /// [`Error::ShuttingDown`] if another broker owns it now; [`Error::NoStore`].
@@ -24,7 +24,7 @@ impl Engine {
         }
     }
 
-    /// The broker's status. Adds up what it has stored, which may take a while.
+    /// The broker's status. Computes disk usage, which may be slow.
     pub async fn status(&self) -> BrokerStatus {
         let stats = self.log_stats();
         let disk = self.options().log.disk_usage(stats.journal_bytes).await;
@@ -74,13 +74,13 @@ impl Engine {
         self.services().log.corruptions().into_iter().map(place).collect()
     }
 
-    /// How many more bytes the disk can take; None if that is unknown.
+    /// Free disk space in bytes; None if unknown.
     #[must_use]
     pub fn disk_free_bytes(&self) -> Option<u64> {
         self.options().log.free_bytes()
     }
 
-    /// How full the disk is, which decides what writes are accepted.
+    /// The free-space level, which determines the writes that are accepted.
     #[must_use]
     pub fn space_level(&self) -> DiskLevel {
         self.services().space_level()

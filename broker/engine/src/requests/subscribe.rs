@@ -33,7 +33,7 @@ pub struct Subscribe {
     pub partition: u32,
     /// Where to start.
     pub from: StartPosition,
-    /// What selects the records.
+    /// Selects the records.
     pub filter: Option<RecordFilter>,
 }
 
@@ -60,8 +60,8 @@ pub struct Subscription {
     selector: Option<Selector>,
 }
 
-/// What selects its records. Shared with the job that runs it: if a call to `next` is canceled, the
-/// subscription must keep it.
+/// Selects a subscription's records. Shared with the job that runs it, so that the subscription
+/// keeps it if a call to `next` is canceled.
 #[derive(Clone)]
 enum Selector {
     Module(DeploymentName, Arc<Mutex<Filter>>),
@@ -152,7 +152,7 @@ impl Subscription {
         self.services.log.end_offset(self.partition)
     }
 
-    /// Continues at an earlier position, which it has had.
+    /// Moves back to an earlier position of this subscription.
     pub fn rewind(&mut self, to: Offset) {
         self.next = to;
     }
@@ -162,14 +162,14 @@ impl Subscription {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`] if the topic was deleted; [`Error::FilterFailed`]; [`Error::Log`] if the
-    /// records can't be read.
+    /// records cannot be read.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
         let next = self.next;
         self.ends
             .wait_for(|end| *end > next)
             .await
             .map_err(|_| Error::UnknownTopic(self.topic.clone()))?;
-        // Open subscriptions follow their filter when it is paused, deleted or deployed again.
+        // Open subscriptions follow their filter when it is paused, deleted or redeployed.
         let active = match &self.selector {
             Some(Selector::Module(name, _)) => Some(self.engine.filter_of(name)?),
             _ => None,

@@ -1,4 +1,4 @@
-//! Creates, lists and revokes tokens, and finds the rights of clients.
+//! Creates, lists and revokes tokens, and authenticates clients.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct NewToken {
     pub name: TokenName,
     /// The SHA-256 of its secret; without one, these are the rights of clients without a token.
     pub hash: Option<[u8; 32]>,
-    /// What it allows.
+    /// The token's rights.
     pub rights: Rights,
     /// When it expires, in milliseconds from now, if ever.
     pub lasts_ms: Option<u64>,
@@ -36,13 +36,13 @@ pub struct NewToken {
 /// A key that signs requests.
 #[derive(Debug, Clone)]
 pub struct AccessKey {
-    /// Its id, which requests name.
+    /// The access key id, sent with each request.
     pub id: String,
-    /// What signs them.
+    /// The secret access key.
     pub secret: Secret,
 }
 
-/// A token that a client has shown.
+/// A token that a client has presented.
 #[derive(Debug, Clone)]
 pub struct Token {
     name: TokenName,
@@ -69,7 +69,7 @@ impl Token {
         &self.name
     }
 
-    /// What it allows.
+    /// The token's rights.
     #[must_use]
     pub fn rights(&self) -> &Rights {
         &self.token.rights
@@ -170,8 +170,8 @@ impl Engine {
         tokens.by_name.iter().map(|(name, token)| describe(name, token)).collect()
     }
 
-    /// The token with this hash, or the one for clients without a token. None if there is none, or if it has expired, and
-    /// always while part of the tokens is lost: one of them may have been revoked.
+    /// The token with this hash, or the anonymous one. None if it is missing or expired, and always
+    /// while part of `_tokens` is lost, since any token may have been revoked.
     #[must_use]
     pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Token> {
         let services = self.services();
@@ -187,7 +187,7 @@ impl Engine {
         is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
-    /// The token with this access key, and what signs its requests. None as for [`grant`](Self::grant).
+    /// The token and secret for an access key id. None as for [`grant`](Self::grant).
     ///
     /// # Errors
     /// [`Error::Secret`].
@@ -260,7 +260,7 @@ impl Engine {
     }
 }
 
-/// What the secret of an access key is sealed for.
+/// The purpose that an access key's secret is sealed for.
 fn purpose(access_key: &str) -> String {
     format!("access-key/{access_key}")
 }

@@ -58,7 +58,7 @@ impl Engine {
         self.create_topic(name, partitions, policy).await
     }
 
-    /// Changes the policy of a topic, durably. Settings that `asked` leaves out stay.
+    /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::Invalid`] if the settings would conflict.

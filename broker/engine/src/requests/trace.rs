@@ -49,7 +49,8 @@ impl Engine {
         Ok(Trace { sources, attempts, waiting, is_whole })
     }
 
-    /// The records that a record was made from, the nearest first, as far as their decisions are kept.
+    /// The records that a record was derived from, nearest first, as far as their decisions are
+    /// kept.
     async fn sources(
         &self,
         mut partition: PartitionId,

@@ -1,4 +1,4 @@
-//! The secrets with which senders of webhooks sign what they send to a topic.
+//! Stores the secrets that verify incoming webhooks.
 
 use logmill_model::internal::{CatalogRecord, TopicRecord, WebhookRecord};
 use logmill_model::{Secret, TopicDescription, TopicName, WebhookScheme};
@@ -10,7 +10,7 @@ impl Engine {
     /// Stores the secret of a topic's sender, encrypted; None removes it.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if it can't be a secret of this scheme; [`Error::Secret`];
+    /// [`Error::UnknownTopic`]; [`Error::Invalid`] if it is invalid for this scheme; [`Error::Secret`];
     /// [`Error::ConfirmationRequired`] if another secret is set and the change is not `confirmed`.
     pub async fn set_webhook(
         &self,
@@ -44,7 +44,7 @@ impl Engine {
         self.topic(name)
     }
 
-    /// The scheme and the key with which a topic's sender signs, if it has any.
+    /// The signature scheme and key of a topic's incoming webhooks, if configured.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::Secret`].

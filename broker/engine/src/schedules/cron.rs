@@ -1,7 +1,7 @@
 //! Produces the records of cron entries.
 //!
-//! The commit with a record also has the entry with its next time, so each time has one record. After a long stop, only the
-//! newest time that was missed has one.
+//! The commit that produces a record also advances the entry, so each occurrence yields exactly one
+//! record. After downtime, only the most recent missed occurrence is produced.
 
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ impl DueEntry {
         let entry = &self.cron.entry;
         let expression = Expression::of(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
-        // An expression with a last time, in a certain year, is due never again.
+        // An expression that is limited to a certain year may have no next occurrence.
         let next_ts = expression.after(now).unwrap_or(Timestamp(u64::MAX));
         let next = CronRecord { entry: entry.clone(), last_ts: Some(time), next_ts };
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();

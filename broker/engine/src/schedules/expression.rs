@@ -1,7 +1,7 @@
 //! Cron expressions in their time zones. Pure.
 //!
-//! Where clocks are set forward, an entry for one time a day that is left out comes at the first time after it; where
-//! they are set back, it comes once.
+//! A daily time that a daylight saving transition skips fires right after the gap. One that is
+//! repeated fires once.
 
 use croner::Cron;
 use croner::parser::CronParser;
@@ -49,13 +49,13 @@ impl Expression {
         Some(time.to_zoned_datetime(self.zone.clone()))
     }
 
-    /// The first time after this one; None if there is none.
+    /// The first occurrence after `time`, if any.
     pub(crate) fn after(&self, time: Timestamp) -> Option<Timestamp> {
         let next = self.cron.find_next_occurrence(&self.zoned(time)?, false).ok()?;
         timestamp(&next)
     }
 
-    /// The last time that is not after this one.
+    /// The last occurrence at or before `time`.
     pub(crate) fn last(&self, time: Timestamp) -> Option<Timestamp> {
         let last = self.cron.find_previous_occurrence(&self.zoned(time)?, true).ok()?;
         timestamp(&last)

@@ -27,17 +27,17 @@ pub(super) type Durable = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>
 
 pub(super) struct Group {
     pub(super) topic: TopicId,
-    /// None: the topic was deleted.
+    /// `None`: the topic was deleted.
     name: Option<TopicName>,
     pub(super) places: Vec<SchedulePlace>,
     /// Records that the log can't read, and why.
     pub(super) unreadable: Vec<(ScheduleId, String)>,
-    /// Until the commit is visible.
+    /// Held until the commit is visible.
     _lock: Lock,
 }
 
 impl Group {
-    /// Locks those of these records that are free; None if there are none.
+    /// Locks those of these records that are free; `None` if there are none.
     pub(super) fn lock(
         locks: &Arc<Locks>,
         (topic, name): (TopicId, Option<TopicName>),

@@ -1,4 +1,4 @@
-//! Delayed records on a log that loses power, with a clock that only the test moves.
+//! Tests delayed records with simulated power failures and a mock clock.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -39,7 +39,7 @@ impl Machine {
         self.open(log, Clock::of(Box::new(self.hands.clone()))).await
     }
 
-    /// On the disk and with the clock of the real machine.
+    /// Starts with the real disk and clock.
     async fn start_for_real(&self) -> Engine {
         let storage = DiskStorage::open(self.directory.path()).unwrap();
         let log = JournalStore::new(Arc::new(storage), Settings::default());
@@ -333,7 +333,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let late = delivered(&engine, "t").await.into_iter().map(|(due, appended)| {
         let due = Timestamp(due.parse().unwrap());
         assert!(appended >= due, "early: due at {due}, appended at {appended}");
-        // Nobody can deliver what is due while the broker is down.
+        // Records that are due while the broker is down cannot be delivered on time.
         let is_later = appended >= restarted;
         if is_later { due.max(restarted) } else { due }.ms_until(appended)
     });

@@ -1,4 +1,4 @@
-//! Deletes the offsets of groups that nobody has used for long.
+//! Deletes the offsets of idle groups.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the log's own upkeep needs from the engine: commits, times and policies.
+//! Provides commits, times and policies to the log's maintenance tasks.
 
 use logmill_log::{LogHost, NotCommitted, TaskFuture};
 use logmill_model::internal::SegmentsRecord;

@@ -28,7 +28,7 @@ use crate::views::catalog::Catalog;
 /// read from disk for each partition.
 const AGE_CHECKS: u64 = 20;
 
-/// Makes retention check decisions once a minute, since that takes a read for each source.
+/// Limits checks of decisions to once a minute, since each takes one read per source.
 const DECISIONS_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
 
 /// Applies the policies until the engine stops.
@@ -53,7 +53,7 @@ pub(crate) async fn run(
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // An error can't happen: `services` keeps the sender alive.
+            // An error cannot happen: `services` keeps the sender alive.
             _ = policies.changed() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
@@ -194,7 +194,7 @@ impl Retention {
         })
     }
 
-    /// The time before which records have expired; None if it is too early for another check.
+    /// The time before which records have expired; `None` if it is too early for another check.
     fn cutoff(
         &mut self,
         first: PartitionId,
@@ -212,7 +212,7 @@ impl Retention {
     }
 }
 
-/// What to keep of some partitions of a topic.
+/// The records to retain in a range of a topic's partitions.
 #[derive(Debug)]
 struct Limited {
     topic: TopicId,

@@ -29,8 +29,8 @@ impl SnapshotTask {
         Self { services, objects, cluster }
     }
 
-    /// Runs until `stop`. The start read `read_bytes` of internal topics; if that was much, the first
-    /// snapshot is due at once, to save the next start this work.
+    /// Runs until `stop`. If startup read many `read_bytes` of internal topics, the first snapshot
+    /// is taken immediately, to speed up the next startup.
     pub(crate) fn start(&self, read_bytes: u64, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
         let task = self.clone();
         tokio::spawn(async move {

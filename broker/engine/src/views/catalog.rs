@@ -151,7 +151,7 @@ impl Catalog {
         }
     }
 
-    /// A topic as groups know it: its id, its number of partitions, and its shard if that is another one.
+    /// A topic's ID and partition count for groups, and its shard if it is remote.
     pub(crate) fn group_topic(&self, name: &TopicName) -> Option<GroupTopic> {
         if let Some(topic) = self.topic(name) {
             return Some(GroupTopic { id: topic.id, partitions: topic.partitions, shard: None });
@@ -189,7 +189,7 @@ impl Catalog {
         CorruptRange::of(error, name).map_or_else(Error::from, Error::CorruptRange)
     }
 
-    /// The size at which a partition of the topic rejects records, in bytes; None if it never does.
+    /// The size at which a partition of the topic rejects records, in bytes; `None` if it never does.
     pub(crate) fn full_at_bytes(&self, id: TopicId) -> Option<u64> {
         self.full_at_bytes.get(&id).copied()
     }
@@ -199,7 +199,7 @@ impl Catalog {
         self.sealed.contains(&id)
     }
 
-    /// How long the topic stores only one record per idempotency key, in ms; None if it ignores
+    /// How long the topic stores only one record per idempotency key, in ms; `None` if it ignores
     /// keys.
     pub(crate) fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
         self.dedupe_windows_ms.get(&id).copied()

@@ -67,7 +67,7 @@ impl LaneCursor {
         leased.chain(parked).min().unwrap_or(self.record.next)
     }
 
-    /// The records that workers have.
+    /// The leased records.
     pub(crate) fn leased(&self) -> impl Iterator<Item = &LeasedRecord> + '_ {
         self.leases.values().flat_map(|lease| &lease.0)
     }
@@ -126,7 +126,7 @@ fn revision_of(cursor: Option<&CursorRecord>) -> Revision {
 pub(crate) struct Cursors {
     pub(crate) by_lane: BTreeMap<LaneId, LaneCursor>,
     /// Parked and leased records of lanes without a cursor. During recovery, the cursor may still
-    /// follow; afterwards, the lane has ended.
+    /// follow; afterwards, the lane was deleted.
     orphans: BTreeMap<LaneId, OpenRecords>,
 }
 
@@ -186,7 +186,7 @@ impl Cursors {
         }
     }
 
-    /// Ensures that each lane in the catalog has a position, be it an unknown one.
+    /// Ensures that each lane in the catalog has a position, even if it is unknown.
     pub(crate) fn expect_lanes(&mut self, catalog: &Catalog) {
         for (lane, _) in lanes_in(catalog) {
             if !self.by_lane.contains_key(&lane) {
@@ -196,8 +196,8 @@ impl Cursors {
         }
     }
 
-    /// For each parked record and lease of lanes that have ended, the record that deletes it, and the
-    /// redriven dead letters in it.
+    /// The tombstone for each parked record and lease of deleted lanes, with the redriven dead
+    /// letters that it covers.
     pub(crate) fn orphans(
         &self,
     ) -> impl Iterator<Item = (CursorsRecord, Vec<RecordPosition>)> + '_ {

@@ -54,7 +54,7 @@ impl DeadLetterIndex {
         block.map_or(DeadLetterStatus::Open, |block| block.marks.status(place.offset))
     }
 
-    /// Number of dead letters of a partition, from `from` to before `to`, that are not open.
+    /// Number of dead letters of a partition, in `from..to`, that are not open.
     pub(crate) fn marked(&self, partition: PartitionId, from: Offset, to: Offset) -> u64 {
         let first = DeadLetterMarks::block_of(from);
         let blocks = self.blocks.range((partition, first)..=(partition, u64::MAX));
@@ -100,7 +100,7 @@ impl ViewCopy<DeadLetterIndex> {
     }
 
     /// Returns the change that reopens those of these dead letters that were redriven, because
-    /// their lane no longer handles them. None if there are none.
+    /// their lane no longer handles them. `None` if there are none.
     pub(crate) fn reopen(
         &self,
         dead_letters: impl IntoIterator<Item = RecordPosition>,

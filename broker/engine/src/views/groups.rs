@@ -1,4 +1,4 @@
-//! The view of `_groups`: how far groups of subscribers are.
+//! The view of `_groups`: the committed offsets of consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    /// What a group has committed in a partition.
+    /// A group's committed offset in a partition.
     pub(crate) fn committed(
         &self,
         group: &GroupName,

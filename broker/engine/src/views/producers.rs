@@ -62,8 +62,8 @@ struct Producer {
     partitions: HashMap<PartitionId, Sequences>,
 }
 
-/// The last batches of a producer's epoch in a partition, in order; at least one. The epoch is not older than the one that
-/// the producer registered with: Kafka's clients raise it themselves, at other times in each partition.
+/// The last batches (at least one) of a producer's epoch in a partition, in order. The epoch is at
+/// least the registered one: Kafka clients bump it themselves, separately for each partition.
 #[derive(Debug, Clone, Default)]
 struct Sequences {
     epoch: u32,
@@ -154,7 +154,7 @@ impl Producers {
                 _ if first_sequence == 0 => Ok(SequenceCheck::Next),
                 // Kafka's clients keep counting when their topic was created again.
                 None if is_kafka => Ok(SequenceCheck::Next),
-                // They begin at 0 after a refused batch, but send what was in flight in any order.
+                // They restart at 0 after a rejection, but resend in-flight batches in any order.
                 Some(_) if is_kafka => gap(None),
                 _ => Err(Refusal::UnknownProducer(id)),
             };
@@ -168,8 +168,8 @@ impl Producers {
         if let Some(known) = known.filter(|_| !is_forgotten) {
             return Ok(SequenceCheck::Known(known));
         }
-        // If the broker has forgotten a producer of Kafka's, it accepts any batch as the first. An earlier one that
-        // arrives later was not stored.
+        // For a forgotten Kafka producer, the broker accepts any batch as the first. An earlier
+        // batch that arrives later was therefore not stored.
         let was_stored = !is_kafka && first_sequence < sequences.map_or(0, Sequences::oldest);
         if is_forgotten || was_stored {
             return Err(Refusal::ExpiredDuplicate {
@@ -181,7 +181,7 @@ impl Producers {
         gap(next.checked_sub(1))
     }
 
-    /// Knows the producer of a copied batch from now on. Returns its record if it is new here.
+    /// Registers the producer of a copied batch. Returns its record if it is new to this shard.
     pub(crate) fn adopt(
         &mut self,
         stamp: ProducerStamp,
@@ -319,7 +319,7 @@ impl Producer {
     }
 }
 
-/// Whether a sequence is the next one. Those of Kafka's clients have 31 bits, and begin again at 0.
+/// Whether a sequence is the next one. Kafka sequences have 31 bits and wrap around to 0.
 fn is_next(first: u64, next: u64) -> bool {
     const KAFKA_SEQUENCES: u64 = 1 << 31;
     first == next || next.checked_sub(KAFKA_SEQUENCES) == Some(first)

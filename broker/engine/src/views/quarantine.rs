@@ -1,4 +1,4 @@
-//! What is halted while records of internal topics are lost.
+//! Tracks the components that are halted because internal records are lost.
 //!
 //! No record may be handled twice or skipped silently. So everything that depends on lost records
 //! is halted until an operator accepts the loss; [`View::halted`] determines what that is.
@@ -10,7 +10,7 @@ use logmill_model::{DeploymentName, LaneId, RevisionKey, TopicId, TopicName};
 use super::view::{Halted, TopicLosses, View};
 use crate::Error;
 
-/// What is halted, and why.
+/// The halted components, and why.
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     halted: Vec<(TopicId, Halted, String)>,
@@ -18,7 +18,7 @@ pub(crate) struct Quarantine {
 }
 
 impl Quarantine {
-    /// Adds what a view halts.
+    /// Adds the components that a view halts.
     pub(super) fn add<V: View>(
         &mut self,
         topic: TopicId,

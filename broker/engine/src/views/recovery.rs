@@ -12,7 +12,7 @@ use super::view::{AppendPoint, LogChange, TopicLosses, View};
 use crate::limits::RECOVERY_READ_BYTES;
 use crate::{CorruptRange, Error};
 
-/// What recovery has found in addition to the view.
+/// The results of recovery other than the view.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) revisions: HashMap<RevisionKey, Revision>,
@@ -35,7 +35,7 @@ impl Recovered {
 /// keys before that offset.
 ///
 /// # Errors
-/// [`Error::UnreadableState`] names the batch that can't be decoded; [`Error::Log`].
+/// [`Error::UnreadableState`] names the batch that cannot be decoded; [`Error::Log`].
 pub(crate) async fn recover<V: View>(
     log: &dyn Log,
     from: (PartitionId, Offset),
@@ -120,7 +120,7 @@ pub(crate) struct PartitionReader<'a> {
     log: &'a dyn Log,
     partition: PartitionId,
     next: Offset,
-    /// Those so far, in order.
+    /// The losses found so far, in order.
     losses: Vec<CorruptRange>,
 }
 
@@ -129,7 +129,7 @@ impl<'a> PartitionReader<'a> {
         Self { log, partition, next, losses: Vec::new() }
     }
 
-    /// The next batches; None at the end.
+    /// The next batches; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<StoredBatch>>, Error> {
         loop {
             match self.log.read(self.partition, self.next, RECOVERY_READ_BYTES).await {

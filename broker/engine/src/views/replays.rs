@@ -1,4 +1,4 @@
-//! The replays, their progress and what they have found: the view of `_replays`.
+//! The view of `_replays`: replays, their progress and their differences.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use logmill_model::{
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 
-/// All replays that are not forgotten.
+/// All retained replays.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Replays {
     /// Shared, so that a commit copies at most the replay that it changes.
@@ -22,14 +22,14 @@ pub(crate) struct Replays {
 /// A replay.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Replay {
-    /// None while its record is yet to come: compaction may leave others before it.
+    /// `None` while its record is yet to come: compaction may leave others before it.
     record: Option<Arc<ReplayRecord>>,
     progress: BTreeMap<PartitionId, Arc<ReplayProgressRecord>>,
     differences: BTreeMap<(PartitionId, Offset), Arc<ReplayDifference>>,
 }
 
 impl Replay {
-    /// How far it is on a partition; None before its first commit there.
+    /// The replay's progress on a partition; `None` before its first commit there.
     pub(crate) fn progress(&self, partition: PartitionId) -> Option<&Arc<ReplayProgressRecord>> {
         self.progress.get(&partition)
     }
@@ -77,7 +77,7 @@ impl Replays {
         live.next().map(|(id, ..)| id)
     }
 
-    /// The records that forget the oldest replays that have ended, all but `kept`.
+    /// Tombstones for all finished replays except the newest `kept`.
     pub(crate) fn forget(&self, kept: usize) -> Vec<ReplaysRecord> {
         let ended = self.all().filter(|(_, record, _)| record.state.has_ended());
         let ended: Vec<_> = ended.collect();

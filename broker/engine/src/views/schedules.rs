@@ -1,4 +1,4 @@
-//! The view of `_schedules`: when delayed records are due and where the log has them, but not the records.
+//! The view of `_schedules`: the due times and offsets of delayed records, without their contents.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use logmill_model::{CronName, Error, Offset, Record, RecordRef, ScheduleId, Time
 use super::view::{AppendPoint, LogChange, View};
 use crate::limits::{EXPIRED_MAX, SCHEDULE_KEY_MS, SCHEDULES_MAX};
 
-/// Places in one record of a snapshot.
+/// Index entries per snapshot record.
 const PLACES_MAX: usize = 1000;
 
-/// The records that wait, and the cron entries.
+/// The pending records and the cron entries.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Schedules {
     /// By topic, so that one that accepts no records doesn't block the others.
@@ -28,7 +28,7 @@ pub(crate) struct Schedules {
 }
 
 impl Schedules {
-    /// How many records wait.
+    /// The number of pending records.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -38,7 +38,7 @@ impl Schedules {
         self.by_id.len() + self.delivered.len() >= SCHEDULES_MAX
     }
 
-    /// The topics for which records wait.
+    /// The topics with pending records.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.queues.keys().copied()
     }
@@ -49,7 +49,7 @@ impl Schedules {
         self.queues.get(&topic).into_iter().flatten().map(place)
     }
 
-    /// How many records wait for a topic.
+    /// The number of pending records for a topic.
     pub(crate) fn count(&self, topic: TopicId) -> usize {
         self.queues.get(&topic).map_or(0, BTreeMap::len)
     }
@@ -61,7 +61,7 @@ impl Schedules {
         Some(SchedulePlace { id, due, topic, offset })
     }
 
-    /// When a record with an idempotency key was delivered, if that is not long ago.
+    /// When a record with an idempotency key was delivered, if the key is still retained.
     pub(crate) fn delivered(&self, id: ScheduleId, now: Timestamp) -> Option<Timestamp> {
         let time = self.delivered.get(&id).copied();
         time.filter(|time| time.ms_until(now) < SCHEDULE_KEY_MS)

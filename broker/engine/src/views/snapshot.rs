@@ -9,8 +9,8 @@
 //! cluster, and the log still has the entry that it names. Otherwise that entry's file was cleaned
 //! in the meantime, and records that the snapshot does not know may have been removed, above all
 //! tombstones. A log that ends before that entry has lost acknowledged records, because a snapshot
-//! has only durable entries: the start is refused ([`ExpectedEntry`]). A snapshot that can't be
-//! used, or can't be written because the disk is full, only slows down the next start.
+//! has only durable entries: startup fails ([`ExpectedEntry`]). A snapshot that cannot be
+//! used, or cannot be written because the disk is full, only slows down the next start.
 
 mod layout;
 
@@ -28,7 +28,7 @@ pub(crate) const DIRECTORY: &str = "views";
 pub(crate) const NAME: &str = "state";
 const PATH: &str = "views/state";
 
-/// The snapshot to start from; None if there is none, or it can't be used.
+/// The snapshot to start from; `None` if there is none, or it cannot be used.
 pub(crate) async fn load(objects: &dyn Objects) -> Option<Snapshot> {
     match objects.get(PATH).await {
         Ok(bytes) => Snapshot::decode(bytes?),
@@ -87,7 +87,7 @@ fn before(offset: Offset) -> Option<Offset> {
     offset.0.checked_sub(1).map(Offset)
 }
 
-/// Takes a snapshot of the durable state. None if the log can't identify its newest entries,
+/// Takes a snapshot of the durable state. `None` if the log cannot identify its newest entries,
 /// because they were just cleaned; a later snapshot will succeed.
 pub(crate) async fn capture(
     views: &Views,

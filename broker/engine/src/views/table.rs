@@ -32,7 +32,7 @@ pub(crate) struct InternalAppend {
     pub(crate) records: InternalRecords,
 }
 
-/// What recovery has found in all topics.
+/// The combined results of recovering all topics.
 #[derive(Default)]
 pub(crate) struct Start {
     pub(crate) revisions: HashMap<RevisionKey, Revision>,
@@ -43,7 +43,7 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// Adds what recovery has found in addition to a view, and returns the view.
+    /// Merges one topic's recovery results, and returns its view.
     fn add<V>(&mut self, partition: PartitionId, (view, found): (V, Recovered)) -> V {
         let Recovered { revisions, starts, losses, read_bytes } = found;
         self.revisions.extend(revisions);
@@ -85,7 +85,7 @@ macro_rules! views {
         pub(crate) enum InternalRecords { $($View(Vec<(u32, <$View as View>::Record)>),)* }
 
         impl InternalRecords {
-            /// Decodes an append; None for users' records, and for internal topics that only lanes
+            /// Decodes an append; `None` for users' records, and for internal topics that only lanes
             /// read.
             ///
             /// # Errors
@@ -124,7 +124,7 @@ macro_rules! views {
                 Ok((Self { $($view),* }, start))
             }
 
-            /// Returns what is halted because of these losses.
+            /// Returns the components that these losses halt.
             pub(crate) fn quarantine(&self, losses: &HashMap<PartitionId, TopicLosses>) -> Quarantine {
                 let (catalog, mut quarantine) = (self.catalog.snapshot(), Quarantine::default());
                 self.cursors.update(|cursors| cursors.expect_lanes(&catalog));

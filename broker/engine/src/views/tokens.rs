@@ -15,7 +15,7 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    /// The token with this hash; None is that of clients without a token.
+    /// Finds the token with this hash. `None` finds the token for anonymous clients.
     pub(crate) fn find(&self, hash: Option<&[u8; 32]>) -> Option<(&TokenName, &Arc<TokenRecord>)> {
         self.by_name.iter().find(|(_, it)| it.hash.as_ref() == hash)
     }

@@ -31,7 +31,7 @@ pub(crate) trait View {
     fn fold(&mut self, at: AppendPoint, record: Self::Record) -> Option<LogChange>;
 
     /// The owner of a record, and the owner's new revision if the record has one: commits may be
-    /// conditional on it. None if the topic has no revisions.
+    /// conditional on it. `None` if the topic has no revisions.
     fn revision(_record: &Self::Record) -> Option<(RevisionKey, Option<Revision>)> {
         None
     }
@@ -41,7 +41,7 @@ pub(crate) trait View {
         Vec::new()
     }
 
-    /// What is halted because of `losses`, the unreadable parts of the topic.
+    /// The components to halt because of `losses`, the unreadable parts of the topic.
     fn halted(&self, losses: Option<&TopicLosses>, _catalog: &Catalog) -> Halted {
         losses.map_or(Halted::Nothing, |_| Halted::Everything)
     }
@@ -88,11 +88,11 @@ pub(crate) struct TopicLosses {
     pub(crate) skipped: BTreeSet<RevisionKey>,
 }
 
-/// What is halted because part of an internal topic is lost.
+/// The components that are halted because part of an internal topic is lost.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Halted {
     Nothing,
-    /// What belongs to these owners.
+    /// Everything that belongs to these owners.
     Owners(BTreeSet<RevisionKey>),
     /// Everything that depends on the topic.
     Everything,

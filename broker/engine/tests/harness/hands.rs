@@ -1,4 +1,4 @@
-//! A clock that the test moves.
+//! A manually advanced clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use logmill_engine::clock::TimeSource;
 use logmill_model::Timestamp;
 
-/// Shows the same time until it is moved.
+/// A time source that stands still until it is advanced.
 #[derive(Clone)]
 pub(crate) struct Hands(Arc<AtomicU64>);
 

@@ -1,4 +1,4 @@
-//! The order of commits, their preconditions, and that refused commits change nothing.
+//! Tests commit ordering and preconditions, and that rejected commits change nothing.
 
 use logmill_model::internal::{CursorRecord, CursorsRecord, DeploymentRecord, TopicRecord};
 use logmill_model::{
@@ -167,7 +167,7 @@ fn a_cursor_moves_only_from_its_current_revision() {
         Refusal::StaleRevision(CursorsRecord::key_of(lane()))
     );
     validator.propose(cursor(2, 1), NOW).unwrap();
-    // A later commit of the lane can't overtake the refused one.
+    // A later commit of the lane cannot overtake the rejected one.
     assert_eq!(
         validator.propose(cursor(4, 3), NOW).unwrap_err(),
         Refusal::StaleRevision(CursorsRecord::key_of(lane()))

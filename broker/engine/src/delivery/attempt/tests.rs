@@ -1,4 +1,4 @@
-//! The whole table: result, attempts before it, policy.
+//! Tests all combinations of result, earlier attempts and policy.
 
 use logmill_model::Backoff;
 
@@ -11,7 +11,7 @@ fn policy(max_attempts: u32) -> DeliveryPolicy {
     DeliveryPolicy { max_attempts, backoff: Backoff::Fixed(50), ..DeliveryPolicy::default() }
 }
 
-/// A record with so many failed attempts and crashes.
+/// A record with the given number of failed attempts and crashes.
 fn record(attempts: u32, crashes: u32) -> ParkedRecord {
     let (first_failed_ts, last_failed_ts, retry_at) = (Timestamp(10), Timestamp(20), Timestamp(30));
     let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts, retry_at };

@@ -1,4 +1,4 @@
-//! The queue, compared with a list that is searched.
+//! Compares the queue with a linear-search model.
 
 use logmill_model::internal::FailedAttempts;
 use proptest::prelude::*;
@@ -117,7 +117,7 @@ proptest! {
             prop_assert_eq!(queue.is_due(Offset(offset), Timestamp(now)), is_due, "{}", offset);
         }
         prop_assert_eq!(queue.bytes, 10 * model.len() as u64);
-        // Handled in order, each record has its turn.
+        // Handled in order, every record becomes due.
         while !queue.is_empty() {
             let due = queue.due_records(Timestamp(u64::MAX), 3);
             prop_assert!(!due.is_empty());

@@ -1,4 +1,4 @@
-//! Tests of membership: rebalances, silence, static members, and random steps.
+//! Tests rebalances, session expiry, static members, and random operations.
 
 use proptest::prelude::*;
 
@@ -180,7 +180,7 @@ proptest! {
                 prop_assert!(group.check_commit(id, generation).is_err() || generation == newest);
             }
         }
-        // All that are still there do what they are told.
+        // The remaining members follow the protocol.
         for _ in 0..3 {
             let members: Vec<String> = group.members.keys().cloned().collect();
             for id in &members {

@@ -1,5 +1,5 @@
-//! Reads `_claims`: all claims within the window before a deployment starts, and single claims when
-//! a module asks which record has claimed a key.
+//! Reads `_claims`: the whole window before a deployment starts, and single claims when a module
+//! needs the record that claimed a key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,21 +48,20 @@ impl View for Table {
 /// Finds the records that have claimed keys. The table only knows the offsets of their claims in
 /// `_claims`.
 ///
-/// **A module never waits for a disk.** If a claim is not in memory, its call ends; the lane
-/// [reads](ReadClaims::read) the claim, and calls again.
+/// **A module never waits for the disk.** If a claim is not in memory, the call is aborted; the
+/// lane [reads](ReadClaims::read) the claim and repeats the call.
 pub(crate) struct Claimants {
     services: Arc<Services>,
     partition: Option<PartitionId>,
     read: Arc<ReadClaims>,
 }
 
-/// The claims that were read from disk for the next record of a lane. All of them are kept: a call
-/// may ask for several.
+/// Claims read from disk for a lane's next record. All are kept, since a call may need several.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct ReadClaims {
     record: Offset,
     claims: BTreeMap<Offset, ClaimRecord>,
-    /// The last batch: records that are sent again often have their claims in the same one.
+    /// The last batch read. Resent records often have their claims in the same batch.
     last: Option<StoredBatch>,
 }
 

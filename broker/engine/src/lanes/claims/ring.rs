@@ -1,12 +1,11 @@
-//! Claims in the order of their creation: new ones are added at the end, old ones are removed at
-//! the beginning, and each keeps its number.
+//! A FIFO queue of claims, addressed by stable sequence numbers.
 
 use std::collections::VecDeque;
 
-/// Number of claims per allocation, which has 1 MiB.
+/// Number of claims per 1 MiB allocation.
 const CHUNK: usize = 1 << 16;
 
-/// The claims, from the oldest on. 0 stands for a claim that is not added yet.
+/// The claims, oldest first. 0 marks a claim that has not been added yet.
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     chunks: VecDeque<Box<[u128]>>,
@@ -50,7 +49,7 @@ impl Ring {
         (self.begin < self.end).then(|| self.at(self.begin)).filter(|claim| *claim != 0)
     }
 
-    /// Sets the claim of this number, which is not before the oldest.
+    /// Stores a claim. `number` must not precede the oldest claim.
     pub(super) fn set(&mut self, number: u64, claim: u128) {
         let (chunk, at) = self.place(number);
         while self.chunks.len() <= chunk {
@@ -60,7 +59,7 @@ impl Ring {
         self.end = self.end.max(number + 1);
     }
 
-    /// Removes the oldest claim; returns whether that has freed memory.
+    /// Removes the oldest claim and returns whether a chunk was freed.
     pub(super) fn drop_oldest(&mut self) -> bool {
         self.begin += 1;
         let is_last = self.begin.is_multiple_of(CHUNK as u64);

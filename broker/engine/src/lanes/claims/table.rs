@@ -19,11 +19,11 @@ use super::ring::{Ring, lower_half};
 use crate::commit::fingerprints;
 use crate::limits::CLAIMS_MAX;
 
-/// Number of parts of the index. Only one part grows at a time, so that no caller waits for long.
-/// With [`CLAIMS_MAX`] claims, each part is almost as full as its power of two allows; more claims
-/// would double its memory.
+/// Number of index shards. Only one grows at a time, which bounds rehash pauses. With
+/// [`CLAIMS_MAX`] claims, each shard is almost at its power-of-two capacity; more claims would
+/// double its memory.
 const SHARDS: usize = 96;
-/// Maximum number of claims of a part with 2¹⁷ slots, of which a hash table fills 7 in 8.
+/// Capacity of a shard with 2¹⁷ slots, at a load factor of 7/8.
 const SHARD_MAX: usize = (1 << 17) / 8 * 7;
 const _: () =
     assert!(CLAIMS_MAX < SHARDS * SHARD_MAX && CLAIMS_MAX > SHARDS * SHARD_MAX / 100 * 95);
@@ -64,11 +64,11 @@ struct ClaimRange {
     offset: Offset,
 }
 
-/// The claims.
+/// An index of durable claims by key fingerprint.
 #[derive(Debug)]
 pub(crate) struct Table {
     window_ms: u64,
-    /// The time from which the times of claims are counted.
+    /// The base that claim times are relative to.
     since: Timestamp,
     claims: Ring,
     /// The lower half of the number of each key's newest claim.
@@ -89,8 +89,7 @@ impl Table {
         }
     }
 
-    /// Number of claims. If a key was claimed again, its old claim counts until it leaves the
-    /// window.
+    /// Number of claims, including superseded ones that are still within the window.
     pub(crate) fn len(&self) -> usize {
         self.claims.len()
     }

@@ -1,4 +1,4 @@
-//! What keeps a lane from handling its next record, or from writing its outcome.
+//! Conditions that block a lane from handling a record or writing its outcome.
 
 use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
 use logmill_wasm::Failure;
@@ -8,7 +8,7 @@ use crate::delivery::AttemptResult;
 use crate::lanes::call::CallOutcome;
 use crate::lanes::store::ClaimWait;
 
-/// What keeps a lane from handling its next record.
+/// The reason a lane cannot handle its next record.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Blocker {
     #[error("the module's init failed: {0}")]

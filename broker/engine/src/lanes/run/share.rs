@@ -1,4 +1,4 @@
-//! When a run ends: after its share of time, records, bytes and batches.
+//! A run's budget of time, records, bytes and batches.
 
 use std::time::Instant;
 
@@ -11,9 +11,9 @@ pub(crate) struct Share {
     pool: Pool,
     pub(super) started: Instant,
     records_max: usize,
-    /// Of module state and claims.
+    /// Bytes of module state and claims.
     pub(super) bytes: usize,
-    /// Of decompressed batches: they stay in memory until the run ends.
+    /// Bytes of decompressed batches, which stay in memory until the run ends.
     pub(super) decompressed: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The claims of a deployment with those of a run.
+//! A run's pending claims, layered over those of its deployment.
 
 use std::sync::Arc;
 
@@ -19,18 +19,18 @@ pub(crate) const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
 pub(crate) enum ClaimCheck {
     First,
     Duplicate,
-    /// Unknown for now.
+    /// Not known yet.
     Waits(ClaimWait),
 }
 
-/// What has to happen before a record can be handled.
+/// The event that a blocked record waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ClaimWait {
-    /// A record of another lane, which holds this key, is settled.
+    /// The record of another lane that holds this key must be settled.
     Key(Fingerprint),
-    /// Old claims expire: there are as many as allowed.
+    /// The claim limit is reached, so old claims must expire.
     Room,
-    /// For this record, the claim at `position` of `_claims` is read from disk.
+    /// The claim at `position` of `_claims` must be read from disk for this record.
     Read { record: Offset, position: Offset },
 }
 
@@ -39,9 +39,9 @@ pub(super) struct ClaimBuffer {
     claimants: Claimants,
     topic: TopicName,
     source: PartitionId,
-    /// Those of the run and those of the call.
+    /// Keys held by the run and by the current call.
     held: HeldKeys,
-    /// Of the record, and the time when it is handled.
+    /// The offset of the current record.
     offset: Offset,
     now: Timestamp,
     wait: Option<ClaimWait>,
@@ -112,12 +112,12 @@ impl ClaimBuffer {
         answer
     }
 
-    /// Why the last claim has no answer yet.
+    /// Returns the condition that the last claim is blocked on.
     pub(super) fn take_wait(&mut self) -> ClaimWait {
         self.wait.take().expect("only a claim makes a call wait")
     }
 
-    /// Adds the keys of the call to those of the run. Returns how many bytes they are.
+    /// Moves the call's keys to the run and returns their size in bytes.
     pub(super) fn keep(&mut self) -> usize {
         self.held.keep()
     }

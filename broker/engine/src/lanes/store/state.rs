@@ -1,4 +1,4 @@
-//! The state of a lane with the changes of a run.
+//! A run's pending changes, layered over the state of its lane.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     bytes_max: STATE_CALL_BYTES_MAX as u64,
 };
 
-/// The changes of runs that are not durable yet, oldest first. Each has the size of the state after it.
+/// Changes of runs that are not durable yet, oldest first, each with the resulting state size.
 #[derive(Clone, Default)]
 pub(crate) struct StateAhead(VecDeque<(Arc<StateChanges>, usize)>);
 
@@ -32,7 +32,7 @@ struct Layer {
     changes: StateChanges,
     /// The size of the changes.
     bytes: usize,
-    /// The size of the whole state with them.
+    /// The size of the whole state after the changes.
     state_bytes: usize,
 }
 
@@ -62,7 +62,7 @@ impl StateBuffer {
         Self { lane, ahead, run, call: Layer::default() }
     }
 
-    /// Starts a call. Changes of the one before that were not kept are dropped.
+    /// Starts a call, discarding any changes of the previous one that were not kept.
     pub(crate) fn begin(&mut self) {
         if self.is_changed() {
             self.call = Layer::default();
@@ -125,7 +125,7 @@ impl StateBuffer {
         call.bytes
     }
 
-    /// Takes the changes of the run, and the size of the state with them.
+    /// Takes the run's changes and the resulting state size.
     pub(crate) fn take(&mut self) -> (StateChanges, usize) {
         (std::mem::take(&mut self.run.changes), self.run.state_bytes)
     }

@@ -1,4 +1,4 @@
-//! Runs are handled ahead of the commits before them.
+//! Tests pipelining: runs proceed while earlier commits are in flight.
 
 use std::pin::pin;
 use std::sync::mpsc::sync_channel;
@@ -51,7 +51,7 @@ async fn finish(bench: &Bench, lane: tokio::task::JoinHandle<()>, outputs: u64) 
     soon(lane).await.unwrap();
 }
 
-/// Moves the cursor as an operator does: later commits of a running lane are refused.
+/// Moves the cursor as an operator does: later commits of a running lane are rejected.
 async fn move_cursor(bench: &Bench, to: u64) -> CommitHandle {
     let cursor = bench.services.views.cursor(LANE).unwrap();
     let moved = Delivery::move_cursor(&cursor, |it| it.reset_to(Offset(to)));
@@ -61,7 +61,7 @@ async fn move_cursor(bench: &Bench, to: u64) -> CommitHandle {
     bench.services.sequencer.propose(commit).await.unwrap()
 }
 
-/// Gives other tasks time to do something wrong.
+/// Gives other tasks a chance to misbehave.
 async fn yield_often() {
     for _ in 0..1000 {
         tokio::task::yield_now().await;
@@ -154,7 +154,7 @@ async fn a_commit_that_is_refused_during_the_next_run_undoes_that_run() {
     soon(is_ahead.recv()).await.unwrap();
     storage.log.release();
     assert!(matches!(soon(handle).await, Outcome::Committed(_)));
-    // So that the lane handles the refusal during the run.
+    // So that the lane handles the rejection during the run.
     yield_often().await;
     go.send(()).unwrap();
     finish(&bench, lane, INPUTS - 20).await;

@@ -1,4 +1,4 @@
-//! Each key is claimed once over all lanes, whatever happens to the broker.
+//! Each key is claimed once across all lanes, despite crashes.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -122,7 +122,7 @@ impl Bench {
             }
         };
         soon(async {
-            // A lane ends by itself when the journal has failed, unless it has nothing to do.
+            // A lane exits by itself when the journal has failed, unless it is idle.
             tokio::select! {
                 ended = lanes.join_next() => ended.unwrap().unwrap(),
                 () = at_end => {}

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::views::cursors::LaneCursor;
 
-/// How a module answers one attempt.
+/// A module's scripted response to one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Say {
     Done(u64),
@@ -24,7 +24,7 @@ enum Say {
     Trap,
 }
 
-/// A record, and the answers to its attempts. The last one repeats.
+/// A record and the responses to its attempts. The last one repeats.
 #[derive(Debug, Clone)]
 struct Input {
     key: Option<u8>,
@@ -34,7 +34,7 @@ struct Input {
 /// The outcome of an input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Outcome {
-    /// Of each attempt, in order.
+    /// The decision of each attempt, in order.
     attempts: Vec<Decision>,
     outputs: u64,
 }
@@ -98,7 +98,7 @@ fn counts(inputs: &[Input]) -> Counts {
     counts
 }
 
-/// Answers as the script says, and records each call.
+/// Follows the script, and records each call.
 #[derive(Clone)]
 struct Model {
     inputs: Arc<Vec<Input>>,

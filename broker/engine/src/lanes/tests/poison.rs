@@ -1,10 +1,10 @@
-//! Records that may have ended the process are handled alone, and the guilty one becomes a dead letter.
+//! Records in flight at a crash are isolated, and the poison record is dead-lettered.
 
 use super::*;
 use crate::lanes::poison::PoisonCheck;
 use crate::modules::in_flight::InFlightRanges;
 
-/// A lane of two records. The first has ended the process as often as allowed.
+/// A lane with two records, the first of which has reached the crash limit.
 async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     bench.prepare(2).await;
     let parked_record =

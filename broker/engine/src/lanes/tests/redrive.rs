@@ -254,7 +254,7 @@ async fn redriven_records_count_toward_the_limit_of_parked_ones() {
             matches!(outcomes.last(), Some(RedriveOutcome::NoRoom(why)) if why.contains("at their limit"))
         );
     }
-    // A smaller one does not overtake one that has no room.
+    // A smaller record does not skip ahead of one that has no room.
     bench.parked_limits = ParkedLimits { records: 100, bytes: 850 };
     let [large, small] = [7, 8].map(|at| RedriveCandidate { bytes: 40, ..dead_letters[at] });
     let outcomes = bench.redrive(&[RedriveCandidate { bytes: 200, ..large }, small]).await.unwrap();

@@ -1,4 +1,4 @@
-//! What lanes still do on a full disk, level by level, and that they continue when it has room.
+//! Lane behavior at each level of a full disk, and recovery once there is space.
 
 use logmill_model::DiskLevel;
 
@@ -12,7 +12,7 @@ impl Bench {
         self.services.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
     }
 
-    /// Fills the disk until commits of this class are refused.
+    /// Fills the disk until commits of this class are rejected.
     pub(super) async fn fill(&self, storage: &FaultyStorage, class: CommitClass) {
         let ahead = || storage.paths().iter().filter(|it| it.contains("ahead-")).count();
         let settled = || self.level() != DiskLevel::Normal || ahead() == 2;

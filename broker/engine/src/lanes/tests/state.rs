@@ -1,4 +1,4 @@
-//! The state of a module is as exact as its outputs, whatever happens to the broker.
+//! A module's state stays consistent with its outputs across crashes.
 
 use logmill_model::internal::StateRecord;
 use logmill_wasm::SharedStateBackend;
@@ -112,7 +112,7 @@ async fn a_run_that_is_refused_changes_no_state() {
     bench.close().await;
 }
 
-/// Changes a byte of the first occurrence of these on the disk.
+/// Corrupts the first occurrence of `bytes` on the disk.
 pub(super) fn damage(storage: &FaultyStorage, bytes: &[u8]) {
     for path in storage.paths() {
         let mut contents = storage.contents(&path).unwrap();

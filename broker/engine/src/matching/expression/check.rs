@@ -1,8 +1,8 @@
-//! Checks parsed expressions: what remains takes a bounded time and little memory.
+//! Restricts parsed expressions to bounded time and little memory.
 //!
-//! No value is larger than what it comes from: a record, or a constant. So lists have constants only, `+` adds
-//! numbers only, and `map` and `filter` don't exist. What remains expensive is to look at large values often.
-//! For that, each use of a name and each round of a loop first looks whether there is time left.
+//! No value may be larger than the record or constant that it comes from. So lists contain only
+//! constants, `+` adds only numbers, and `map` and `filter` are unavailable. Repeated access to
+//! large values is still expensive, so each variable access and loop iteration checks the deadline.
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
@@ -67,7 +67,7 @@ pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Refused> {
 #[derive(Default)]
 struct Check {
     uses_value: bool,
-    /// The variables of the loops around.
+    /// The variables of the enclosing loops.
     variables: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What expressions can do, and what they can't.
+//! Tests the features and limits of expressions.
 
 use logmill_model::{Header, PlainBatch, Record, RecordBatch};
 

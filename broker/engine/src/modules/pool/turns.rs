@@ -1,18 +1,18 @@
-//! Who may use a core next: the payer that has used the least time.
+//! Fair CPU scheduling: the payer that has used the least time runs next.
 //!
-//! This is start-time fair queueing (Goyal, Vin and Cheng, 1996): a payer that was idle starts at the time of
-//! those that run, a little ahead of them, so that it neither waits long nor saves up time.
+//! This is start-time fair queueing (Goyal, Vin and Cheng, 1996). An idle payer resumes slightly
+//! ahead of the running ones, so it neither waits long nor accumulates credit.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
-/// How far a payer may be ahead of one that waits.
+/// How far a payer may get ahead of a waiting one.
 const SLICE: Duration = Duration::from_millis(2);
-/// From this many payers on, those that don't matter are forgotten.
+/// Idle accounts are pruned once there are this many payers.
 const PAYERS_MIN: usize = 64;
 
-/// What waits for a core, by payer.
+/// Jobs that are waiting for a core, by payer.
 #[derive(Debug)]
 pub(super) struct Turns<P, T> {
     accounts: HashMap<P, Account<T>>,
@@ -25,7 +25,7 @@ pub(super) struct Turns<P, T> {
 struct Account<T> {
     used: Duration,
     waiting: VecDeque<T>,
-    /// Jobs that have begun and not ended.
+    /// Number of jobs that have started and not finished.
     begun: usize,
 }
 
@@ -34,12 +34,12 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
         Self { accounts: HashMap::new(), time: Duration::ZERO, waiting: 0 }
     }
 
-    /// How many wait.
+    /// Number of waiting jobs.
     pub(super) fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// The time of a payer that was idle for long.
+    /// The virtual start time of a payer that has been idle.
     fn start(&self) -> Duration {
         self.time.saturating_sub(SLICE)
     }
@@ -61,17 +61,17 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
         self.waiting += 1;
     }
 
-    /// Whether nothing of the next payer has begun.
+    /// Whether the next payer has no started jobs.
     pub(super) fn is_first_new(&self) -> bool {
         self.first().is_some_and(|(_, account)| account.begun == 0)
     }
 
-    /// Counts a job that begins.
+    /// Records that a job has started.
     pub(super) fn begin(&mut self, payer: &P) {
         self.account(payer).begun += 1;
     }
 
-    /// Counts a job that has ended.
+    /// Records that a job has finished.
     pub(super) fn end(&mut self, payer: &P) {
         self.account(payer).begun -= 1;
     }
@@ -86,7 +86,7 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
         waiting.min_by_key(|(_, account)| account.used)
     }
 
-    /// Takes what is next.
+    /// Dequeues the next job.
     pub(super) fn next(&mut self) -> Option<(P, T)> {
         let payer = self.first()?.0.clone();
         let account = self.accounts.get_mut(&payer)?;
@@ -100,7 +100,7 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
     pub(super) fn is_over(&self, payer: &P, ran: Duration) -> bool {
         let Some((first, account)) = self.first() else { return false };
         let used = self.accounts.get(payer).map_or_else(|| self.start(), |account| account.used);
-        // Its own jobs take turns as well.
+        // A payer's own jobs are time-sliced too.
         if first == payer { ran >= SLICE } else { used + ran >= account.used + SLICE }
     }
 

@@ -1,4 +1,4 @@
-//! Tests starts from a snapshot, also from one that doesn't belong to the log.
+//! Tests startup from a snapshot, including one that does not belong to the log.
 
 use logmill_log::ObjectFiles;
 use logmill_log::storage::Storage as _;

@@ -1,4 +1,4 @@
-//! Compares the outcome of a record with the one that it had, and keeps the first differences.
+//! Compares a record's replayed outcome with its original one, and keeps the first differences.
 
 use std::sync::atomic::Ordering;
 
@@ -64,7 +64,7 @@ impl PartitionReplay<'_> {
         Ok(())
     }
 
-    /// The first outcome of a record, with its outputs as far as they still exist.
+    /// Returns a record's first outcome, with the outputs that still exist.
     fn recorded_outcome(
         &self,
         offset: Offset,
@@ -90,7 +90,7 @@ impl PartitionReplay<'_> {
         Ok(limited(ReplayOutcome { verdict, detail, outputs: writes, missing }))
     }
 
-    /// Where a decision wrote the outputs of a record.
+    /// Returns the locations at which a decision wrote a record's outputs.
     pub(super) async fn outputs_of(
         &self,
         offset: Offset,
@@ -130,7 +130,7 @@ fn shown(handled: &Handled) -> ReplayOutcome {
     limited(ReplayOutcome { verdict, detail, outputs, missing: None })
 }
 
-/// Leaves out the outputs that are too large to keep.
+/// Drops the outputs that exceed the size limit.
 fn limited(outcome: ReplayOutcome) -> ReplayOutcome {
     let mut bytes = 0;
     let all = outcome.outputs.len();

@@ -1,4 +1,4 @@
-//! Commits what a replay writes, together with how far it is.
+//! Commits a replay's writes together with its progress.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -47,7 +47,7 @@ impl PartitionReplay<'_> {
             }
             let write = match is_live {
                 true => write,
-                // Without delay: they are there to be compared.
+                // No delay: shadow outputs exist only for comparison.
                 false => RecordWrite {
                     topic: shadow_topic(&write.topic, job.id)?,
                     deliver_at: None,
@@ -73,7 +73,7 @@ impl PartitionReplay<'_> {
         Ok(())
     }
 
-    /// The dead letter that this decision has made of a record; None if it was removed.
+    /// Returns the dead letter that a decision created for a record, or `None` if it was removed.
     pub(super) async fn dead_letter(
         &self,
         offset: Offset,
@@ -134,7 +134,7 @@ impl PartitionReplay<'_> {
             let dead_letters = job.services.views.dead_letters();
             let is_open = |it: &RecordPosition| dead_letters.status(*it) == DeadLetterStatus::Open;
             if !unsent.dead_letters.iter().all(is_open) {
-                // The deployment handles one of them: continue from what is durable.
+                // The deployment is handling one of them, so resume from the durable state.
                 let (partition, end) = (PartitionId::DEAD_LETTERS, dead_letters.end());
                 return Err(Refusal::EndMoved { partition, end }.into());
             }

@@ -30,10 +30,10 @@ pub(super) struct DeadLetterEntry {
     pub(super) hops: u8,
 }
 
-/// What was found at the offset of a dead letter.
+/// The result of looking up a dead letter by offset.
 pub(super) enum Lookup<T> {
     Letter(T),
-    /// No record, or one that is no dead letter of this deployment.
+    /// No record, or one that is not a dead letter of this deployment.
     Other,
     Unreadable(String),
 }

@@ -16,7 +16,8 @@ pub(super) const NO_LETTER: &str =
     "it is not a dead letter of this deployment, or no longer exists";
 
 impl Engine {
-    /// Marks the open ones of these dead letters as purged. Their records stay until retention removes them.
+    /// Marks these dead letters as purged if they are open. Their records stay until retention
+    /// removes them.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRefused`], [`Error::LettersFull`],
@@ -33,7 +34,7 @@ impl Engine {
         let (mut marked, mut dead_letters) = (DeadLettersMarked::default(), Vec::new());
         for (offset, found) in found {
             match found {
-                // A dead letter that can't be read can still be purged.
+                // A dead letter that cannot be read can still be purged.
                 Lookup::Letter(()) | Lookup::Unreadable(_) => dead_letters.push(offset),
                 Lookup::Other => DeadLettersLeft::add(&mut marked.skipped, NO_LETTER, offset),
             }

@@ -36,8 +36,8 @@ impl From<DeadLetterEntry> for Kept {
 }
 
 impl Engine {
-    /// Redrives the open ones of these dead letters, if their lanes have room. A `dry_run` changes
-    /// nothing, and returns the same.
+    /// Redrives these dead letters if they are open and their lanes have capacity. A `dry_run`
+    /// returns the same result without changing anything.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRefused`], [`Error::LettersFull`],
@@ -158,7 +158,7 @@ impl Engine {
         lane: LaneId,
         candidates: &[RedriveCandidate],
     ) -> Result<Option<Vec<RedriveOutcome>>, Error> {
-        // While this is locked, the lane can't be started or stopped.
+        // While this is locked, the lane cannot be started or stopped.
         let control = self.deployments().control.lock(&dlq.name).await;
         let redrives = self.deployments().get(&dlq.name).and_then(|it| it.redrives(lane));
         if let Some(redrives) = redrives {

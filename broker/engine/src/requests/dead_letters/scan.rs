@@ -40,7 +40,7 @@ impl Engine {
         while next < to && page.dead_letters.len() < max && bytes < SCAN_BYTES_MAX {
             let batches = match services.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
-                // Skip what can't be read: nothing can be done with it.
+                // Skip corrupt offsets.
                 Err(Error::CorruptRange(range)) => {
                     next = range.to;
                     continue;
@@ -109,7 +109,7 @@ impl Dlq {
         into: &mut Vec<DeadLetterSummary>,
     ) -> Offset {
         let end = stored.envelope.end_offset();
-        // Skip a batch that can't be read: nothing can be done with its dead letters.
+        // Skip an unreadable batch: its dead letters cannot be redriven or edited.
         let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return end };
         for (delta, record) in records.to_records() {
             let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);

@@ -126,8 +126,8 @@ impl Engine {
         Ok((change, Deployed { created, ..deployed }))
     }
 
-    /// Creates the lane that sends the HTTP requests of a module. It stays when nothing is granted any more,
-    /// since it may have requests.
+    /// Creates the lane that sends a module's HTTP requests. The lane outlives the grants, since it
+    /// may have pending requests.
     fn plan_requests(&self, id: DeploymentId, grants: &HttpGrants, change: &mut CatalogChange) {
         let is_needed = !grants.is_empty() && self.services().views.requests_lane(id).is_none();
         if let Some(source) = PartitionId::requests_of(id).filter(|_| is_needed) {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use logmill_model::{DeployRequest, DeploymentSettings, ModuleLimits};
 
-/// The settings that belong to the project file after a request. A removed one stays among them, since a
-/// rollback can bring its value back.
+/// The settings that belong to the project file after a request. A removed setting stays in the
+/// set, since a rollback can restore its value.
 pub(super) fn after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
     let set = request.setting_names();
     let mut declared = before - &set;
@@ -17,7 +17,7 @@ pub(super) fn after(before: &BTreeSet<String>, request: &DeployRequest) -> BTree
     declared
 }
 
-/// Returns these settings to their defaults.
+/// Resets these settings to their defaults.
 pub(super) fn reset(
     names: &BTreeSet<String>,
     settings: &mut DeploymentSettings,

@@ -1,4 +1,4 @@
-//! Deletes the state of lanes that have ended, so that a lane that is created again starts without state.
+//! Deletes the state of removed lanes, so that a recreated lane starts without state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::{Engine, Error};
 
 impl Engine {
     /// Prepares a stopped deployment for a version that reads `sources`. Unless it is `confirmed`, fails
-    /// if a lane with module state or unprocessed records would end.
+    /// if a lane with module state or unprocessed records would be removed.
     pub(super) async fn prepare_sources(
         &self,
         name: &DeploymentName,
@@ -51,11 +51,11 @@ impl Engine {
         Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
     }
 
-    /// Deletes the state of a deployment's ended lanes. Must run before lanes are created: a new lane of the
+    /// Deletes the state of a deployment's removed lanes. Must run before lanes are created: a new lane of the
     /// same source would find the old state.
     pub(super) async fn clear_state(&self, name: &DeploymentName) -> Result<(), Error> {
         let Ok(deployment) = self.deployment_id(name) else { return Ok(()) };
-        // A new deployment has no ended lanes.
+        // A new deployment has no removed lanes.
         if self.deployments().get(name).is_none() {
             return Ok(());
         }

@@ -11,13 +11,13 @@ use crate::views::cursors::LaneCursor;
 pub struct Lag {
     /// The deployment.
     pub name: DeploymentName,
-    /// Whether it is deployed to run, not paused.
+    /// Whether its desired state is running.
     pub runs: bool,
     /// Records without an outcome.
     pub records: u64,
-    /// Those of them that are parked: they await a retry, or one of the same key does.
+    /// The parked records among them, which await a retry or are blocked by one with the same key.
     pub parked: u64,
-    /// The age of the oldest of them, without redriven ones, in milliseconds; None if it can't be read.
+    /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
     pub age_ms: Option<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Engine {
             for (lane, cursor) in services.views.lanes_of(record.id) {
                 lag.records += services.lag(lane, &cursor);
                 lag.parked += cursor.parked();
-                // Without redriven records: they are old for other reasons.
+                // Exclude redriven records, whose age does not indicate lag.
                 let from = cursor.low_watermark();
                 if from < services.log.end_offset(lane.source) {
                     let since = services.appended(lane.source, from).await;

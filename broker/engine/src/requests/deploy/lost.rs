@@ -54,7 +54,7 @@ impl Engine {
             running.stop_lanes().await;
         }
         let skipped = self.skip_all(name).await;
-        // Also after an error: the stopped lanes must run again.
+        // Restart the stopped lanes even after an error.
         if self.services().views.catalog().deployment(name).is_some() {
             self.deployments().activate(name).await;
         }

@@ -10,7 +10,7 @@ use logmill_model::{
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// What is deployed: a module, its settings and its limits.
+/// The content of a version: a module, its settings and its limits.
 type Content<'a> = (ModuleDigest, &'a DeploymentSettings, ModuleLimits);
 
 /// The version that a deploy follows.

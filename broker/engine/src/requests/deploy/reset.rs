@@ -21,9 +21,9 @@ struct Move {
 }
 
 impl Engine {
-    /// Moves the cursors of a deployment: all of them, or those of a topic or partition. Pending retries are
-    /// forgotten; the records are handled again when the cursor reaches them. Redriven records that were not
-    /// handled become open dead letters again. Counts stay.
+    /// Moves the cursors of a deployment: all, or those of a topic or partition. Pending retries
+    /// are discarded, and their records are reprocessed when the cursor reaches them. Unhandled
+    /// redriven records become open dead letters again. Counts are kept.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::ResetRefused`] with the reason; [`Error::OffsetOutOfRange`].
@@ -41,7 +41,7 @@ impl Engine {
             running.stop_lanes().await;
         }
         let moved = self.move_lanes(request).await;
-        // Also after an error: the stopped lanes must run again.
+        // Restart the stopped lanes even after an error.
         if self.services().views.catalog().deployment(name).is_some() {
             self.deployments().activate(name).await;
         }

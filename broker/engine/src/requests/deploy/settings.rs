@@ -285,7 +285,7 @@ fn built_in_defaults(settings: &mut DeploymentSettings) {
     }
     if settings.world == World::Webhook {
         settings.order = Order::Key;
-        // Five hours, besides the time that a receiver is down.
+        // Five hours in total, not counting time during which the receiver is down.
         settings.max_attempts = 16;
         settings.backoff = Backoff::Exponential { first_ms: 1000, max_ms: 3_600_000 };
     }

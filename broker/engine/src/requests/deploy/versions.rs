@@ -43,7 +43,7 @@ impl Engine {
         Ok(versions)
     }
 
-    /// What differs between the settings of two versions.
+    /// The differences between the settings of two versions.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`] if a version is not kept.
@@ -59,7 +59,7 @@ impl Engine {
         Ok(difference(version(from)?, version(to)?))
     }
 
-    /// Activates an earlier version at once; None is the one before the active one. A paused deployment
+    /// Activates an earlier version immediately; None is the one before the active one. A paused deployment
     /// runs again.
     ///
     /// # Errors
@@ -162,8 +162,8 @@ impl Engine {
         Ok((change, deployed))
     }
 
-    /// Ends the count of the active version. Returns the number of records so far, where that of the next
-    /// one begins.
+    /// Finalizes the record count of the active version. Returns the total so far, which is the
+    /// baseline for the next version.
     pub(super) fn end_version(
         &self,
         name: &DeploymentName,
@@ -177,13 +177,13 @@ impl Engine {
             let number = record.active_version;
             change.catalog.push(CatalogRecord::Version(name.clone(), number, Some(ended)));
         }
-        // Lanes on other topics end, with their counts.
+        // Lanes on other topics are removed, with their counts.
         self.handled(record.id, |topic| {
             catalog.topic_name(topic).is_some_and(|name| next_on.contains(name))
         })
     }
 
-    /// Number of records of some topics that a deployment has given an outcome.
+    /// Number of records that a deployment has settled in the `counted` topics.
     fn handled(&self, deployment: DeploymentId, counted: impl Fn(TopicId) -> bool) -> u64 {
         let mut counts = Counts::default();
         let lanes = self.services().views.lanes_of(deployment).into_iter();
@@ -192,12 +192,12 @@ impl Engine {
         counts.done + counts.dropped + counts.dead_lettered + counts.duplicates
     }
 
-    /// The same since its active version was activated.
+    /// Number of records settled since the active version was activated.
     fn handled_since(&self, record: &DeploymentRecord) -> u64 {
         self.handled(record.id, |_| true).saturating_sub(record.records_before)
     }
 
-    /// Refuses limits with which no instance starts.
+    /// Rejects limits under which an instance cannot start.
     async fn try_limits(
         &self,
         name: &DeploymentName,
@@ -221,7 +221,7 @@ impl Engine {
         self.try_init(&active.settings, limits, &module).await
     }
 
-    /// Changes the limits of a deployment's instances at once; None keeps a limit. Returns all of them.
+    /// Changes the limits of a deployment's instances immediately; None keeps a limit. Returns all of them.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`].
@@ -280,7 +280,7 @@ pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
     format!("{name} has no version {number}; `logmill module versions {name}` lists them")
 }
 
-/// What differs between two versions. Limits belong to none of them.
+/// The differences between two versions. Limits are not versioned.
 fn difference(before: &VersionRecord, after: &VersionRecord) -> Vec<SettingChange> {
     let named = |it: &VersionRecord| by_name((it.digest, &it.settings, ModuleLimits::default()));
     changes(&named(before), &named(after))

@@ -1,4 +1,4 @@
-//! Routes produced records: what routers and bindings write besides a batch.
+//! Routes produced records through the topic's routers and bindings.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ pub(crate) struct Router {
     pub(crate) active: Arc<ActiveVersion>,
 }
 
-/// Where the records of a topic go besides that.
+/// The routers and bindings of a topic.
 pub(super) struct Routes {
     pub(super) routers: Vec<Router>,
     pub(super) bindings: Bindings,
@@ -39,7 +39,7 @@ pub(super) struct Route<'a> {
     services: &'a Services,
     topic: &'a TopicName,
     partition: u32,
-    /// The index of its append; None if its records can't be duplicates.
+    /// The index of its append; None if its records cannot be duplicates.
     append: Option<u32>,
     records: PlainBatch,
     /// The checksum of the batch as it was sent.
@@ -67,7 +67,7 @@ impl<'a> Route<'a> {
         Ok(gathered)
     }
 
-    /// Copies records as the topic's bindings say.
+    /// Copies records according to the topic's bindings.
     fn copy(
         &self,
         bindings: &Bindings,
@@ -100,7 +100,8 @@ impl<'a> Route<'a> {
         Ok(())
     }
 
-    /// By content: outputs without a key are spread, and the same batch gets the same partition.
+    /// Adds an output. Those without a key are spread by batch checksum, so retries are
+    /// deterministic.
     fn add(
         &self,
         catalog: &Catalog,
@@ -199,7 +200,7 @@ fn refused(router: &DeploymentName, index: u32, reason: &str, detail: String) ->
     Error::RouterRefused { deployment, index, reason, detail }
 }
 
-/// Checks what all routers and bindings together have done for a batch.
+/// Checks the combined output size and run time of all routers and bindings for a batch.
 fn check_limits(
     (router, index): (&DeploymentName, u32),
     started: Instant,

@@ -10,7 +10,7 @@ use super::{Ack, Produce, look_at};
 use crate::spans::{HEADER, Span, TraceParent, Tracer, Work};
 use crate::{Engine, Error};
 
-/// What a produce has for traces.
+/// The tracing state of a produce request.
 pub(super) struct TracedProduce {
     tracer: Arc<dyn Tracer>,
     topic: TopicName,
@@ -22,12 +22,12 @@ pub(super) struct TracedProduce {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TracedRecord {
     parent: TraceParent,
-    /// Its number in the batch.
+    /// Its index in the batch.
     index: u32,
 }
 
 impl TracedProduce {
-    /// Begins the spans, if somebody wants them.
+    /// Starts the spans, if tracing is enabled.
     pub(super) async fn begin(
         engine: &Engine,
         topic: &TopicName,

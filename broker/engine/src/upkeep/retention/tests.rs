@@ -1,4 +1,4 @@
-//! Tests retention on a disk that loses power, with a clock that the test moves.
+//! Tests retention with simulated power failures and a mock clock.
 
 use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
@@ -67,7 +67,7 @@ impl Bench {
         (self.services.log.start_offset(PARTITION), self.services.log.end_offset(PARTITION))
     }
 
-    /// All that can be read.
+    /// Reads all retained batches.
     fn read(&self) -> Vec<StoredBatch> {
         let (mut next, end) = self.ends();
         let mut batches = Vec::new();

@@ -1,5 +1,5 @@
-//! Checkpoints of the producers. A checkpoint has what has changed since the previous one, in
-//! chunks that fit a commit; the last chunk names the entry up to which the checkpoint is complete.
+//! Producer checkpoints. A checkpoint holds the changes since the previous one, in chunks that fit
+//! a commit. The last chunk names the entry up to which the checkpoint is complete.
 
 use logmill_model::internal::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 use logmill_model::{Csn, PartitionId, Timestamp};

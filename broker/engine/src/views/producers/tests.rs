@@ -122,7 +122,7 @@ fn a_client_may_raise_its_epoch_in_each_partition_and_begin_again_after_31_bits(
     assert_eq!(other, Ok(SequenceCheck::Next));
 }
 
-/// Kafka's clients take "duplicate" for an acknowledgement.
+/// Kafka clients treat "duplicate" as an acknowledgment.
 #[test]
 fn a_batch_of_kafka_that_was_never_stored_is_no_duplicate() {
     let mut table = Producers::default();
@@ -259,7 +259,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What is on disk: `_producers`, and the envelopes of all entries.
+/// The persisted state: `_producers`, and the envelopes of all entries.
 #[derive(Default)]
 struct Disk {
     topic: Vec<ProducersRecord>,

@@ -46,7 +46,7 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartitionSnapshot {
     pub(crate) partition: PartitionId,
-    /// The entry that holds the record before `next`; None in an empty partition.
+    /// The entry that holds the record before `next`; `None` in an empty partition.
     pub(crate) newest: Option<EntryId>,
     /// The first offset after the snapshot.
     pub(crate) next: Offset,
@@ -70,7 +70,7 @@ impl Snapshot {
         out
     }
 
-    /// Decodes a snapshot; None if the bytes are incomplete, damaged, or of another version.
+    /// Decodes a snapshot; `None` if the bytes are incomplete, damaged, or of another version.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let head = bytes.get(..HEAD_BYTES)?;
         if head[..8] != MAGIC || head[8] != VERSION || head[9..12] != [0; 3] {

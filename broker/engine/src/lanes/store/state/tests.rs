@@ -1,4 +1,4 @@
-//! What a call sees, and which of its changes are kept.
+//! Tests a call's view of the state, and which of its changes are kept.
 
 use std::collections::BTreeMap;
 
