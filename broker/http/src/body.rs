@@ -1,4 +1,4 @@
-//! Reads the bodies of requests, within limits.
+//! Reads request bodies, enforcing size, time and memory limits.
 
 use std::future::poll_fn;
 
@@ -12,10 +12,10 @@ use super::client::Visitor;
 use crate::limits;
 use logmill_service::{MemoryBudget, MemoryPermit};
 
-/// Receives a body, and takes its memory from the sender's budget as it arrives. Larger ones than `max` are refused.
+/// Receives a body of at most `max` bytes, charging it to the client's memory budget as it arrives.
 ///
 /// # Errors
-/// If it is too large, slow or incomplete.
+/// If the body is too large, too slow or incomplete.
 pub(crate) async fn receive(
     mut body: Body,
     max: usize,
@@ -25,7 +25,7 @@ pub(crate) async fn receive(
     if announced.is_some_and(|bytes| bytes > max as u64) {
         return Err(too_large(max));
     }
-    // One without a length may get as long as allowed.
+    // Without a content length, assume the maximum.
     let expected = announced.map_or(max, |bytes| usize::try_from(bytes).unwrap_or(max));
     let mut permit = memory.permit();
     let arrived = timeout(limits::FRAME_DEADLINE, collect(&mut body, expected, max, &mut permit));

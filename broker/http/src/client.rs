@@ -59,7 +59,7 @@ impl Visitor {
         Ok(caller)
     }
 
-    /// Gives its connection a client's slot, so that new connections do not displace it.
+    /// Gives the connection a client slot, so that new connections cannot evict it.
     pub(crate) fn admit(&self) -> Result<(), Failure> {
         self.connection.admit(&self.peer.service)
     }
@@ -69,22 +69,23 @@ impl Visitor {
         self.exposure.is_behind_proxy
     }
 
-    /// Whether it is on this machine.
+    /// Whether the client is on this machine.
     pub(super) fn is_local(&self) -> bool {
         self.connection.arrival.is_loopback && !self.is_behind_proxy()
     }
 
-    /// Whether nobody on the way can read what it sends.
+    /// Whether the request is encrypted in transit, by the broker or a proxy.
     pub(super) fn is_private(&self) -> bool {
         self.is_tls() || self.is_behind_proxy()
     }
 
-    /// Whether its connection has TLS.
+    /// Whether the connection uses TLS.
     pub(super) fn is_tls(&self) -> bool {
         self.connection.arrival.is_tls
     }
 
-    /// The local shard that has a topic, or any for None. Redirects if another broker has it.
+    /// Returns the local shard that owns `topic`, or any local shard for `None`. Redirects if
+    /// another broker is the owner.
     pub(crate) async fn locate(&self, topic: Option<&TopicName>) -> Result<Arc<Shard>, Failure> {
         match self.peer.service.locate(topic).await? {
             Owner::Here(shard) => Ok(shard),

@@ -1,8 +1,9 @@
 //! Connections over HTTP, with or without TLS, and their limits.
 //!
-//! A new connection is a *visitor*: it has a short life, and the oldest visitor ends when there are too many. So monitors
-//! always get through. With its first request that is accepted, it becomes a client: it gets one of the places that the
-//! clients of QUIC have too, and lives for as long as it has requests.
+//! A new connection is a *visitor*: its lifetime is short, and the oldest visitor is evicted when
+//! there are too many, so health checks always get through. Its first accepted request makes it a
+//! client: it takes a connection slot, from the pool shared with QUIC clients, and stays open until
+//! it is idle.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,13 +36,13 @@ use crate::limits;
 use logmill_service::admission::ConnectionPermit;
 use logmill_service::{Peer, Service};
 
-/// The first byte of a TLS connection. No request begins with it.
+/// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Set when a connection becomes a client.
 type Place = Arc<SetOnce<ConnectionPermit>>;
 
-/// The other end of a connection.
+/// The state of a client connection.
 pub(crate) struct Connection {
     pub(super) address: SocketAddr,
     pub(super) arrival: Arrival,
@@ -52,7 +53,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Makes it a client.
+    /// Promotes the connection from visitor to client.
     pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
         if self.place.get().is_some() {
             return Ok(());
@@ -71,7 +72,7 @@ impl Connection {
     }
 }
 
-/// Accepts connections until `stopped` is true, then waits for the last answers.
+/// Accepts connections until `stopped` is true, then waits for in-flight responses.
 pub(super) async fn accept(
     mut listener: TcpListener,
     endpoint: Arc<Endpoint>,
@@ -83,7 +84,7 @@ pub(super) async fn accept(
     loop {
         tokio::select! {
             biased;
-            // An error: the server was dropped, which stops this too.
+            // Fails if the server was dropped, which also stops the loop.
             _ = stopped.wait_for(|stopped| *stopped) => break,
             Some(_) = connections.join_next() => {}
             (stream, address) = Listener::accept(&mut listener) => {
@@ -102,9 +103,9 @@ pub(super) async fn accept(
     while connections.join_next().await.is_some() {}
 }
 
-/// The connections that are no clients yet, the oldest first.
+/// Connections that have not been admitted yet, oldest first.
 struct Visitors {
-    /// Dropping one of these ends its connection.
+    /// Dropping a sender closes its connection.
     open: VecDeque<oneshot::Sender<()>>,
     max: usize,
     visit_max: Duration,
@@ -127,7 +128,7 @@ impl Visitors {
         let visit_max = self.visit_max;
         async move {
             tokio::select! {
-                // It ends when the sender is dropped.
+                // Resolves when the sender is dropped.
                 _ = timeout(visit_max, displaced) => {}
                 _ = place.wait() => std::future::pending().await,
             }
@@ -135,7 +136,7 @@ impl Visitors {
     }
 }
 
-/// Serves a connection until it ends.
+/// Serves a connection until it closes.
 async fn serve(
     stream: TcpStream,
     address: SocketAddr,
@@ -145,7 +146,7 @@ async fn serve(
 ) {
     let mut first = [0];
     let (Ok(local), Ok(1)) = (stream.local_addr(), stream.peek(&mut first).await) else { return };
-    // An error only makes it slower.
+    // Best effort: a failure only adds latency.
     let _ = stream.set_nodelay(true);
     let is_tls = first[0] == TLS_HANDSHAKE;
     let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
@@ -182,7 +183,7 @@ async fn answer(
         http.serve_connection(TokioIo::new(Sending::new(stream, limits::REPLY_DEADLINE)), service)
     );
     let stop = async {
-        // An error: the server was dropped.
+        // Fails if the server was dropped.
         let _ = stopped.wait_for(|stopped| *stopped).await;
     };
     let end = tokio::select! {

@@ -1,10 +1,10 @@
-//! The console: web pages of `logmill_console` for people, with a session in a cookie.
+//! Serves the `logmill_console` pages, with cookie-based sessions.
 //!
-//! | what | where |
+//! | Concern | File |
 //! |---|---|
-//! | signing in | `console/session.rs` |
-//! | what pages ask | `console/broker.rs` |
-//! | pages that follow the broker | `console/live.rs` |
+//! | sign-in | `console/session.rs` |
+//! | access to the broker | `console/broker.rs` |
+//! | live updates | `console/live.rs` |
 
 mod broker;
 mod live;
@@ -27,19 +27,19 @@ use serde::{Deserialize, Serialize};
 use super::{Endpoint, no_such_path};
 use crate::limits;
 
-/// Scripts and styles come from the broker alone, and nothing leaves the page for another host.
+/// The content security policy: scripts, styles and requests are restricted to the broker's origin.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// What the console allows, besides what the token of its user does.
+/// The access that the console allows, further limited by the user's token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsoleMode {
-    /// Looking and changing.
+    /// Read and write access.
     Full,
-    /// Looking.
+    /// Read-only access.
     ReadOnly,
-    /// Nothing: there is none.
+    /// The console is disabled.
     Off,
 }
 
@@ -56,7 +56,7 @@ impl FromStr for ConsoleMode {
     }
 }
 
-/// All paths of the console.
+/// Returns the console's routes.
 pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
     let pages = logmill_console::pages()
         .route_layer(from_fn_with_state(Arc::clone(endpoint), session::require))

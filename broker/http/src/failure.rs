@@ -1,4 +1,4 @@
-//! Errors as answers: a status, and JSON with the text and the code that other clients get too.
+//! Error responses: a status, and JSON with the same message and code as in other protocols.
 
 use axum::Json;
 use axum::http::header::{HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -9,27 +9,27 @@ use logmill_service::metrics;
 use logmill_wire::{ErrorCode, Fault};
 use serde_json::json;
 
-/// Why a request failed.
+/// A failed request.
 #[derive(Debug)]
 pub(crate) struct Failure {
     status: StatusCode,
-    // Boxed, since results should be small.
+    // Boxed to keep `Result`s small.
     fault: Box<Fault>,
     header: Option<(HeaderName, HeaderValue)>,
 }
 
 impl Failure {
-    /// With another status than that of its code.
+    /// Creates a failure that overrides the default status of the error code.
     pub(crate) fn new(status: StatusCode, fault: Fault) -> Self {
         Self { status, fault: Box::new(fault), header: None }
     }
 
-    /// A request that is wrong.
+    /// Creates a 400 Bad Request.
     pub(crate) fn bad(text: impl Into<String>) -> Self {
         Fault::bad_request(text).into()
     }
 
-    /// Its status.
+    /// Returns the HTTP status.
     pub(crate) fn status(&self) -> StatusCode {
         self.status
     }

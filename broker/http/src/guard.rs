@@ -1,7 +1,7 @@
-//! Refuses requests that no client of ours sends: without TLS from other machines, or from foreign web pages.
+//! Denies remote requests without TLS, and cross-origin requests.
 //!
-//! Any page can post to `localhost`. Browsers name it in `Origin`. And a page whose host resolves to 127.0.0.1 (DNS rebinding)
-//! gives itself away with its `Host`.
+//! Any web page can post to `localhost`, but browsers report the page in `Origin`. A page whose
+//! host resolves to 127.0.0.1 (DNS rebinding) is detected by its `Host`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use super::{Endpoint, Failure};
 
 pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
-/// How the operator lets other machines reach the endpoint.
+/// How the endpoint is exposed to other machines.
 #[derive(Debug, Clone, Copy)]
 pub struct Exposure {
-    /// A proxy in front of the broker has TLS, and knows the right hosts.
+    /// A proxy in front of the broker terminates TLS and validates the host.
     pub is_behind_proxy: bool,
-    /// The certificate is the operator's, so that clients can check it.
+    /// The operator provided the certificate, so clients can verify it.
     pub has_certificate: bool,
 }
 
-/// How a connection has arrived.
+/// Transport properties of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
     pub(super) is_loopback: bool,
     pub(super) is_tls: bool,
 }
 
-/// The layer of all paths that are not for everybody.
+/// Middleware for all non-public routes.
 pub(super) async fn check(
     State(endpoint): State<Arc<Endpoint>>,
     mut request: Request,
@@ -84,7 +84,7 @@ fn judge(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<()
     }
 }
 
-/// Whether a `Host` can only mean this machine, whatever a name server says.
+/// Whether a `Host` always refers to this machine, regardless of DNS.
 fn is_local(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),

@@ -1,26 +1,26 @@
-//! The HTTP endpoint. `/healthz`, `/readyz` and `/metrics` are for everybody, also without TLS: **they tell nothing of
-//! records and no secrets**. All other paths are guarded.
+//! The HTTP endpoint. `/healthz`, `/readyz` and `/metrics` are public, even without TLS: **they
+//! must expose no records or secrets**. All other paths are guarded.
 //!
-//! | what | where |
+//! | Concern | File |
 //! |---|---|
 //! | connections and their limits | `connections.rs`, `sending.rs` |
 //! | health, readiness, metrics | `monitor.rs` |
-//! | records in and out | `records.rs` |
-//! | pages for people | `console.rs` |
-//! | signatures of webhooks | `signature.rs` |
-//! | the API of Amazon SQS | `sqs.rs` |
-//! | who is served: TLS, hosts, origins | `guard.rs` |
-//! | who asks: tokens, rights, memory | `client.rs` |
-//! | bodies of requests | `body.rs` |
+//! | producing and reading records | `records.rs` |
+//! | web console | `console.rs` |
+//! | webhook signatures | `signature.rs` |
+//! | Amazon SQS API | `sqs.rs` |
+//! | TLS, host and origin checks | `guard.rs` |
+//! | authentication and redirects | `client.rs` |
+//! | request bodies | `body.rs` |
 //! | errors | `failure.rs` |
 //!
 //! # Add a route
 //!
-//! Write `pub(super) fn routes() -> Router` in a file of its own, and merge it in `guarded`. The handler
+//! Write `pub(super) fn routes() -> Router` in a new file, and merge it in `guarded`. The handler
 //! takes an `Extension<Visitor>`, and gets a `Caller` from `Visitor::sign_in`.
 //!
-//! Read a body with `body::receive` alone: it bounds the body, and takes its memory from the budget of who sends it.
-//! If authentication needs the body, use `body::receive_signed`.
+//! Always read bodies with `body::receive`, which limits their size and charges the client's memory
+//! budget. If authentication needs the body, use `body::receive_signed`.
 
 #![forbid(unsafe_code)]
 
@@ -60,7 +60,7 @@ pub use guard::Exposure;
 pub use records::fuzzing;
 pub use warnings::add_warning;
 
-/// The HTTP endpoint: open before the engine recovers, and until everything else has stopped.
+/// The HTTP server. It opens before engine recovery and closes after all other components.
 pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
@@ -69,18 +69,18 @@ pub struct HttpServer {
     stop: watch::Sender<bool>,
 }
 
-/// What all routes share.
+/// State shared by all routes.
 pub(crate) struct Endpoint {
     started: OnceLock<Started>,
     phase: watch::Receiver<Phase>,
-    /// The figures for the console's charts.
+    /// Metric samples for the console's charts.
     history: Mutex<Arc<History>>,
     /// Places for pages of the console that follow the broker. Other clients of the same machine need connections too.
     followed: Arc<Semaphore>,
 }
 
 impl Endpoint {
-    /// What is known once the log is open. Call it only behind [`guard::check`].
+    /// Returns the post-recovery state. Call only behind [`guard::check`].
     fn started(&self) -> &Started {
         self.started.get().expect("the guard refuses requests until then")
     }
@@ -103,24 +103,24 @@ impl Endpoint {
                 let mut history = endpoint.history.lock();
                 Arc::make_mut(&mut history).add(clock::now(), &text);
             };
-            // An error: the server is stopping.
+            // Fails only during shutdown.
             let _ = tokio::task::spawn_blocking(sample).await;
         }
     }
 }
 
-/// What is known once the log is open.
+/// State that is available once the log is open.
 pub struct Started {
     pub service: Arc<Service>,
     pub tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     pub exposure: Exposure,
     pub console: Option<ConsoleMode>,
-    /// Encrypts the sessions of the console.
+    /// Encrypts console sessions.
     pub session_key: Arc<SecretsKey>,
 }
 
 impl HttpServer {
-    /// Answers from now on, though the log is not open yet.
+    /// Binds the listener and serves the public routes, even before the log is open.
     pub async fn open(address: SocketAddr, phase: watch::Receiver<Phase>) -> std::io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
@@ -141,13 +141,13 @@ impl HttpServer {
         Ok(Self { address, endpoint, serving, upkeep, stop })
     }
 
-    /// Serves all paths from now on. Call it once.
+    /// Enables the guarded routes. Call once.
     pub fn start(&self, started: Started) {
-        // An error: it was called before.
+        // Fails if already started.
         let _ = self.endpoint.started.set(started);
     }
 
-    /// Ends it, after the last answers if they are received soon.
+    /// Shuts down, waiting briefly for in-flight responses.
     pub async fn close(self) {
         self.upkeep.abort();
         self.stop.send_replace(true);
@@ -159,7 +159,7 @@ impl HttpServer {
     }
 }
 
-/// All paths that are not for everybody.
+/// Returns all non-public routes.
 fn guarded(endpoint: &Arc<Endpoint>) -> Router {
     let all = records::routes().merge(sqs::routes()).merge(console::routes(endpoint));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))

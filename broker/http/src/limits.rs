@@ -5,13 +5,13 @@ use std::time::Duration;
 use logmill_model::limits::COMMIT_BYTES_MAX;
 pub(crate) use logmill_service::limits::*;
 
-/// Maximum lifetime of such a connection.
+/// Maximum lifetime of a connection that has not been admitted as a client.
 pub(crate) const HTTP_VISIT_MAX: Duration = Duration::from_secs(60);
-/// Idle time after which an HTTP client is disconnected. Proxies keep connections for a minute, and should be first.
+/// Idle timeout of HTTP clients. Proxies keep connections for a minute and should close them first.
 pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// Maximum bytes of an HTTP connection that are buffered, each way, besides bodies.
+/// Maximum buffer size of a connection in each direction, excluding bodies.
 pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum bytes of a request with several records. They are one commit.
+/// Maximum size of a multi-record request, which is a single commit.
 pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Pages of the console that follow the broker at the same time.
 pub(crate) const FOLLOWED_PAGES_MAX: usize = 100;

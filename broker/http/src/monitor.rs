@@ -1,5 +1,5 @@
-//! Liveness, readiness and metrics. **No record and no secret is here**, so health checks and Prometheus may use it from
-//! other machines without TLS.
+//! Liveness, readiness and metrics. **These expose no records or secrets**, so remote health checks
+//! and Prometheus may use them without TLS.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use logmill_model::DiskLevel;
 use super::Endpoint;
 use logmill_service::{Phase, metrics};
 
-/// The paths for monitors.
+/// Returns the monitoring routes.
 pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
@@ -21,7 +21,7 @@ pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
         .with_state(endpoint)
 }
 
-/// Ok with the disk level if the broker can be used, else the reason.
+/// Returns the disk level if the broker is ready, or the reason why it is not.
 fn ready(endpoint: &Endpoint) -> Result<DiskLevel, String> {
     if *endpoint.phase.borrow() >= Phase::Stopping {
         return Err("the broker is shutting down".to_owned());
@@ -47,7 +47,7 @@ async fn render(State(endpoint): State<Arc<Endpoint>>) -> String {
         metrics::poll_lags(&started.service);
         tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&started.service))
     };
-    // This may read from the disk. An error: the server is stopping.
+    // May read from disk. Fails only during shutdown.
     let groups = tokio::task::spawn_blocking(refresh).await.unwrap_or_default();
     metrics::registry().render() + &groups
 }

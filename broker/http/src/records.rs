@@ -1,9 +1,9 @@
 //! Records over HTTP: `POST` and `GET` of `/topics/T/records`.
 //!
-//! | what | where |
+//! | Concern | File |
 //! |---|---|
 //! | produce | `records/produce.rs` |
-//! | which records a request has | `records/posted.rs`, `records/cloud_events.rs` |
+//! | parse the records of a request | `records/posted.rs`, `records/cloud_events.rs` |
 //! | read a range, or wait for new records | `records/read.rs` |
 
 mod cloud_events;

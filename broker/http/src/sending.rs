@@ -1,4 +1,4 @@
-//! A stream that ends if its client doesn't receive what is sent to it.
+//! A stream that times out if the client stops reading.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

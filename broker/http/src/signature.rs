@@ -1,4 +1,4 @@
-//! Checks the signatures of webhooks. Pure: the key, the request and the time are arguments.
+//! Verifies webhook signatures. Pure: the key, the request and the time are arguments.
 //!
 //! | scheme | signed | idempotency key | headers of the record |
 //! |---|---|---|---|
@@ -16,15 +16,15 @@ const GITHUB_EVENT: &str = "x-github-event";
 const STANDARD_SIGNATURE: &str = "webhook-signature";
 const STANDARD_ID: &str = "webhook-id";
 const STANDARD_TIME: &str = "webhook-timestamp";
-/// How far the time of a signature may be off.
+/// The allowed clock skew.
 const TOLERANCE_MS: u64 = 5 * 60 * 1000;
-/// A request may have several, while a sender changes its secret.
+/// A request may carry several signatures while the sender rotates its secret.
 const SIGNATURES_MAX: usize = 16;
 
-/// What a signed request says about its record.
+/// Record metadata from a signed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Delivery {
-    /// It is the same when the sender tries again.
+    /// The delivery ID, which is stable across retries.
     pub(super) id: HeaderValue,
     pub(super) headers: Vec<Header>,
 }
@@ -34,7 +34,7 @@ pub(super) fn is_signed(headers: &HeaderMap) -> bool {
     headers.contains_key(GITHUB_SIGNATURE) || headers.contains_key(STANDARD_SIGNATURE)
 }
 
-/// Checks a signature. An error is the reason to refuse the request.
+/// Verifies a signature. Returns the reason to deny the request as an error.
 pub(super) fn verify(
     (scheme, key): (WebhookScheme, &Secret),
     headers: &HeaderMap,
@@ -84,7 +84,7 @@ fn standard(
     Ok(Delivery { id: headers[STANDARD_ID].clone(), headers: Vec::new() })
 }
 
-/// A header that a signed request needs.
+/// Returns a required header.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
     let found = headers.get(name).and_then(|value| value.to_str().ok());
     found.filter(|text| !text.is_empty()).ok_or_else(|| format!("it has no {name}"))
@@ -116,7 +116,7 @@ mod tests {
         headers
     }
 
-    /// The example of GitHub's documentation.
+    /// The example from GitHub's documentation.
     #[test]
     fn githubs_own_example_is_accepted() {
         let key = Secret::new("It's a Secret to Everybody");
@@ -143,7 +143,7 @@ mod tests {
         assert!(verify(&form, b"Hello, World!").unwrap_err().contains("application/json"));
     }
 
-    /// The example of the Standard Webhooks libraries.
+    /// The example from the Standard Webhooks libraries.
     #[test]
     fn the_example_of_standard_webhooks_is_accepted_within_five_minutes() {
         let secret = Secret::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");

@@ -1,4 +1,4 @@
-//! `/sqs`: the API of Amazon SQS. `logmill_sqs` handles the requests once they are authenticated.
+//! `/sqs`: the Amazon SQS API. `logmill_sqs` handles the requests once they are authenticated.
 
 use std::sync::Arc;
 
@@ -25,10 +25,11 @@ const TARGET: &str = "x-amz-target";
 const TARGET_PREFIX: &str = "AmazonSQS.";
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
-/// The region of clients that don't sign.
+/// The region for unsigned requests.
 const REGION: &str = "us-east-1";
 
-/// Clients use the address of the API, or that of a queue. Some, such as Celery, can't be given a path.
+/// Clients post to the API's URL or to a queue URL. Some, such as Celery, cannot be configured with
+/// a path.
 pub(super) fn routes() -> Router {
     let root = post(answer).fallback(|| async { super::no_such_path() });
     let paths = [PATH, "/sqs/", "/sqs/{*queue}"];
@@ -65,7 +66,7 @@ async fn answer(
 /// Why there is no answer.
 enum Refused {
     Error(Error),
-    /// The same as on other paths.
+    /// A generic HTTP error, as on other paths.
     Response(Box<Response>),
 }
 

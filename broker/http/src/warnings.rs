@@ -12,7 +12,7 @@ fn events() -> MutexGuard<'static, Events> {
     EVENTS.lock()
 }
 
-/// Adds what the program's log warns of.
+/// Records a warning from the process log.
 pub fn add_warning(text: String) {
     events().add(clock::now(), text);
 }

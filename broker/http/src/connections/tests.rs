@@ -1,4 +1,4 @@
-//! Connections from idle, silent and too many clients.
+//! Tests of the limits on idle, silent and excess connections.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

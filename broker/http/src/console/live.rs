@@ -1,6 +1,6 @@
-//! Pages that follow the broker: an event stream of a page sends its content whenever that has changed.
+//! Live pages: a server-sent event stream pushes a page's content whenever it changes.
 //!
-//! The stream asks for the page again and again, as a reload would: with the same checks, and at the cost of a page.
+//! The stream polls the page like a reload, with the same checks and the same cost.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::Endpoint;
 
 const EVENT_STREAM: &str = "text/event-stream";
-/// How often a page is looked at.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum size of a page. Longer ones don't follow.
+/// The maximum size of a live page. Larger pages are not updated.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The layer of all pages.
+/// Middleware that serves a page as an event stream if the client requests one.
 pub(super) async fn follow(
     State(endpoint): State<Arc<Endpoint>>,
     request: Request,
@@ -37,7 +37,7 @@ pub(super) async fn follow(
     }
     let (mut head, _) = request.into_parts();
     head.headers.insert(ACCEPT, HeaderValue::from_static("text/html"));
-    // After this answer, a browser doesn't try again.
+    // Status 204 stops the browser from reconnecting.
     let none = || StatusCode::NO_CONTENT.into_response();
     let Ok(place) = Arc::clone(&endpoint.followed).try_acquire_owned() else { return none() };
     let Some(first) = content(&next, &head).await else { return none() };
@@ -54,15 +54,16 @@ struct Follower {
     endpoint: Arc<Endpoint>,
     next: Next,
     head: Parts,
-    /// What the browser has.
+    /// The content last sent to the browser.
     last: String,
-    /// Sent at once: the page may have changed since it was loaded.
+    /// Sent immediately, because the page may have changed since it was loaded.
     first: Option<String>,
     _place: OwnedSemaphorePermit,
 }
 
 impl Follower {
-    /// The next content. None: the page is gone, somebody has signed out, or the broker stops.
+    /// Waits for changed content. Returns `None` if the page is gone, the user signed out, or the
+    /// broker is stopping.
     async fn change(&mut self) -> Option<Event> {
         while self.first.is_none() {
             tokio::select! {
@@ -77,7 +78,7 @@ impl Follower {
     }
 }
 
-/// What is in `<main>` of a page; None if there is no such page.
+/// Returns the content of the page's `<main>` element, or `None` if the page does not exist.
 async fn content(next: &Next, head: &Parts) -> Option<String> {
     let request = Request::from_parts(head.clone(), Body::empty());
     let response = next.clone().run(request).await;
@@ -88,6 +89,6 @@ async fn content(next: &Next, head: &Parts) -> Option<String> {
     let page = std::str::from_utf8(&body).ok()?;
     let (_, main) = page.split_once("<main")?;
     let (main, _) = main.split_once('>')?.1.rsplit_once("</main>")?;
-    // Event streams know no carriage returns.
+    // Server-sent events cannot contain carriage returns.
     Some(main.replace('\r', "&#13;"))
 }

@@ -1,5 +1,5 @@
-//! Who is signed in. The session is in a cookie that scripts can't read: the token, encrypted with a key of the broker. So it
-//! survives restarts, ends with the token, and is of no use elsewhere.
+//! Console sessions. A session is an `HttpOnly` cookie that holds the token, encrypted with a
+//! broker key. It survives restarts, expires with the token, and is useless on other brokers.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ const PURPOSE: &str = "console session";
 /// How long a session lasts, in milliseconds: a day.
 const LASTS_MS: u64 = 24 * 3_600_000;
 
-/// The layer of all pages: signs somebody in, or leads to the page for that.
+/// Middleware that authenticates the user, or redirects to the sign-in page.
 pub(super) async fn require(
     State(endpoint): State<Arc<Endpoint>>,
     Extension(visitor): Extension<Visitor>,
@@ -72,7 +72,7 @@ pub(super) async fn require(
     response
 }
 
-/// Other machines may only look, unless the operator says otherwise.
+/// Remote users have read-only access unless the operator sets a console mode.
 fn is_read_only(started: &Started, visitor: &Visitor) -> bool {
     match started.console {
         Some(mode) => mode == ConsoleMode::ReadOnly,
@@ -109,7 +109,7 @@ pub(super) async fn sign_in(
     let signed_in = match token {
         "" => None,
         token => visitor.sign_in_as(token).await.map(Some).or_else(|failure| {
-            // Others say that nothing can be checked now.
+            // Other errors mean that the token cannot be verified right now.
             if failure.status() == StatusCode::UNAUTHORIZED { Ok(None) } else { Err(failure) }
         })?,
     };
@@ -137,7 +137,7 @@ fn redirect(to: &str, cookie: &str) -> Response {
     (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
 }
 
-/// The name of the cookie, which has the port: browsers give cookies to all ports of a host.
+/// The cookie name includes the port, because browsers share cookies between all ports of a host.
 fn cookie_name(headers: &HeaderMap) -> String {
     let host = headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default();
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);

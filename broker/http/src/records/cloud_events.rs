@@ -1,8 +1,9 @@
-//! `CloudEvents` as records, in the binary form of their binding for Kafka, whichever form they came in: the value is the event's
-//! data, each attribute is a header `ce_NAME`, and the type of the data is the header `content-type`.
+//! Converts `CloudEvents` of any content mode to records, following the Kafka binding's binary
+//! mode: the value is the event data, each attribute is a `ce_NAME` header, and the data's media
+//! type is the `content-type` header.
 //!
-//! The attribute `partitionkey` is the record's key. Source and id name an event for good, so together they are its idempotency
-//! key.
+//! The `partitionkey` attribute is the record key. `source` and `id` identify an event uniquely, so
+//! together they form the idempotency key.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,16 +17,16 @@ use serde_json::value::RawValue;
 use super::posted::IDEMPOTENCY_KEY;
 use crate::Failure;
 
-/// The header that tells an event in binary form from other requests.
+/// The header that marks a binary-mode event.
 pub(super) const VERSION: &str = "ce-specversion";
-/// What each event has.
+/// Required attributes.
 const REQUIRED: [&str; 4] = ["id", "source", "specversion", "type"];
 const PARTITION_KEY: &str = "partitionkey";
 
 /// The attributes of an event, as text.
 type Attributes<'a> = BTreeMap<Cow<'a, str>, String>;
 
-/// An event whose attributes are headers, and whose data is the body.
+/// Parses a binary-mode event: attributes are headers, and the data is the body.
 pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failure> {
     let mut attributes = Attributes::new();
     for (name, value) in headers {
@@ -40,12 +41,12 @@ pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failur
     record(attributes, kind, Some(body.clone()))
 }
 
-/// An event that is a JSON object.
+/// Parses a structured-mode event, which is a JSON object.
 pub(super) fn structured(body: &[u8]) -> Result<Record, Failure> {
     event(serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?)
 }
 
-/// A JSON array of events.
+/// Parses a JSON array of events.
 pub(super) fn batch(body: &[u8]) -> Result<Vec<Record>, Failure> {
     let events: Vec<Members<'_>> =
         serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?;
@@ -61,7 +62,7 @@ fn event(mut members: Members<'_>) -> Result<Record, Failure> {
     let data = match (members.remove("data"), members.remove("data_base64")) {
         (None, None) => None,
         (Some(data), None) => Some(match text(data) {
-            // Data of another type is the text itself.
+            // Non-JSON data is stored as the unquoted string.
             Some(text) if !kind.as_deref().is_none_or(is_json) => text.into(),
             _ => Bytes::copy_from_slice(data.get().as_bytes()),
         }),

@@ -1,4 +1,4 @@
-//! The records of a request. Pure: what it says, and the time, are arguments.
+//! Parses the records of a produce request. Pure: the request and the time are arguments.
 //!
 //! | content type | records |
 //! |---|---|
@@ -17,23 +17,23 @@ use super::{cloud_events, number, parameters};
 use crate::Failure;
 use crate::limits::HTTP_RECORDS_BYTES_MAX;
 
-/// The name of the header that makes a record unique, in requests and records.
+/// The idempotency key header, in both requests and records.
 pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
-/// Where a request is in a trace: its records are there too.
+/// The trace context header, which is propagated to the records.
 const TRACE: &str = "traceparent";
 
-/// What a request wants to produce.
+/// A parsed produce request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Posted {
     pub(super) records: Vec<Record>,
-    /// Where, if it says so.
+    /// The explicit partition, if any.
     pub(super) partition: Option<u32>,
-    /// Whether it is a list, though of one record.
+    /// Whether the body is a list, even one with a single record.
     pub(super) is_list: bool,
 }
 
-/// What the body is.
+/// The body format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     Value,
@@ -126,7 +126,7 @@ impl Parameters {
         Ok(read)
     }
 
-    /// Adds the controls among the request's headers, and rejects headers that cannot be honored.
+    /// Adds the request's control headers, and rejects headers that cannot be honored.
     fn with_headers(mut self, headers: &HeaderMap) -> Result<Self, Failure> {
         if let Some(encoding) =
             headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity")
@@ -150,7 +150,7 @@ impl Parameters {
     }
 }
 
-/// Reads a request.
+/// Parses a request.
 pub(super) fn read(
     headers: &HeaderMap,
     query: Option<&str>,

@@ -1,4 +1,4 @@
-//! `POST /topics/T/records`: appends the records of a request in one commit, and answers when they are durable.
+//! `POST /topics/T/records`: appends the records in one commit and responds once they are durable.
 
 use axum::extract::{Path, Request};
 use axum::http::header::AUTHORIZATION;
@@ -22,7 +22,7 @@ use crate::signature::{is_signed, verify};
 
 /// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Permits to parse larger bodies. Each takes several times its size.
+/// Limits concurrent parsing of larger bodies, which takes several times their size in memory.
 static PARSERS: Semaphore = Semaphore::const_new(2);
 
 pub(super) async fn produce(
@@ -32,7 +32,7 @@ pub(super) async fn produce(
 ) -> Result<Response, Failure> {
     let topic = topic_of(&topic)?;
     let (mut head, body) = request.into_parts();
-    // A token says more than a signature, which a proxy may have added.
+    // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = is_signed(&head.headers) && !head.headers.contains_key(AUTHORIZATION);
     let max = Form::of(&head.headers).bytes_max();
     let (caller, signed, (body, mut memory)) = if is_signed {
@@ -88,7 +88,7 @@ pub(super) async fn produce(
     })
 }
 
-/// The answer to one record.
+/// The response for a single record.
 #[derive(Serialize)]
 struct ProducedRecord<'a> {
     topic: &'a str,
@@ -97,7 +97,7 @@ struct ProducedRecord<'a> {
     duplicate: bool,
 }
 
-/// The answer to a list.
+/// The response for a list of records.
 #[derive(Serialize)]
 struct Produced<'a> {
     topic: &'a str,

@@ -1,6 +1,7 @@
-//! `GET /topics/T/records`: the records of a partition from a position on, as lines of JSON. It can wait for new ones.
+//! `GET /topics/T/records`: reads a partition from a position as NDJSON, with optional long
+//! polling.
 //!
-//! The header `logmill-next-offset` tells where to continue.
+//! The `logmill-next-offset` header contains the offset to resume from.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
 const NEXT: HeaderName = HeaderName::from_static("logmill-next-offset");
 const END: HeaderName = HeaderName::from_static("logmill-end-offset");
 
-/// What a request wants to read.
+/// The query parameters of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Wanted {
     partition: Option<u32>,
@@ -88,7 +89,7 @@ pub(super) async fn read(
     let (mut scan, mut text) = (Scan::new(from, wanted.records_max), Vec::new());
     let mut memory = visitor.peer.responses.permit();
     loop {
-        // Before the end is read, so that no change is missed.
+        // Subscribe before reading, so that no append is missed.
         let mut end = reader.watch_end(partition)?;
         end.borrow_and_update();
         let take = |offset, append_ts, record: Record| {
