@@ -1,4 +1,4 @@
-//! Which requests there are, in which versions, and who answers them.
+//! The supported APIs and versions, and request dispatch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -16,14 +16,14 @@ const SASL_HANDSHAKE: i16 = 17;
 const DESCRIBE_CONFIGS: i16 = 32;
 const SASL_AUTHENTICATE: i16 = 36;
 
-/// The memory that is charged for an array element of a request, with its part of the response.
+/// The memory charged per array element of a request, including its part of the response.
 const ELEMENT_BYTES: usize = 512;
 /// The same for DescribeConfigs, whose response lists all settings of each element.
 const CONFIG_ELEMENT_BYTES: usize = 1536;
-/// The longest client id that is kept. It becomes part of member ids.
+/// Longer client IDs are truncated, because they become part of member IDs.
 const CLIENT_ID_BYTES_MAX: usize = 255;
 
-/// Why a request has no response, so that its connection must be closed.
+/// A request error that has no response and closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Rejected {
     /// It cannot be decoded, or exceeds a limit.
@@ -37,7 +37,7 @@ pub enum Rejected {
         /// The API version.
         version: i16,
     },
-    /// The request with this API key is not part of the handshake.
+    /// A request with this API key arrived before authentication.
     #[error("{} before authentication; use SASL PLAIN with the name and secret of a token", name(*.0))]
     Unauthenticated(i16),
 }
@@ -57,7 +57,7 @@ impl Head {
 
 macro_rules! apis {
     ($($key:literal $name:ident $min:literal..=$max:literal, flexible $flexible:literal;)*) => {
-        /// The versions of each request.
+        /// The supported versions of each API.
         const APIS: &[ApiVersion] = &[$(ApiVersion { key: $key, min: $min, max: $max },)*];
 
         fn is_flexible(key: i16, version: i16) -> bool {
@@ -82,8 +82,8 @@ macro_rules! apis {
     };
 }
 
-// Produce 0 to 2 are only announced: librdkafka 2.0 doesn't compress unless it begins at 0. Later versions of the others need
-// topic ids, or the newer protocol of groups.
+// Produce 0 to 2 are advertised but not served: librdkafka 2.0 compresses only if the range starts
+// at 0. Later versions of other APIs require topic IDs or the new consumer group protocol.
 apis! {
     1 fetch 4..=12, flexible 12;
     2 list_offsets 1..=7, flexible 6;
@@ -112,7 +112,7 @@ apis! {
     60 describe_cluster 0..=0, flexible 0;
 }
 
-/// The row of Produce, whose answer comes later.
+/// Produce is not in the table because its response is deferred.
 const PRODUCE_VERSIONS: ApiVersion = ApiVersion { key: PRODUCE, min: 0, max: 11 };
 const PRODUCE_FLEXIBLE: i16 = 9;
 
@@ -143,7 +143,7 @@ pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answ
     if !(versions.min..=versions.max).contains(&version) || key == PRODUCE && version < 3 {
         return Err(head.unsupported());
     }
-    // Metadata reveals nothing before authentication, but its errors tell users what is missing.
+    // Metadata reveals nothing before authentication, but its errors show users what is missing.
     if !session.is_authenticated() && ![SASL_HANDSHAKE, SASL_AUTHENTICATE, METADATA].contains(&key)
     {
         session.peer.authentication_failed(&session.home);
@@ -181,7 +181,7 @@ fn has_tags(key: i16, version: i16) -> bool {
     if key == PRODUCE { version >= PRODUCE_FLEXIBLE } else { is_flexible(key, version) }
 }
 
-/// Whether the bytes after a handshake are a request: those of `sasl_authenticate` begin with its key.
+/// Distinguishes a SaslAuthenticate request from raw credentials by its API key.
 fn is_request(request: &[u8]) -> bool {
     request.starts_with(&SASL_AUTHENTICATE.to_be_bytes())
 }

@@ -1,4 +1,4 @@
-//! The names of requests, for the log. Source: <https://kafka.apache.org/protocol#protocol_api_keys>.
+//! API names for log messages. Source: <https://kafka.apache.org/protocol#protocol_api_keys>.
 
 /// In the order of their API keys, from 0.
 const NAMES: &str = "

@@ -1,11 +1,11 @@
-//! The encoding of messages: fields in order, some of them only in certain versions.
+//! The Kafka wire encoding: fields in order, some present only in certain versions.
 //!
-//! Since its *flexible* versions, lengths are varints and each structure ends with tagged fields, which are optional.
-//! Nothing is allocated for a length that the bytes can't have.
+//! In *flexible* versions, lengths are varints and each structure ends with optional tagged fields.
+//! Lengths are checked against the remaining input before anything is allocated.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// A request that doesn't have the layout of its version.
+/// A request that does not match the schema of its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed request: {0}")]
 pub struct Malformed(pub(crate) &'static str);
@@ -18,7 +18,7 @@ const LENGTH_BYTES_MAX: usize = 5;
 
 const CUT: Malformed = Malformed("it ends too early");
 
-/// Reads a message of a version.
+/// Decodes a message of a given version.
 #[derive(Debug, Clone)]
 pub(crate) struct Reader {
     pub(crate) bytes: Bytes,
@@ -28,7 +28,7 @@ pub(crate) struct Reader {
     pub(crate) is_flexible: bool,
 }
 
-/// Writes a message of a version.
+/// Encodes a message of a given version.
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) bytes: BytesMut,
@@ -36,7 +36,7 @@ pub(crate) struct Writer {
     pub(crate) is_flexible: bool,
 }
 
-/// A part of a message.
+/// An encodable part of a message.
 pub(crate) trait Field: Sized {
     fn read(from: &mut Reader) -> Result<Self, Malformed>;
     fn write(&self, to: &mut Writer);
@@ -46,7 +46,8 @@ pub(crate) trait Field: Sized {
     }
 }
 
-/// Defines structures. A range of versions in brackets says which ones have a field; in others, it has its default.
+/// Defines message structs. A version range in brackets limits a field to those versions; in others
+/// it has its default value.
 macro_rules! messages {
     ($($(#[doc = $doc:literal])* $name:ident { $($field:ident $([$($versions:tt)+])?: $type:ty,)* })*) => {$(
         $(#[doc = $doc])*
@@ -92,7 +93,7 @@ impl Reader {
         Err(Malformed("a length has too many bytes"))
     }
 
-    /// The length of a string, or of anything else; None for null.
+    /// Reads the length of a string, byte string or array. Returns `None` for null.
     fn length(&mut self, is_string: bool) -> Result<Option<usize>, Malformed> {
         if self.is_flexible {
             return Ok(self.varint()?.checked_sub(1).map(|length| length as usize));
@@ -143,7 +144,7 @@ impl Writer {
         }
     }
 
-    /// No tagged fields.
+    /// Writes an empty set of tagged fields.
     pub(crate) fn end_tags(&mut self) {
         if self.is_flexible {
             self.bytes.put_u8(0);
@@ -218,7 +219,7 @@ impl<T: Field> Field for Option<Vec<T>> {
 
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
         let Some(count) = from.length(false)? else { return Ok(None) };
-        // Each has at least one byte.
+        // Each element takes at least one byte.
         if count > from.bytes.len() {
             return Err(CUT);
         }
@@ -244,7 +245,7 @@ macro_rules! not_null {
             }
 
             fn write(&self, to: &mut Writer) {
-                // Without a copy of the content.
+                // Avoids copying the content into an `Option`.
                 write_present(self, to);
             }
 
@@ -256,7 +257,7 @@ macro_rules! not_null {
 }
 not_null! { [] String [] Bytes [<T: Field>] Vec<T> }
 
-/// What can be written without being optional.
+/// A non-null, length-prefixed value.
 trait Present {
     fn length(&self) -> (usize, bool);
     fn content(&self, to: &mut Writer);
@@ -271,7 +272,7 @@ fn write_present(value: &impl Present, to: &mut Writer) {
     value.content(to);
 }
 
-/// Longer texts are cut: old versions have no larger length.
+/// Longer strings are truncated, because non-flexible versions have 16-bit lengths.
 const TEXT_BYTES_MAX: usize = 0x7fff;
 
 impl Present for String {

@@ -1,4 +1,4 @@
-//! The protocol's error numbers, and their mapping from error codes.
+//! Kafka error codes, and the mapping from Logmill's.
 
 use logmill_model::Error as ModelError;
 use logmill_service::{Fault, MemberError, metrics};
@@ -50,7 +50,7 @@ const GROUP_MAX_SIZE_REACHED: i16 = 81;
 pub(crate) const FENCED_INSTANCE_ID: i16 = 82;
 pub(crate) const INVALID_RECORD: i16 = 87;
 
-/// The error number for a request about a topic.
+/// Maps a fault to the Kafka error code for a topic request.
 pub(crate) fn code(fault: Fault) -> i16 {
     use logmill_service::ErrorCode as E;
     metrics::fault(fault.code);
@@ -73,7 +73,7 @@ pub(crate) fn code(fault: Fault) -> i16 {
         E::Fenced => INVALID_PRODUCER_EPOCH,
         E::UnknownProducer => UNKNOWN_PRODUCER_ID,
         E::UnsupportedVersion => UNSUPPORTED_VERSION,
-        // Clients retry these. After a change of its token, a client reconnects and authenticates again.
+        // Clients retry these. After a token change, the client reconnects and reauthenticates.
         E::Unauthenticated
         | E::Overloaded
         | E::ShuttingDown
@@ -94,7 +94,7 @@ pub(crate) fn code(fault: Fault) -> i16 {
     }
 }
 
-/// The same for a request to the group coordinator.
+/// Maps a fault to the Kafka error code for a group coordinator request.
 pub(crate) fn group_code(fault: Fault) -> i16 {
     match code(fault) {
         TOPIC_AUTHORIZATION_FAILED => GROUP_AUTHORIZATION_FAILED,

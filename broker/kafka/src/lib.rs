@@ -1,13 +1,13 @@
-//! Kafka's protocol on the service layer, so that its clients produce, consume and share work in groups.
+//! The Kafka protocol on top of the service layer: producers, consumers and consumer groups.
 //!
-//! | to | see |
+//! | Concern | File |
 //! |---|---|
-//! | find which requests and versions there are | `api.rs` |
-//! | read and write messages | `codec.rs`, `messages.rs` |
-//! | translate record batches | `records.rs` |
-//! | answer requests | `requests/`, a file for each kind |
+//! | supported APIs and versions | `api.rs` |
+//! | message encoding | `codec.rs`, `messages.rs` |
+//! | record batch conversion | `records.rs` |
+//! | request handlers | `requests/`, one file per area |
 //!
-//! Only `listener.rs` uses sockets: a [`Session`] turns the bytes of requests into those of responses.
+//! Only `listener.rs` uses sockets: a [`Session`] maps request bytes to response bytes.
 
 #![forbid(unsafe_code)]
 

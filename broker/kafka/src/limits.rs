@@ -10,7 +10,7 @@ pub(crate) const KAFKA_HANDSHAKES_MAX: usize = 512;
 pub(crate) const KAFKA_HANDSHAKE_REQUESTS_MAX: usize = 16;
 /// Maximum size of a request of a Kafka client.
 pub(crate) const KAFKA_REQUEST_BYTES_MAX: usize = PRODUCE_CLIENT_BYTES_MAX;
-/// Maximum requests of a Kafka client that wait for their turn or their response.
+/// Maximum queued or in-flight requests of a Kafka client.
 pub(crate) const KAFKA_REQUESTS_MAX: usize = 64;
-/// Idle time after which a Kafka client is disconnected; it connects again when it needs to.
+/// Idle timeout of Kafka clients, which reconnect on demand.
 pub(crate) const KAFKA_IDLE_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,8 +1,8 @@
 //! The Kafka listener: connections, their limits, and frames.
 //!
-//! A client may begin with TLS or without; beyond loopback it must. Until it has authenticated, it has a
-//! deadline, may send only small requests, and can be displaced by newer connections. Afterwards it shares connection slots
-//! and memory with the clients of other protocols.
+//! TLS is optional on loopback and required elsewhere. An unauthenticated client has a deadline,
+//! may send only small requests, and can be evicted by newer connections. Once authenticated, it
+//! shares connection slots and memory with clients of other protocols.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use tracing::{Instrument as _, debug_span, info};
 use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
 use crate::session::{Answer, Session};
 
-/// The first byte of a TLS connection. That of a request is 0, since none is so long.
+/// The first byte of a TLS handshake. A request starts with 0, given the size limit.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// How much of a frame is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -35,7 +35,7 @@ const GONE_WAIT: Duration = Duration::from_millis(500);
 /// A client that accepts no byte of a response for this long is stalled.
 const STALL_TIME: Duration = Duration::from_secs(1);
 
-/// Where clients reach the broker: this host and port, or the address of their connection.
+/// The advertised host and port. `None` uses the connection's local address.
 pub(crate) type Advertised = Option<(String, u16)>;
 
 /// Accepts connections until the process stops.
@@ -65,7 +65,7 @@ pub async fn serve(
             }
         }
     }
-    // Requests in flight get their answers.
+    // Let in-flight requests complete.
     let _ =
         timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
             .await;
@@ -120,7 +120,7 @@ async fn accept(
     if !is_tls && !local.ip().is_loopback() {
         return Err("it has no TLS: set security.protocol to SSL or SASL_SSL".to_owned());
     }
-    // All shards that are here can be reached with this connection, and it learns where the others are.
+    // The connection reaches all local shards, and Metadata lists the owners of the others.
     let broker = match visitor.step(service.locate(None)).await?.map_err(|fault| fault.text)? {
         Owner::Here(broker) => broker,
         Owner::Elsewhere(owner) => {
@@ -139,7 +139,7 @@ async fn accept(
     serve_client(session, stream, visitor).await
 }
 
-/// Connects a client to the broker that owns the shard. From there it learns all addresses.
+/// Proxies a client to the shard's owner, from which it learns all broker addresses.
 async fn relay(
     service: &Service,
     client: &mut TcpStream,
@@ -170,7 +170,8 @@ async fn relay(
     Ok(())
 }
 
-/// Serves requests until the client disconnects, or loses its rights. An error is the reason to disconnect it.
+/// Serves requests until the client disconnects or its token is revoked. An error is the reason for
+/// closing the connection.
 async fn serve_client(
     mut session: Session,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -244,13 +245,13 @@ async fn revoked(mut caller: watch::Receiver<Option<Caller>>) -> Fault {
         };
         tokio::select! {
             fault = ended => return fault,
-            // An error: the session has ended.
+            // Fails if the session has been dropped.
             Ok(()) = caller.changed() => {}
         }
     }
 }
 
-/// A request, and the memory that it takes until it is answered.
+/// A request, and the memory it holds until its response is ready.
 type Frame = (Bytes, MemoryPermit);
 
 /// Reads requests until the client disconnects.
@@ -262,7 +263,7 @@ async fn read(
     loop {
         let mut length = [0; 4];
         match timeout(limits::KAFKA_IDLE_TIMEOUT, reader.read_exact(&mut length)).await {
-            // An error: the client has disconnected.
+            // The client is idle or has disconnected.
             Err(_) | Ok(Err(_)) => return Ok(()),
             Ok(Ok(_)) => {}
         }
@@ -275,14 +276,14 @@ async fn read(
         let Some(frame) = frame.map_err(|_| "a request took too long to arrive")?? else {
             return Ok(());
         };
-        // An error: a request was malformed.
+        // Fails if the handler stopped on a malformed request.
         if frames.send(frame).await.is_err() {
             return Ok(());
         }
     }
 }
 
-/// Reads one request, and takes memory as it arrives. None if the client has disconnected.
+/// Reads one request, acquiring memory as it arrives. Returns `None` on disconnect.
 async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     length: usize,
@@ -305,7 +306,7 @@ async fn read_frame(
     Ok(Some((bytes.freeze(), permit)))
 }
 
-/// Handles requests in order. Their answers may come later.
+/// Handles requests in order. Responses may complete later.
 async fn handle(
     mut session: Session,
     mut frames: mpsc::Receiver<Frame>,
@@ -329,7 +330,7 @@ async fn handle(
     Ok(())
 }
 
-/// Sends answers in the order of their requests.
+/// Sends responses in request order.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut answers: mpsc::Receiver<(Answer, MemoryPermit)>,
@@ -348,7 +349,7 @@ async fn write(
             Err(_) => return Ok(()),
         }
     }
-    // A client that sees the end knows that it got everything.
+    // A clean shutdown shows the client that it has received everything.
     let _ = writer.shutdown().await;
     Ok(())
 }
@@ -390,7 +391,7 @@ async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
-/// The parts of `HOST:PORT`.
+/// Splits `HOST:PORT`.
 pub fn split_host(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -1,4 +1,4 @@
-//! The messages, as in the protocol's specification. Fields that this broker doesn't use are read and left out.
+//! Message schemas from the Kafka protocol specification. Unused fields are decoded and ignored.
 
 use bytes::Bytes;
 

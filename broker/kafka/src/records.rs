@@ -30,7 +30,7 @@ use logmill_model::{
 use compression::decompress;
 
 const HEADER_BYTES: usize = 61;
-/// Where the checksum begins to count.
+/// The start of the bytes that the checksum covers.
 const CHECKED_FROM: usize = 21;
 const COMPRESSION: i16 = 7;
 const IS_CONTROL: i16 = 0x20;
@@ -39,7 +39,7 @@ const IS_TRANSACTIONAL: i16 = 0x10;
 /// its initial mark and never commits.
 const LEADER_EPOCH: i32 = 0;
 
-/// Why a batch of a client is refused.
+/// The reason why a produced batch is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadBatch {
     #[error("corrupt record batch: {0}")]
@@ -54,14 +54,14 @@ pub(crate) enum BadBatch {
 
 const CUT: BadBatch = BadBatch::Corrupt("it ends too early");
 
-/// A batch that a client produces, in several parts if it is large.
+/// A produced batch, split into several if it is large.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Produced {
     pub(crate) batches: Vec<RecordBatch>,
     pub(crate) producer: Option<ProducerStamp>,
 }
 
-/// Whether the attributes of a batch name a compression.
+/// Whether the batch's attributes specify a compression codec.
 pub(crate) fn is_compressed(batch: &[u8]) -> bool {
     batch.get(CHECKED_FROM + 1).is_some_and(|low| i16::from(*low) & COMPRESSION != 0)
 }
@@ -277,7 +277,7 @@ impl Varints<'_> {
     }
 }
 
-/// How many bytes a length takes as a zigzag varint.
+/// Returns the size of `length` as a zigzag varint.
 fn varint_bytes(length: usize) -> usize {
     let bits = usize::BITS - (length << 1).leading_zeros();
     (bits.max(1) as usize).div_ceil(7)

@@ -1,4 +1,5 @@
-//! The answers to requests, a file for each kind. All have the version of the request, since some meanings differ.
+//! Request handlers, one file per area. All receive the API version, because some semantics depend
+//! on it.
 
 mod cluster;
 mod configs;
@@ -20,12 +21,12 @@ pub(crate) use produce::{init_producer_id, produce};
 pub(crate) use sasl::{raw_credentials, sasl_authenticate, sasl_handshake};
 pub(crate) use topics::{create_partitions, create_topics, delete_records, delete_topics};
 
-/// Where a leader epoch belongs: there are none.
+/// The leader epoch in responses: Logmill has none.
 const NO_EPOCH: i32 = -1;
-/// Where operations belong: they were not determined.
+/// The authorized operations in responses: not computed.
 const NO_OPERATIONS: i32 = i32::MIN;
 
-/// A partition's number; one that can't exist is unknown later.
+/// Converts a partition index. A negative one is later reported as an unknown partition.
 fn index(partition: i32) -> u32 {
     u32::try_from(partition).unwrap_or(u32::MAX)
 }

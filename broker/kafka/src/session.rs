@@ -1,4 +1,4 @@
-//! The requests of one connection.
+//! The protocol state of one connection.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::api::{self, Rejected};
 use crate::listener::split_host;
 
-/// The number of a broker without others.
+/// The broker ID of a standalone broker.
 const BROKER: i32 = 1;
 /// Requests that need less memory, such as heartbeats, never wait for the budget.
 const UNCHARGED_BYTES_MAX: usize = 2048;
@@ -21,13 +21,13 @@ const UNCHARGED_BYTES_MAX: usize = 2048;
 /// A broker of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Node {
-    /// Its number, which it keeps.
+    /// The stable broker ID.
     pub id: i32,
-    /// Where clients reach it.
+    /// The advertised host.
     pub host: String,
-    /// The port there.
+    /// The advertised port.
     pub port: u16,
-    /// Whether it is this one.
+    /// Whether this is the local broker.
     pub is_self: bool,
     /// The shards that it owns.
     pub shards: BTreeSet<ShardId>,
@@ -36,15 +36,15 @@ pub(crate) struct Node {
 /// The future answer to a request; None if the client expects none.
 pub type Answer = Pin<Box<dyn Future<Output = Option<Frame>> + Send>>;
 
-/// The bytes of an answer, with their length before them.
+/// An encoded response.
 pub struct Frame {
-    /// The bytes.
+    /// The response, with its length prefix.
     pub bytes: Bytes,
-    /// Its memory, until it was sent.
+    /// The memory permit, held until the response has been sent.
     pub memory: Option<MemoryPermit>,
 }
 
-/// A connection of a client.
+/// A client connection.
 pub struct Session {
     pub(crate) peer: Peer,
     /// A shard that is served here for as long as the connection lasts.
@@ -53,7 +53,7 @@ pub struct Session {
     pub(crate) caller: watch::Sender<Option<Caller>>,
     /// The host and port at which clients reach the broker.
     pub(crate) address: (String, u16),
-    /// The name that the client gave itself in its last request.
+    /// The client ID from the latest request.
     pub(crate) client: String,
     /// The memory of the current request after decoding, in bytes.
     pub(crate) request_bytes: usize,
@@ -89,8 +89,8 @@ impl Session {
         self.caller.borrow().is_some()
     }
 
-    /// Handles a request, without its length. When this returns, the order of its records is fixed; the answer may
-    /// come later. Answers must be sent in the order of requests.
+    /// Handles a request without its length prefix. When this returns, the records are sequenced,
+    /// but the response may complete later. Responses must be sent in request order.
     ///
     /// # Errors
     /// [`Rejected`] if there is no answer to it: the connection has to be closed.
@@ -116,8 +116,8 @@ impl Session {
         self.reserve(0).await;
     }
 
-    /// All brokers. Clients reach this one at the address that they used, if it is alone.
-    /// Unauthenticated clients see no others.
+    /// Returns all brokers. A standalone broker advertises the address that the client used.
+    /// Unauthenticated clients see no other brokers.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |broker: BrokerView| {
             let (host, port) = split_host(broker.address.kafka.as_deref()?)?;

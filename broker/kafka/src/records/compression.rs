@@ -11,10 +11,11 @@ const SNAPPY: i16 = 2;
 const LZ4: i16 = 3;
 pub(super) const ZSTD: i16 = 4;
 
-/// Java's clients put this before blocks of Snappy, with two versions of 4 bytes. Each block begins with its length.
+/// Java clients prefix Snappy blocks with this magic and two 4-byte versions. Each block starts
+/// with its length.
 const SNAPPY_STREAM: &[u8] = b"\x82SNAPPY\0";
 
-/// Decompresses with the method of a batch's attributes.
+/// Decompresses with the codec from the batch's attributes.
 pub(super) fn decompress(method: i16, bytes: Bytes, bytes_max: usize) -> Result<Bytes, BadBatch> {
     let compressed = &bytes[..];
     match method {

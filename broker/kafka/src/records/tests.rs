@@ -1,4 +1,4 @@
-//! Tests of record batches: both directions, damage, and golden bytes.
+//! Record batch tests: round trips, corruption and golden bytes.
 
 use logmill_model::{Csn, Offset};
 use proptest::prelude::*;
@@ -60,7 +60,7 @@ proptest! {
         prop_assert_eq!(read_batch(&bytes.into(), Timestamp(1)).is_ok(), at < 8 || (12..16).contains(&at));
     }
 
-    /// Also with a valid checksum.
+    /// The checksum is valid, so the records are parsed.
     #[test]
     fn any_records_are_read_or_refused(count: i32, attributes in 0..8_i16, body: Vec<u8>) {
         let mut bytes = written(&RecordBatch::of(&[Record::default()]).unwrap()).to_vec();
@@ -91,7 +91,7 @@ fn a_reserved_header_name_becomes_data() {
     assert_eq!(produced.batches, [batch(Header::data("logmill-attempt", "1"))]);
 }
 
-/// Clients split a refused batch by its bytes, so that many small records would never get through.
+/// Clients split a rejected batch by size only, so many small records would never get through.
 #[test]
 fn a_batch_with_too_many_bytes_or_records_is_stored_in_several_parts() {
     let record = |bytes| Record {

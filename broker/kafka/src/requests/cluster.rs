@@ -1,4 +1,4 @@
-//! Who the brokers are, and which topics there are.
+//! Broker and topic metadata.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -69,7 +69,7 @@ pub(crate) async fn metadata(
     }
 }
 
-/// The place of a topic, or the error code.
+/// Returns a topic's placement, or the error code.
 async fn locate(
     session: &Session,
     name: &str,
@@ -85,7 +85,7 @@ async fn locate(
     place.map_err(|fault| if fault.retryable { LEADER_NOT_AVAILABLE } else { error::code(fault) })
 }
 
-/// The number of the broker that owns a shard; −1 if there is none.
+/// Returns the ID of the broker that owns a shard, or −1.
 fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
     nodes.iter().find(|it| it.shards.contains(&shard)).map_or(-1, |it| it.id)
 }

@@ -1,4 +1,4 @@
-//! The configuration of topics, in Kafka's words.
+//! Maps Kafka topic configs to topic policies.
 //!
 //! | Kafka | Logmill |
 //! |---|---|
@@ -23,13 +23,13 @@ use crate::session::Session;
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// Where a value comes from: it was set for the topic, or it is the default.
+/// Config sources: set on the topic, or the default.
 const FROM_TOPIC: i8 = 1;
 const FROM_DEFAULT: i8 = 5;
-/// Types of values.
+/// Config types.
 const TEXT: i8 = 2;
 
-/// What to do with a value.
+/// IncrementalAlterConfigs operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 

@@ -22,17 +22,17 @@ use crate::messages::{
 use crate::records;
 use crate::session::Session;
 
-/// The most that one answer has, except a single larger batch.
+/// The maximum size of a response, unless a single batch is larger.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long to wait for new records at most.
+/// The maximum time to wait for new records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How often it looks whether there is as much as the client wants.
+/// The polling interval while waiting for `min_bytes`.
 const GATHER_WAIT: Duration = Duration::from_millis(20);
 
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// The newest record: times never go back.
+/// The record with the highest timestamp, which is the last because append times are monotonic.
 const NEWEST: i64 = -3;
 
 pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) -> FetchResponse {
@@ -87,7 +87,7 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
             return FetchResponse { topics, ..FetchResponse::default() };
         }
         if bytes_min > 1 {
-            // More records may come, and reading them one by one takes long.
+            // More records may follow, and reading them one at a time is slow.
             sleep_until(until.min(Instant::now() + GATHER_WAIT)).await;
         }
     }
@@ -136,7 +136,7 @@ async fn read(
         return refused(partition, OFFSET_OUT_OF_RANGE);
     };
     let wanted = usize::try_from(partition.max_bytes).unwrap_or(0);
-    // The first batch is sent whatever its size, so that each consumer can continue.
+    // The first batch is sent regardless of size, so that consumers always make progress.
     let bytes_max = if is_first { wanted.min(left).max(1) } else { wanted.min(left) };
     let (index, offset) = (index(partition.partition), Offset(offset));
     match reader.read(index, offset, bytes_max).await {
@@ -149,7 +149,7 @@ async fn read(
                 }
                 match stored.batch.decompressed(BATCH_BYTES_MAX) {
                     Ok(plain) => records::write_batch(&mut bytes, &stored.envelope, &plain),
-                    // What is before it is served.
+                    // Serve the batches before the corrupt one.
                     Err(_) if !bytes.is_empty() => break,
                     Err(_) => return refused(partition, error::CORRUPT_MESSAGE),
                 }
@@ -198,7 +198,7 @@ pub(crate) async fn list_offsets(
                 Err(error) => Err(*error),
             };
             let (error, offset) = offset.map_or_else(|error| (error, -1), |offset| (NONE, offset));
-            // The time is only that of the request: the record itself is not read.
+            // Echo the requested time, because the record itself is not read.
             let time = if offset < 0 || time < 0 { -1 } else { time };
             listed.push(ListedPartition { partition, error, time, offset, leader_epoch: NO_EPOCH });
         }

@@ -1,4 +1,4 @@
-//! Membership in groups.
+//! Consumer group membership.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) fn open_group(
     session.caller().group(operation, parse_group(name)?).map_err(error::group_code)
 }
 
-/// The error number for a member. A static member learns that it was fenced; otherwise it and its
+/// Maps a member's error to its code. A static member learns that it was fenced; otherwise it and its
 /// replacement would rejoin forever.
 pub(super) fn member_error(group: &Group, instance: Option<&str>, error: GroupError) -> i16 {
     match error {
@@ -199,7 +199,7 @@ pub(crate) async fn describe_groups(
 ) -> DescribeGroupsResponse {
     let caller = session.caller();
     let mut groups = Vec::new();
-    // Each once: a repeated name would multiply the metadata of its members.
+    // Deduplicate: a repeated name would multiply the member metadata.
     let mut seen = HashSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
         let found =

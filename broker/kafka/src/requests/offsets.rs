@@ -1,4 +1,4 @@
-//! The offsets of groups.
+//! Committed offsets of consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::messages::{
 };
 use crate::session::Session;
 
-/// The maximum size of what a client adds to an offset.
+/// The maximum size of an offset's metadata.
 const METADATA_BYTES_MAX: usize = 4096;
 
 pub(crate) async fn offset_commit(
@@ -113,7 +113,7 @@ pub(crate) async fn offset_fetch(
     OffsetFetchResponse { throttle_ms: 0, topics: topics.collect(), error }
 }
 
-/// What a group has committed in the topics that the client may consume.
+/// Returns a group's committed offsets for the topics that the client may consume.
 async fn committed(
     session: &Session,
     group: &str,

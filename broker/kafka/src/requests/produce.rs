@@ -1,4 +1,4 @@
-//! Produces batches. Each partition of a request is a commit of its own.
+//! Produces batches. Each partition of a request is a separate commit.
 
 use bytes::Bytes;
 use logmill_model::limits::KAFKA_EPOCHS;
@@ -18,13 +18,14 @@ use crate::session::Session;
 
 /// Uncompressed batches of up to this size are translated on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
-/// Permits to translate other batches. Each may decompress to the size of a commit.
+/// Limits concurrent translation of other batches. Each may decompress to the size of a commit.
 static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
 
 /// The result of a batch: durable, or an error with its text.
 type Outcome = Result<Ack, Refused>;
 
-/// Fixes the order of the batches. The future has the answer when they are durable; None if the client wants none.
+/// Sequences the batches. The returned future yields the response once they are durable, or `None`
+/// for `acks=0`.
 pub(crate) async fn produce(
     session: &mut Session,
     request: ProduceRequest,

@@ -1,4 +1,4 @@
-//! Signs clients in: SASL PLAIN (RFC 4616), with the name and the secret of a token.
+//! Authenticates clients with SASL PLAIN (RFC 4616), using a token's name and secret.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ pub(crate) async fn sasl_authenticate(
     SaslAuthenticateResponse { error, text, ..SaslAuthenticateResponse::default() }
 }
 
-/// Credentials without a request around them. The answer is a length of 0.
+/// Handles unframed credentials (SaslHandshake v0). The response is an empty frame.
 pub(crate) async fn raw_credentials(
     session: &mut Session,
     credentials: &[u8],
