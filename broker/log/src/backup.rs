@@ -1,4 +1,4 @@
-//! Copies the log as of one entry, while it is being written.
+//! Online backup: copies the log as of one entry while writes continue.
 //!
 //! [`JournalLog::pin`](crate::JournalLog::pin) pins the files that hold all durable entries. The
 //! cleaner may replace them meanwhile, but they stay until the [`PinnedLog`] is dropped.
@@ -6,13 +6,13 @@
 //! with the last pinned entry and the seal of a closed log, so a broker opens the copy like its own
 //! directory after a shutdown.
 //!
-//! While a target is filled, it holds the file [`INCOMPLETE`], and no log opens there; or it still
-//! holds the previous backup. **So a target is always a whole backup, or marked as incomplete.**
-//! Files that are already there with the same bytes are not copied again: an interrupted backup
-//! continues, and a later one copies only what is new.
+//! While a backup is in progress, the target either contains the file [`INCOMPLETE`], which
+//! prevents opening a log there, or the previous backup. **A target is always a complete backup or
+//! marked as incomplete.** Identical files that already exist are not copied again, so an
+//! interrupted backup resumes and a later one is incremental.
 //!
-//! A backup has the log and those objects that its entries name. It omits what a broker creates
-//! again: its certificate, its tokens, compiled code and snapshots.
+//! A backup contains the log and the objects that its entries reference. It omits what a broker
+//! regenerates: its certificate, tokens, compiled code and snapshots.
 
 mod copy;
 mod directory;
@@ -39,7 +39,7 @@ pub use target::Target;
 /// How often to retry when the files change meanwhile.
 const TRIES_MAX: u32 = 100;
 
-/// All entries of a log up to one of them.
+/// A pinned view of the log up to one entry.
 #[derive(Debug)]
 pub struct PinnedLog {
     visible: Arc<VisibleLog>,
@@ -52,17 +52,17 @@ pub struct PinnedLog {
 pub struct Copied {
     /// Paths and sizes in bytes.
     pub files: Vec<(String, u64)>,
-    /// How many bytes had to be copied.
+    /// Bytes that had to be copied.
     pub copied_bytes: u64,
 }
 
-/// A backup to be made.
+/// Parameters of a backup.
 pub struct BackupRequest {
-    /// A directory of this machine that is empty, or has an earlier backup.
+    /// A local directory that is empty or contains an earlier backup.
     pub to: PathBuf,
-    /// The directory of the objects that belong to it.
+    /// The directory of the objects to include.
     pub objects: &'static str,
-    /// Whether an object of that directory belongs to it, by its name.
+    /// Selects the objects to include by name.
     pub has_object: fn(&str) -> bool,
     /// Whether an object with this name is intact.
     pub is_intact: fn(&str, &[u8]) -> bool,
@@ -81,7 +81,7 @@ impl JournalLog {
     /// See [`Log::back_up`](crate::Log::back_up).
     ///
     /// # Errors
-    /// As there.
+    /// Same as the trait method.
     pub fn back_up(&self, request: &BackupRequest) -> Result<BackupReport, Error> {
         let (started, storage) = (Instant::now(), self.visible.files.storage());
         let BackupRequest { to, objects, created, go_on, .. } = request;
@@ -106,8 +106,8 @@ impl JournalLog {
         })
     }
 
-    /// Pins everything that is durable now, to be copied. `None` when files change too fast: try
-    /// again.
+    /// Pins everything that is durable now for copying. Returns `None` if the files are changing
+    /// too fast; the caller should retry.
     #[must_use]
     pub fn pin(&self) -> Option<PinnedLog> {
         PinnedLog::of(&self.visible)
@@ -118,7 +118,7 @@ impl PinnedLog {
     pub(crate) fn of(visible: &Arc<VisibleLog>) -> Option<Self> {
         for _ in 0..TRIES_MAX {
             let files = visible.sealed.snapshot()?;
-            // Any segment among the files counts from an entry that is durable by now.
+            // Every segment in the snapshot was committed by an entry that is durable by now.
             let csn = visible.durable_csn();
             if files.is_as(&visible.sealed.snapshot()?) {
                 return Some(Self { visible: Arc::clone(visible), files, csn });
@@ -127,7 +127,7 @@ impl PinnedLog {
         None
     }
 
-    /// The newest entry.
+    /// The CSN of the newest pinned entry.
     #[must_use]
     pub fn csn(&self) -> Csn {
         self.csn
@@ -144,12 +144,12 @@ impl PinnedLog {
         self.files.sealed.iter().map(|file| file.sealed_bytes()).sum()
     }
 
-    /// Copies the log. `go_on` receives the number of copied bytes, and returns `false` to stop.
+    /// Copies the log. `on_progress` receives the number of copied bytes, and returns `false` to cancel.
     ///
     /// # Errors
     /// [`Error::NotAccepted`] for corruption whose loss was not accepted; accepted corruption is
-    /// copied as it is. [`Error::Interrupted`]; [`Error::Io`] and [`Error::Sync`] of the target,
-    /// which can be filled again.
+    /// copied verbatim. [`Error::Interrupted`], or [`Error::Io`] and [`Error::Sync`] from the
+    /// target, after which the backup can be retried.
     pub fn copy_to(
         &self,
         target: &Target,
@@ -164,7 +164,7 @@ impl PinnedLog {
             copy::headerless(storage, path, target, &mut copied)?;
         }
         let mut done = 0;
-        // Pending segments go first: if one counts, the files that it replaces are not enough.
+        // Pending segments go first: once one is committed, its source files are not enough.
         for file in self.files.pending.iter().chain(&self.files.sealed) {
             let bytes = copy::sealed(&self.visible, file, target, &mut copied)?;
             self.copy_index(file, target)?;
@@ -180,8 +180,8 @@ impl PinnedLog {
         Ok(copied)
     }
 
-    /// Copies the index, which saves the first start from the copy a scan; a corrupt one is rebuilt
-    /// there. It is renamed together with its file: an index alone means that the file is missing.
+    /// Copies the index, which saves a scan when the copy is first opened; a corrupt index is
+    /// rebuilt then. It is renamed with its file, since a lone index implies a missing file.
     fn copy_index(&self, file: &Arc<LogFile>, target: &Target) -> Result<(), Error> {
         let (files, path) = (&self.visible.files, index_path(&file.path));
         let opened = files.open(file)?;

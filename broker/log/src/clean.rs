@@ -1,13 +1,13 @@
-//! The cleaner reclaims the space of records that nobody needs any more.
+//! The cleaner reclaims the space of records that are no longer needed.
 //!
-//! It works on sealed files, in three kinds of [`Job`]: it drops files of which nothing is needed,
-//! rewrites files that are more than half dead into one segment (`rewrite.rs`), and scans compacted
-//! partitions for superseded records (`dirty_scan.rs`). `plan.rs` decides which job is next.
+//! It works on sealed files, in three kinds of [`Job`]: it drops files without live data, rewrites
+//! files that are more than half dead into one segment (`rewrite.rs`), and scans compacted
+//! partitions for superseded records (`dirty_scan.rs`). `plan.rs` selects the next job.
 //!
-//! **A job changes nothing that counts.** It leaves the files as they are and adds at most a
-//! segment. Its result counts when the records that it returns are durable in `_segments`; only
-//! then may [`Cleaner::install`] send readers to the segment and release the old files, which are
-//! removed with their last reader. A start decides by the same records.
+//! **Running a job has no visible effect.** It leaves existing files unchanged and adds at most one
+//! segment. Its result takes effect once the records that it returns are durable in `_segments`;
+//! only then may [`Cleaner::install`] switch readers to the segment and release the old files,
+//! which are removed after their last reader. Recovery relies on the same records.
 
 mod compact;
 mod dirty_scan;
@@ -48,12 +48,12 @@ pub use key_compaction::KeyCompaction;
 pub use throttle::Throttle;
 pub(crate) use upkeep::JournalUpkeep;
 
-/// The most files of one job: its record names them all.
+/// Maximum files per job, since its record lists them all.
 const FILES_MAX: usize = 1024;
 /// A rewrite must reclaim at least this fraction of a journal file.
 const GAIN_PART: u64 = 128;
 
-/// What only the engine knows about what is needed.
+/// Engine state that determines which records are still needed.
 pub struct CleanerInputs<'a> {
     /// The time of the newest entry, or a little earlier.
     pub now: Timestamp,
@@ -61,38 +61,38 @@ pub struct CleanerInputs<'a> {
     pub views_csn: Csn,
     /// Whether a partition needs only the last value of each key.
     pub is_compacted: &'a dyn Fn(PartitionId) -> bool,
-    /// Records of `_state` that are newer than this all stay, so that replays know the state then.
+    /// Newer records of `_state` are all retained, so that replays can reconstruct past state.
     pub state_since: Timestamp,
 }
 
-/// Plans the cleaning of a log, and installs its results. It does one job at a time.
+/// Plans cleaning jobs and installs their results, one job at a time.
 pub struct Cleaner {
     visible: Arc<VisibleLog>,
     identity: StartIdentity,
     bounds: Bounds,
-    /// The limit of a segment; less after a disk was full.
+    /// The segment size limit; reduced after the disk was full.
     segment_bytes: u64,
     on_fatal: OnFatal,
     keys_bytes_max: usize,
     tombstones_kept: Duration,
-    /// How many segments this start has written.
+    /// The number of segments written since startup.
     segments: u64,
     /// The entries whose files were dropped.
     removed: RemovedRecord,
     /// Files on which a job failed, by id.
     avoided: HashSet<u64>,
-    /// Up to where compacted partitions were scanned.
+    /// The offset up to which each compacted partition was scanned.
     scanned: HashMap<PartitionId, Offset>,
-    /// Superseded bytes found then, by file and partition.
+    /// Superseded bytes found by scans, by file and partition.
     superseded: HashMap<(u64, PartitionId), u64>,
-    /// The newest offsets of the keys that were new then.
+    /// The newest offsets of the keys collected by the last scan.
     keys: Option<Arc<KeyMap>>,
-    /// Partitions with more keys than fitted into the last scan.
+    /// Partitions with more keys than fit into the last scan.
     partial: Vec<PartitionId>,
     /// Whether a rewrite was done since the cleaner was last idle.
     has_rewritten: bool,
     backlog_bytes: u64,
-    /// The count of changes at the last plan.
+    /// The change counter at the last plan.
     planned_at: u64,
 }
 
@@ -130,7 +130,7 @@ impl Cleaner {
         }
     }
 
-    /// The next job, if any is worth it.
+    /// Returns the next job, if one is worthwhile.
     pub fn plan(&mut self, inputs: &CleanerInputs<'_>) -> Option<Job> {
         self.planned_at = self.visible.changes();
         let task = self.next_task(inputs);
@@ -147,8 +147,8 @@ impl Cleaner {
         self.backlog_bytes = backlog_bytes(&view.stats);
         let bounds = Bounds { segment_bytes: self.segment_bytes, ..self.bounds };
         let planned = plan(&view.stats, bounds);
-        // A scan comes before a rewrite, which can then omit what is superseded; but results of the
-        // last scan are used before the next one.
+        // A scan precedes a rewrite, which can then omit superseded records. The results of the
+        // last scan are used before the next scan runs.
         let scans_first = !view.due.is_empty() && (self.keys.is_none() || planned.is_none());
         match planned {
             Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
@@ -161,8 +161,8 @@ impl Cleaner {
         }
     }
 
-    /// Whether compacted partitions have more keys than fitted and the last results led to a
-    /// rewrite: then other keys are scanned next.
+    /// Whether to scan another subset of keys: the last scan could not hold all keys, and its
+    /// results led to a rewrite.
     fn needs_another_scan(&mut self) -> bool {
         let partial = std::mem::take(&mut self.partial);
         let again = std::mem::take(&mut self.has_rewritten) && !partial.is_empty();
@@ -172,7 +172,7 @@ impl Cleaner {
         again
     }
 
-    /// The newest entry in the files that it may work on.
+    /// The newest entry in the sealed files.
     #[must_use]
     pub fn newest(&self) -> Csn {
         let files = self.visible.sealed.all();
@@ -180,8 +180,8 @@ impl Cleaner {
         seal.map_or(Csn::ZERO, |seal| seal.newest.csn)
     }
 
-    /// Whether anything has happened since the last [`plan`](Self::plan) that may need cleaning: a
-    /// file was sealed, a start moved, or a topic was deleted. The passing of time does not count.
+    /// Whether the log has changed since the last [`plan`](Self::plan): a file was sealed, a start
+    /// offset moved, or a topic was deleted. Elapsed time does not count as a change.
     #[must_use]
     pub fn has_news(&self) -> bool {
         self.visible.changes() != self.planned_at
@@ -254,8 +254,8 @@ impl Cleaner {
         Horizon::new(inputs, self.tombstones_kept, &self.visible.times)
     }
 
-    /// The records of a job are durable: readers continue in the new file, and the old files are
-    /// removed with their last reader.
+    /// Installs a job's result once its records are durable. Readers switch to the new file, and
+    /// the old files are removed after their last reader.
     pub fn install(&mut self, cleaned: Cleaned) {
         let Report { files, bytes, segment_bytes } = cleaned.report();
         self.visible.count(|stats| {
@@ -278,10 +278,10 @@ impl Cleaner {
         }
     }
 
-    /// The records of a job were refused: nothing has changed, and the segment is removed.
+    /// Discards a job's result and removes its segment after its records were rejected.
     ///
-    /// When the outcome is unknown, call neither this nor [`install`](Self::install): the next
-    /// start decides.
+    /// If the outcome is unknown, call neither this nor [`install`](Self::install): recovery
+    /// resolves it.
     pub fn discard(&mut self, cleaned: Cleaned) {
         if let Done::Rewritten(rewritten, _) = cleaned.result {
             self.visible.sealed.remove_pending(&rewritten.new);
@@ -289,8 +289,8 @@ impl Cleaner {
         }
     }
 
-    /// A job has failed. The cleaner avoids a corrupt file from now on. After a full disk, the next
-    /// job takes fewer files. After a failed sync, the broker stops.
+    /// Handles a failed job. A corrupt file is skipped from now on, a full disk makes the next job
+    /// smaller, and a failed sync stops the broker.
     pub fn failed(&mut self, error: &Error) {
         match error {
             Error::Corrupt { path, .. } => {
@@ -333,7 +333,7 @@ impl Cleaner {
         self.mark_obsolete(old);
     }
 
-    /// Removes files once nobody reads them.
+    /// Marks files for removal after their last reader.
     fn mark_obsolete(&mut self, files: &[Arc<LogFile>]) {
         for file in files {
             file.mark_obsolete(self.visible.files.shared_storage());
@@ -361,7 +361,7 @@ fn no_segment(file: &Arc<LogFile>) -> Option<SegmentsRecord> {
     is_segment.then(|| SegmentsRecord::Segment(file_name(&file.path).to_owned(), None))
 }
 
-/// The records that put a segment in place of these files.
+/// The records that replace these files with a segment.
 fn records_of(
     name: SegmentName,
     range: CsnRange,

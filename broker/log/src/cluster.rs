@@ -1,4 +1,4 @@
-//! What a broker needs to know of the others with which it shares logs.
+//! A broker's interface to the other brokers with which it shares logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,55 +11,56 @@ use tokio::sync::watch;
 
 use crate::{LogStore, TaskFuture};
 
-/// Brokers that share logs, each of which has one owner at a time. One of them sees the others through this.
+/// One broker's view of a cluster of brokers that share logs. Each log has one owner at a time.
 pub trait Cluster: fmt::Debug + Send + Sync {
     /// The cluster's id.
     fn id(&self) -> ClusterId;
 
-    /// Tells the others how to reach this broker, and from then on that it is alive: it gets shards. Returns when
-    /// they know.
+    /// Advertises this broker's address and starts its heartbeat, which makes it eligible for
+    /// shards. Returns once the registration is visible to the other brokers.
     fn join(self: Arc<Self>, broker: BrokerAddress) -> TaskFuture<'static, ()>;
 
-    /// The brokers that are alive, with this one.
+    /// The live brokers, including this one.
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>>;
 
     /// Whether a broker of the cluster has created the token with this hash.
     fn accepts(&self, token: &[u8; 32]) -> bool;
 
-    /// The shards that this broker shall own. It opens the log of a new one, and closes and
-    /// [releases](Self::release) that of one that is missing here.
+    /// The shards assigned to this broker. The broker opens the log of a newly assigned shard, and
+    /// closes and [releases](Self::release) that of a revoked one.
     fn assigned(&self) -> watch::Receiver<BTreeSet<ShardId>>;
 
-    /// The place of a shard's log.
+    /// The store of a shard's log.
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore>;
 
-    /// Waits until no former owner of a shard answers for it any more. Its log is open here by then.
+    /// Waits until no former owner still serves a shard. Call this after opening its log.
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()>;
 
-    /// Tells the other brokers what a shard has, which this one owns in this epoch. They know about a second later.
+    /// Publishes the contents of a shard that this broker owns in this epoch. Other brokers see
+    /// them about a second later.
     fn publish(&self, shard: ShardId, epoch: Epoch, contents: ShardContents);
 
-    /// What the shards have, as their owners have told last.
+    /// The contents of each shard, as last published by its owner.
     fn contents(&self) -> watch::Receiver<Arc<Contents>>;
 
-    /// Makes sure that there is a shard with this number. Some broker will own it.
+    /// Creates the shard if it does not exist. It is then assigned to a broker.
     fn add_shard(&self, shard: ShardId);
 
-    /// Whether the place that the brokers share has answered within the last seconds.
+    /// Whether the shared store has responded within the last few seconds.
     fn is_reachable(&self) -> bool;
 
-    /// Tells the others that this broker doesn't own a shard any more.
+    /// Announces that this broker no longer owns a shard.
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()>;
 
-    /// Tells the others that this broker will stop, and waits until they know. It keeps its shards until they
-    /// are released.
+    /// Announces that this broker is shutting down, and waits until the other brokers know. It
+    /// keeps its shards until they are released.
     fn leave(&self) -> TaskFuture<'_, ()>;
 }
 
-/// What each shard has.
+/// The contents of each shard.
 pub type Contents = BTreeMap<ShardId, ShardContents>;
 
-/// How to reach a broker.
+/// A broker's advertised addresses and credential hashes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerAddress {
     /// `HOST:PORT` for Logmill's clients.
@@ -76,16 +77,16 @@ pub struct BrokerAddress {
     pub token: Option<String>,
 }
 
-/// A broker that is alive.
+/// A live broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerView {
-    /// Differs from that of all others, also after a restart.
+    /// Unique across brokers and restarts.
     pub id: u32,
     pub address: BrokerAddress,
     /// The shards that it owns, or is opening.
     pub shards: BTreeSet<ShardId>,
-    /// Whether it will stop soon.
+    /// Whether it is shutting down.
     pub is_leaving: bool,
-    /// Whether it is the one that is asked.
+    /// Whether it is the local broker.
     pub is_self: bool,
 }

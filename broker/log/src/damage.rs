@@ -1,4 +1,4 @@
-//! Bytes that are not what was written: finding them, describing them, accepting their loss.
+//! Data corruption: detection, reporting and loss acceptance.
 
 mod accepted;
 pub(crate) mod corruption;

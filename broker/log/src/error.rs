@@ -7,14 +7,15 @@ use logmill_model::{Csn, Offset, PartitionId};
 
 use crate::storage::SyncSite;
 
-/// Why the log could not be opened, written or read. Cheap to clone, so that one failure can reach
-/// everybody it affects.
+/// An error from opening, writing or reading the log. Cheap to clone, so that one failure can be
+/// delivered to every affected caller.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// Another process has the data directory.
+    /// Another process has locked the data directory.
     #[error("another broker is using {place}; stop it, or choose another data directory")]
     Locked { place: String },
-    /// Another broker has taken over. What was in flight is unknown: its proposer tries again there.
+    /// Another broker has taken over. In-flight entries have an unknown outcome; their proposers
+    /// retry on the new owner.
     #[error("another broker has taken over {place}")]
     Fenced { place: String },
     /// A store has lost entries that a broker had. Nothing was changed.
@@ -22,12 +23,12 @@ pub enum Error {
         "{place} ends with entry {newest}, but a broker had entry {expected}: objects were deleted there, perhaps by a lifecycle rule; restore them from the bucket's versions, or stop all brokers, delete the objects below `brokers/`, and start them again to continue without the lost entries"
     )]
     StoreLost { place: String, newest: Csn, expected: Csn },
-    /// A storage operation failed. If it was a write to the journal, the broker must stop: only a
-    /// new start finds out what is on disk.
+    /// A storage operation failed. If it was a write to the journal, the broker must stop: only
+    /// recovery can determine what is on disk.
     #[error("cannot {action} {path}: {source}{}", advice(.source))]
     Io { action: &'static str, path: String, source: Arc<io::Error> },
-    /// A sync failed. The broker must stop, and nobody may sync again: the page cache may call data
-    /// clean that the disk doesn't have.
+    /// A sync failed. The broker must stop, and the sync must not be retried: the page cache may
+    /// have marked pages clean that never reached the disk.
     #[error(
         "cannot make the {site} durable in {path}: {source}{}; stop the broker, check the disk, and start again", advice(.source)
     )]
@@ -50,7 +51,7 @@ pub enum Error {
         path: String,
         position: u64,
     },
-    /// A backup found corruption whose loss nobody has accepted.
+    /// A backup found corruption whose loss has not been accepted.
     #[error(
         "{path} is corrupt at byte {position}: {what}; a backup can't include losses that nobody has accepted: restore the data directory from an older backup, or stop the broker, run `logmill inspect repair --accept-loss` on the data directory, and back up again"
     )]
@@ -62,7 +63,7 @@ pub enum Error {
     NewerFormat {
         path: String,
         version: u8,
-        /// The newest version that this broker reads.
+        /// The newest version that this broker supports.
         newest: u8,
     },
     /// A file does not belong to this journal: it is from another cluster or a backup, or was
@@ -80,8 +81,8 @@ pub enum Error {
         /// `before` or `after`, as seen from the file.
         place: &'static str,
         path: String,
-        /// What proves that they existed, as the words after "though"; empty when it is the next
-        /// file.
+        /// The evidence that they existed, printed after "though"; empty if the evidence is the
+        /// next file.
         evidence: String,
     },
     /// The requested offset is before the partition's start.
@@ -97,8 +98,7 @@ pub enum Error {
         first: Csn,
         last: Csn,
     },
-    /// There is no journal, but a file that only a broker with a journal leaves. Nothing was
-    /// changed on disk.
+    /// There is no journal, but another file proves that one existed. Nothing was changed on disk.
     #[error(
         "the data directory is incomplete: it has {found}, but no journal file; restore it from a backup"
     )]
@@ -119,13 +119,13 @@ pub enum Error {
         bytes: u64,
         expected: u64,
     },
-    /// The backup can't be made as requested. Nothing was changed.
+    /// The backup request was rejected. Nothing was changed.
     #[error("backup failed: {0}")]
     BackupRefused(String),
     /// An object is not what was written.
     #[error("{name} is damaged; write it again")]
     ObjectDamaged { name: String },
-    /// The work was stopped before its end. Nothing has changed.
+    /// The operation was canceled. Nothing was changed.
     #[error("interrupted; finished parts are kept or redone")]
     Interrupted,
 }
@@ -158,7 +158,7 @@ impl Error {
         Self::Foreign { path: path.to_owned(), what: what.into() }
     }
 
-    /// Whether durable data can't be read any more.
+    /// Whether durable data has become unreadable.
     #[must_use]
     pub fn is_corrupt(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::CorruptRange { .. } | Self::NotAccepted { .. })
@@ -172,7 +172,7 @@ impl Error {
         )
     }
 
-    /// Whether the disk is full: free space before the next start.
+    /// Whether the disk is full. Space must be freed before restarting.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { source, .. } | Self::Sync { source, .. } if is_full(source))
@@ -208,7 +208,7 @@ fn advice(source: &io::Error) -> &'static str {
     }
 }
 
-/// The journal takes no more entries: it has failed or was closed.
+/// The journal no longer accepts entries: it has failed or was closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the journal has stopped")]
 pub struct Stopped;

@@ -1,4 +1,4 @@
-//! The files of the log: opens them to be read, closes the least recently used, and caches their
+//! Log files: opens them for reading, closes the least recently used ones, and caches their
 //! indexes.
 //!
 //! Readers hold an open file by an `Arc`: closing it here does not affect them.
@@ -33,7 +33,7 @@ use crate::format::{FILE_HEADER_BYTES, FileHeader};
 use crate::storage::{Storage, StorageFile};
 use index_cache::IndexCache;
 
-/// The most files that stay open for readers.
+/// Maximum files kept open for readers.
 const OPEN_MAX: usize = 64;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The bytes of files: headers, entries, coverage and names. No IO.
+//! The on-disk format: headers, entries, coverage and file names. No I/O.
 
 mod coverage;
 mod entry;

@@ -21,7 +21,7 @@ use crate::{Completion, Error, LogWriter, NewEntry, Stopped};
 use preallocate::{FilePool, OnDiskLevel};
 use queue::{Pending, Queue};
 
-/// A handle on the writer's thread.
+/// Handle to the writer thread.
 #[derive(Debug)]
 pub(crate) struct Journal {
     queue: Arc<Queue>,

@@ -1,23 +1,23 @@
 //! The log of Logmill. Every commit becomes one entry: first durable, then visible, then
 //! acknowledged.
 //!
-//! The engine uses it through the traits of `seam.rs`, `store.rs` and `objects.rs`. [`JournalStore`]
-//! opens the log in a data directory, [`MemoryStore`] one in memory for tests. **This crate knows no
-//! topics by name, no modules and no network.** It starts three threads: the writer, the one that
-//! preallocates files, and the scrubber.
+//! The engine uses it through the traits in `seam.rs`, `store.rs` and `objects.rs`.
+//! [`JournalStore`] opens the log in a data directory, [`MemoryStore`] an in-memory log for tests.
+//! **This crate knows nothing about topic names, modules or the network.** It spawns three threads:
+//! the writer, the preallocator and the scrubber.
 //!
-//! The directories follow the way of a record:
-//! - `format/`: the bytes of files, without IO
+//! The directories follow the life cycle of a record:
+//! - `format/`: the on-disk format, without I/O
 //! - `journal/`: from the queue to a durable entry
 //! - `files/`: files and their indexes, for readers
 //! - `read/`: partitions, offsets and times, from memory and from files
 //! - `recover/`: from a directory to a log
 //! - `clean/`: reclaiming space
 //! - `damage/`: corruption, accepted losses, scrubber, and `logmill inspect`
-//! - `backup/`: copies of a running log
+//! - `backup/`: online backups
 //! - `objects/`: modules and snapshots next to the log
 //! - `store/`: opens a log, in a data directory or in memory
-//! - `storage/`: the disk, and one that fails on demand
+//! - `storage/`: the disk abstraction, and fault injection
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! A log in memory, for tests that don't depend on a disk. It keeps every batch and never fails.
+//! An in-memory log for tests that do not depend on a disk. It keeps every batch and never fails.
 //!
 //! A commit is durable as soon as it is appended, unless the test [holds](MemoryLog::hold) commits
 //! back, as a slow disk does.
@@ -18,7 +18,7 @@ use crate::{
     Loss, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
 };
 
-/// A handle on the log; clones are the same log.
+/// Handle to the log; clones share the same log.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryLog(Arc<Shared>);
 
@@ -42,7 +42,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// Nothing before it is served.
+    /// Offsets before this are not served.
     trimmed_to: Offset,
     end: Offset,
     batches: Vec<StoredBatch>,
@@ -62,7 +62,7 @@ impl std::fmt::Debug for Queue {
 }
 
 impl MemoryLog {
-    /// The writing end. A log has one at a time.
+    /// Returns the writer. A log has one at a time.
     #[must_use]
     pub fn writer(&self) -> Box<dyn LogWriter> {
         Box::new(MemoryWriter { log: self.clone(), last_csn: self.durable_csn() })
@@ -73,7 +73,7 @@ impl MemoryLog {
         self.0.queue.lock().is_held = true;
     }
 
-    /// Makes the commits that were held durable, and later ones at once.
+    /// Makes held commits durable, and later ones immediately.
     pub fn release(&self) {
         let mut queue = self.0.queue.lock();
         queue.is_held = false;
@@ -90,7 +90,7 @@ impl MemoryLog {
         self.0.queued.wait_while(&mut self.0.queue.lock(), |queue| is_so(queue));
     }
 
-    /// Loses offsets of a partition, as a corrupt file does; the end is no lower than theirs.
+    /// Simulates the loss of a partition's offsets, and advances its end past them if necessary.
     pub fn lose(&self, partition: PartitionId, offsets: Range<Offset>) {
         let mut state = self.0.state.lock();
         let state = state.partitions.entry(partition).or_default();
@@ -138,7 +138,7 @@ impl MemoryLog {
         Ok(self.0.times.correct_all(read.transpose()?.unwrap_or_default()))
     }
 
-    /// Looks at a partition; `None` for an unknown one.
+    /// Applies `look` to a partition; `None` if it is unknown.
     fn with<T>(&self, partition: PartitionId, look: impl FnOnce(&Partition) -> T) -> Option<T> {
         self.0.state.lock().partitions.get(&partition).map(look)
     }

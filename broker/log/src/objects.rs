@@ -18,23 +18,23 @@ pub(crate) const OBJECT_DIRS: [&str; 2] = ["modules", "views"];
 /// The largest size of an object, in bytes.
 pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 30;
 
-/// Objects by their names, `DIRECTORY/NAME`. **An object is whole or absent**, whatever happens while
-/// it is written.
+/// Objects named `DIRECTORY/NAME`. **Writes are atomic**: an object is complete or absent, whatever
+/// happens while it is written.
 pub trait Objects: fmt::Debug + Send + Sync {
-    /// Stores an object, in place of an older one with this name. It is durable when this returns.
+    /// Stores an object, replacing any with the same name. It is durable when this returns.
     ///
     /// # Errors
-    /// [`Error::Io`](crate::Error::Io), [`Error::Sync`](crate::Error::Sync): the name may have
-    /// either object. Storing it again is safe.
+    /// [`Error::Io`](crate::Error::Io), [`Error::Sync`](crate::Error::Sync): the name may refer to
+    /// either version. Retrying is safe.
     fn put(&self, name: &str, bytes: Bytes) -> LogFuture<'_, ()>;
 
-    /// An object; `None` when there is none with this name.
+    /// Returns an object, or `None` if it does not exist.
     ///
     /// # Errors
     /// [`Error::Io`](crate::Error::Io).
     fn get(&self, name: &str) -> LogFuture<'_, Option<Bytes>>;
 
-    /// The names in a directory, without it, in no order.
+    /// Lists the names in a directory, without the directory prefix, in arbitrary order.
     ///
     /// # Errors
     /// [`Error::Io`](crate::Error::Io).

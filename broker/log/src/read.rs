@@ -28,8 +28,8 @@ use crate::{
 use partition::{AtTime, Available, RetainedFrom};
 use reader::{CorruptRead, Read};
 
-/// A handle on the log in a data directory. Clones are cheap and read at the same time. Every read
-/// from the disk verifies checksums.
+/// Handle to the log in a data directory. Clones are cheap and can read concurrently. Every disk
+/// read verifies checksums.
 #[derive(Debug, Clone)]
 pub struct JournalLog {
     pub(crate) visible: Arc<VisibleLog>,
@@ -50,12 +50,12 @@ impl JournalLog {
         self.visible.corruptions.all()
     }
 
-    /// Whether everything that a corruption has cost was accepted.
+    /// Whether all losses caused by a corruption were accepted.
     pub(crate) fn is_accepted(&self, corruption: &Corruption) -> bool {
         self.visible.is_accepted(corruption)
     }
 
-    /// Reads batches with the times that were written.
+    /// Reads batches with their original, uncorrected times.
     fn read_written(
         &self,
         partition: PartitionId,
@@ -113,12 +113,12 @@ impl JournalLog {
     }
 }
 
-/// Reads that may wait for a disk: for the log's own threads. [`Log`] has the same as futures.
+/// Blocking reads, for the log's own threads. [`Log`] provides the async equivalents.
 impl JournalLog {
     /// See [`Log::read`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the trait method.
     pub fn read(
         &self,
         partition: PartitionId,
@@ -131,7 +131,7 @@ impl JournalLog {
     /// See [`Log::offset_at`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the trait method.
     pub fn offset_at(&self, partition: PartitionId, time: Timestamp) -> Result<Offset, Error> {
         let Some(state) = self.visible.partition(partition) else { return Ok(Offset::ZERO) };
         match state.at_time(time, &self.visible.times) {
@@ -162,7 +162,7 @@ impl JournalLog {
     /// See [`Log::entry_of`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the trait method.
     pub fn entry_of(
         &self,
         partition: PartitionId,
@@ -176,7 +176,7 @@ impl JournalLog {
     /// See [`Log::envelopes_after`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as the trait method.
     pub fn envelopes_after(&self, csn: Csn) -> Result<EnvelopePage, Error> {
         let mut page = envelopes::after(&self.visible, csn, envelopes::ENVELOPES_MAX)?;
         page.envelopes.iter_mut().for_each(|(_, envelope)| self.visible.times.correct(envelope));

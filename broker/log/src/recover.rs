@@ -1,9 +1,9 @@
 //! Recovers the log when a broker starts.
 //!
-//! First, recovery reads everything and changes nothing: a foreign, newer or corrupt file refuses
-//! the start and is named. Sealed files are known by their indexes; the last file and those without
-//! an index are read whole. Then it makes the end of the journal certain, in the steps of
-//! `successor.rs`. Only then can anybody read.
+//! Recovery first reads everything without changing anything: a foreign, newer or corrupt file
+//! fails startup with an error that names it. Sealed files are loaded from their indexes; the last
+//! file and those without an index are scanned. It then makes the journal's tail durable, in the
+//! steps described in `successor.rs`. Only then can the log be read.
 
 mod adoption;
 mod continuity;
@@ -41,12 +41,12 @@ use file_set::{Candidates, FileSet};
 use history::History;
 use live_files::LiveFiles;
 
-/// An open log on files.
+/// An open file-backed log.
 #[derive(Debug)]
 pub struct Opened {
-    /// The reading end.
+    /// The read half.
     pub log: JournalLog,
-    /// The writing end.
+    /// The write half.
     pub journal: Box<dyn LogWriter>,
     pub cleaner: Cleaner,
     pub recovered: Recovered,
@@ -54,21 +54,21 @@ pub struct Opened {
     pub(crate) pool: Arc<FilePool>,
 }
 
-/// What recovery had to read and write.
+/// Statistics about the work that recovery did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repairs {
-    /// Whole entries that were not proven durable, and were written again.
+    /// Intact entries that were not proven durable and were rewritten.
     pub superseded_entries: u64,
-    /// Bytes that were cut off and kept in a `.torn` file.
+    /// Bytes that were truncated and kept in a `.torn` file.
     pub torn_bytes: u64,
-    /// Journal files that were read whole: those without an index, and the last one unless it was
-    /// closed.
+    /// Journal files that were scanned: those without an index, and the last one unless it was
+    /// closed cleanly.
     pub scanned_files: u64,
     /// Their size.
     pub scanned_bytes: u64,
 }
 
-/// Opens the log of a data directory, which belongs to this process until the writer ends.
+/// Opens the log in a data directory, which this process owns until the writer exits.
 ///
 /// # Errors
 /// [`Error::Locked`] when another broker has the directory; [`Error::Corrupt`], [`Error::Missing`],
@@ -93,7 +93,7 @@ pub fn open_expecting(
     open_as(storage, settings, &known, MissingFiles::Refused)
 }
 
-/// Refuses a directory without a journal, if something in it proves that there was one.
+/// Rejects a directory that has no journal but evidence that one existed.
 ///
 /// # Errors
 /// [`Error::JournalMissing`]; [`Error::Foreign`] and [`Error::Io`] as [`open`].
@@ -106,12 +106,12 @@ pub fn require_journal(storage: &dyn Storage, known: &ExpectedState) -> Result<(
     }
 }
 
-/// Whether a data directory has a log. One that can't be read counts as without.
+/// Whether a data directory has a log. Returns `false` if the directory is unreadable.
 pub fn has_journal(storage: &dyn Storage) -> bool {
     directory::has_journal(storage).unwrap_or(false)
 }
 
-/// What to do when files are missing.
+/// How to handle missing files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingFiles {
     /// Refuse the start, unless their loss was accepted.
@@ -135,7 +135,7 @@ pub(crate) fn open_as(
     let found = FoundLog::read(&storage, settings.points_cache_bytes, expected, missing)?;
     let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch } = found;
 
-    // Nothing is refused any more: from here on, the directory changes.
+    // Validation is complete: from here on, the directory is modified.
     create_dirs(&*storage)?;
     end_backup(&*storage)?;
     preallocate::clear(&*storage)?;
@@ -185,7 +185,7 @@ pub(crate) fn open_read_only(
     Ok(JournalLog::new(visible))
 }
 
-/// What a directory holds, before anything in it changes.
+/// The contents of a directory before recovery modifies it.
 struct FoundLog {
     visible: Arc<VisibleLog>,
     history: History,
@@ -196,7 +196,7 @@ struct FoundLog {
     blank: Vec<String>,
     stray_indexes: Vec<String>,
     cluster: Option<ClusterId>,
-    /// The newest start that made a file.
+    /// The newest epoch that created a file.
     epoch: Epoch,
 }
 
@@ -283,8 +283,8 @@ fn refuse_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     Ok(())
 }
 
-/// A backup is no longer one when a broker opens it: a later backup could overwrite what the broker adds.
-/// Unfinished files of it are removed.
+/// Turns a backup into a regular data directory and removes its partial files. Otherwise, a later
+/// backup could overwrite the data that the broker adds.
 fn end_backup(storage: &dyn Storage) -> Result<(), Error> {
     storage.remove_if_exists(MANIFEST).context("remove", MANIFEST)?;
     for dir in [FOLDER, SEGMENT_FOLDER] {

@@ -1,8 +1,8 @@
-//! The seam between the engine and a log: partitions, offsets, commit numbers and times.
+//! The interface between the engine and a log: partitions, offsets, commit numbers and times.
 //!
-//! **No path, file position or sync crosses it**, except in the text of errors and reports.
-//! [`open`](crate::open) returns a log on files, [`MemoryLog`](crate::memory::MemoryLog) is one in
-//! memory; `tests/seam.rs` holds both to one reference.
+//! **It exposes no paths, file positions or syncs**, except in the text of errors and reports.
+//! [`open`](crate::open) returns a file-backed log, and [`MemoryLog`](crate::memory::MemoryLog) is
+//! an in-memory one; `tests/seam.rs` checks both against the same reference model.
 
 use std::fmt;
 use std::ops::Range;
@@ -15,25 +15,25 @@ use crate::{
     Completion, Corruption, EntryId, Error, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
 };
 
-/// The result of what may have to wait: for a disk, or for a store far away.
+/// The future of an operation that may wait for a disk or a remote store.
 pub type LogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
-/// Does work that waits for a disk on a thread for that.
+/// Runs blocking disk I/O on the blocking thread pool.
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> LogFuture<'static, T> {
-    // An error: the runtime shuts down, or the work has panicked.
+    // A join error means that the runtime is shutting down or the work panicked.
     Box::pin(async { tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Interrupted)) })
 }
 
-/// A result that is known already.
+/// An immediately ready result.
 pub(crate) fn ready<T: Send + 'static>(result: Result<T, Error>) -> LogFuture<'static, T> {
     Box::pin(std::future::ready(result))
 }
 
-/// The reading end of a log. Only durable batches are ever visible.
+/// The read half of a log. Only durable batches are ever visible.
 ///
-/// What may have to wait is a future; everything else answers from memory.
+/// Methods that may wait return futures; all others are served from memory.
 pub trait Log: fmt::Debug + Send + Sync {
     /// The newest durable commit.
     fn durable_csn(&self) -> Csn;
@@ -52,10 +52,10 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// The offsets of a partition that can't be read, by their start. Ranges may overlap.
     fn losses(&self, partition: PartitionId) -> Vec<Loss>;
 
-    /// The corruption found so far whose loss nobody has accepted.
+    /// The corruption found so far whose loss has not been accepted.
     fn corruptions(&self) -> Vec<Corruption>;
 
-    /// Counts of what was written.
+    /// Write statistics.
     fn stats(&self) -> Stats;
 
     /// Like [`read`](Self::read), but only from memory. `None` when the batches are no longer there:
@@ -69,7 +69,7 @@ pub trait Log: fmt::Debug + Send + Sync {
 
     /// The batch that contains `from`, or the next one, and those that follow it, up to `bytes_max`
     /// by [`StoredBatch::bytes`]: at least one if one exists, none at the end. A read never passes a
-    /// loss that nobody has accepted. Times are the corrected ones.
+    /// loss that has not been accepted. Times are corrected.
     ///
     /// # Errors
     /// [`Error::OutOfRange`] when `from` is below the partition's start; [`Error::CorruptRange`]
@@ -94,8 +94,8 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// [`Error::Interrupted`].
     fn retained_from(&self, partition: PartitionId, bytes: u64) -> LogFuture<'_, Offset>;
 
-    /// An offset before which everything was appended earlier than `time`: the highest that is known without
-    /// reading batches. Everything before it can be trimmed.
+    /// The highest offset, known without reading batches, before which everything was appended
+    /// earlier than `time`. Everything before it can be trimmed.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -112,14 +112,14 @@ pub trait Log: fmt::Debug + Send + Sync {
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>>;
 
     /// The envelopes of the entries after `csn`, in order, including those of trimmed and deleted
-    /// partitions; all of those that have a producer. For a start, before anything is appended.
+    /// partitions. Includes at least all with a producer. For recovery, before any append.
     ///
     /// # Errors
     /// [`Error::Io`].
     fn envelopes_after(&self, csn: Csn) -> LogFuture<'_, EnvelopePage>;
 
-    /// Waits until it is certain that no other broker has appended anything before this call: what was read
-    /// earlier was the newest. `None` if that is certain already.
+    /// Confirms that no other broker appended anything before this call, so that earlier reads were
+    /// not stale. Returns `None` if no confirmation is needed.
     ///
     /// # Errors
     /// [`Error::Fenced`].
@@ -184,11 +184,11 @@ pub trait Log: fmt::Debug + Send + Sync {
     }
 }
 
-/// The writing end of a log. One thread owns it, since it alone decides the order of entries.
+/// The write half of a log. One thread owns it, since it determines the order of entries.
 ///
-/// Dropping it stops the log at once, as a crash would; [`close`](Self::close) ends it in order.
+/// Dropping it stops the log immediately, like a crash; [`close`](Self::close) is graceful.
 pub trait LogWriter: fmt::Debug + Send {
-    /// Queues an entry and returns at once. `done` runs exactly once, whatever happens. The caller
+    /// Queues an entry and returns immediately. `done` runs exactly once, whatever happens. The caller
     /// limits the bytes in flight.
     ///
     /// # Errors
@@ -199,15 +199,15 @@ pub trait LogWriter: fmt::Debug + Send {
     /// `logmill_model::limits`.
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped>;
 
-    /// How full the disk is. An entry appended to a full disk waits for space: refuse it earlier.
+    /// The disk level. An entry appended to a full disk waits for space, so reject it beforehand.
     fn disk_level(&self) -> DiskLevel;
 
     /// Calls `watcher` with the current level of the disk and with each new one. There is one
     /// watcher.
     fn watch_disk_level(&self, watcher: OnDiskLevel);
 
-    /// Waits until everything appended is durable, then closes the log, so that the next start knows
-    /// that nothing is missing. Entries for which the disk has no space are not written, and end as
+    /// Waits until everything appended is durable, then closes the log, so that recovery knows that
+    /// nothing is missing. Entries for which the disk has no space are not written, and complete as
     /// [`Durability::Unknown`](crate::Durability::Unknown).
     ///
     /// # Errors
@@ -215,12 +215,12 @@ pub trait LogWriter: fmt::Debug + Send {
     fn close(self: Box<Self>) -> Result<(), Error>;
 }
 
-/// Some envelopes of a log.
+/// A page of a log's envelopes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnvelopePage {
     pub envelopes: Vec<(PartitionId, Envelope)>,
-    /// These are all up to this commit: the next page begins after it. The last page ends with the
-    /// newest one.
+    /// The page covers all commits up to this one, and the next page begins after it. The last page
+    /// ends with the newest commit.
     pub up_to: Csn,
     /// Whether none of them is lost.
     pub is_whole: bool,
@@ -231,7 +231,7 @@ pub struct EnvelopePage {
 pub struct Loss {
     /// The range.
     pub offsets: Range<Offset>,
-    /// Whether somebody has accepted the loss: the range then reads as a gap.
+    /// Whether an operator has accepted the loss: the range then reads as a gap.
     pub is_accepted: bool,
 }
 

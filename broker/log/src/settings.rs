@@ -9,7 +9,7 @@ use crate::Error;
 /// Called once, with the failure that stopped the journal.
 pub type OnFatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
-/// The defaults suit a broker; tests make files small.
+/// Log settings. The defaults suit a broker; tests use small files.
 #[derive(Clone)]
 pub struct Settings {
     /// The size at which a new journal file begins, in bytes, up to
@@ -19,23 +19,23 @@ pub struct Settings {
     /// How much of the disk stays free for the cleaner, in bytes. With less than this and one file,
     /// the disk counts as full. Allow for one segment and everything in flight.
     pub reserve_bytes: u64,
-    /// How many of the newest bytes stay in memory for readers at the tail.
+    /// Size of the in-memory cache for tail readers, in bytes.
     pub tail_bytes: usize,
-    /// How many bytes of the index of sealed files stay in memory. With less, readers that lag
-    /// behind read more of it from disk.
+    /// Size of the index cache for sealed files, in bytes. With a smaller cache, lagging readers
+    /// read more of the index from disk.
     pub points_cache_bytes: usize,
     /// The target size of a segment, in bytes, up to [`Settings::JOURNAL_FILE_BYTES_MAX`]. More
     /// means fewer files.
     pub segment_bytes: u64,
-    /// How many bytes a second the cleaner reads and writes while it keeps up. It speeds up with
-    /// its backlog. Less leaves more of the disk to producers and readers.
+    /// The cleaner's base I/O rate in bytes per second, which grows with its backlog. A lower rate
+    /// leaves more disk bandwidth to producers and readers.
     pub cleaner_bytes_per_second: u64,
     /// How much memory the cleaner uses for keys of compacted partitions, in bytes. With less, many
     /// keys need more passes.
     pub compaction_bytes: usize,
-    /// How long a tombstone stays, so that readers see it.
+    /// How long tombstones are retained, so that readers see them.
     pub tombstones_kept: Duration,
-    /// How many bytes of sealed files are read each second to find corruption early; 0 disables it.
+    /// The scrubber's read rate in bytes per second; 0 disables it.
     pub scrub_bytes_per_second: u64,
     /// How long the journal is idle before a checkpoint proves its last entries durable. Until
     /// then, corruption in them looks like a write torn by a power cut.

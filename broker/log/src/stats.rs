@@ -1,6 +1,6 @@
-//! Counts of what the log has done since it was opened.
+//! Log statistics.
 
-/// Counts since the log was opened. Only `journal_files` and `journal_bytes` are current values.
+/// Counters since the log was opened. `journal_files` and `journal_bytes` are gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
     /// Syncs of groups of entries.

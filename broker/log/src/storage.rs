@@ -1,10 +1,10 @@
-//! The seam between the log and the disk: tests can cut the power, fail a sync or fill the disk
-//! anywhere.
+//! The interface between the log and the disk. It lets tests simulate a power cut, a failed sync or
+//! a full disk at any point.
 //!
-//! Paths are `FILE` or `DIRECTORY/FILE` in one data directory. **A file's bytes are durable when
-//! [`StorageFile::sync`] has returned, its name when [`Storage::sync_dir`] of its directory has**;
-//! no implementation promises more. Never repeat a failed sync: the page cache may call pages clean
-//! that the disk doesn't have.
+//! Paths are `FILE` or `DIRECTORY/FILE` in one data directory. **A file's bytes are durable once
+//! [`StorageFile::sync`] returns, and its name once [`Storage::sync_dir`] of its directory
+//! returns**; no implementation guarantees more. Never retry a failed sync: the page cache may have
+//! marked pages clean that never reached the disk.
 
 mod disk;
 pub mod faulty;
@@ -24,23 +24,23 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// The directory's path, for messages.
     fn place(&self) -> String;
 
-    /// How many more bytes its files can take.
+    /// The free space, in bytes.
     fn available(&self) -> io::Result<u64>;
 
-    /// Calls `show` with everything in the directory, also what is not the log's: its path, and the
-    /// bytes that it occupies, as `du` counts them. Skips what can't be read.
+    /// Calls `show` with the path and allocated size, as `du` counts it, of everything in the
+    /// directory, including files that do not belong to the log. Skips unreadable entries.
     fn visit(&self, show: &mut dyn FnMut(&Path, u64));
 
-    /// Makes this process the owner until the lock is dropped or the process ends.
+    /// Locks the directory until the lock is dropped or the process exits.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] when another process is.
+    /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock(&self) -> io::Result<Box<dyn StorageLock>>;
 
     /// Creates a directory, unless it exists. `sync_dir("")` makes its name durable.
     fn create_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// The names of the files in a directory, in no order.
+    /// The names of the files in a directory, in arbitrary order.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
     /// Creates a file.
@@ -58,7 +58,7 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// Renames a file within a directory atomically, replacing a file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file. Those who have it open can still read it.
+    /// Removes a file. Open handles can still read it.
     fn remove(&self, path: &str) -> io::Result<()>;
 
     /// Makes the names in a directory durable; `""` is the data directory. After a failure, it is

@@ -1,4 +1,4 @@
-//! Where a log lies, how it is opened, and what it needs to look after itself.
+//! Log stores: opening a log, and the interfaces for its background maintenance.
 
 mod journal;
 mod memory;
@@ -19,7 +19,7 @@ pub use memory::MemoryStore;
 /// The future of a task; it can't fail.
 pub type TaskFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A place for a log and its objects: a data directory, or memory.
+/// Storage for a log and its objects, such as a data directory or memory.
 pub trait LogStore: fmt::Debug + Send + Sync {
     /// The objects next to the log. They can be read before it is open.
     fn objects(&self) -> Arc<dyn Objects>;
@@ -27,8 +27,8 @@ pub trait LogStore: fmt::Debug + Send + Sync {
     /// Becomes the owner of the log and recovers it. `on_fatal` receives the failure that stops it.
     ///
     /// # Errors
-    /// [`Error::Locked`](crate::Error::Locked) when another broker has it; other errors for a log that
-    /// can't be served, or is not the expected one. Nothing was changed then.
+    /// [`Error::Locked`](crate::Error::Locked) if another broker owns it; other errors if the log
+    /// cannot be served or is not the expected one. Nothing is changed in these cases.
     fn open(&self, expected: ExpectedState, on_fatal: OnFatal) -> LogFuture<'_, OpenLog>;
 
     /// Whether another machine may open the log next.
@@ -36,15 +36,15 @@ pub trait LogStore: fmt::Debug + Send + Sync {
         false
     }
 
-    /// How many more bytes it can take; `None` if that is unknown.
+    /// The free space in bytes; `None` if it is unknown.
     fn free_bytes(&self) -> Option<u64>;
 
-    /// What it occupies, of which `log_bytes` are the log's entries. Looks at everything, which may take
-    /// a while.
+    /// The disk usage, of which `log_bytes` are log entries. Scans the whole store, which may be
+    /// slow.
     fn disk_usage(&self, log_bytes: u64) -> LogFuture<'_, DiskUsage>;
 }
 
-/// A log that was opened. Nobody writes to it yet.
+/// A newly opened log that has not been written to yet.
 #[derive(Debug)]
 pub struct OpenLog {
     pub log: Arc<dyn Log>,
@@ -53,18 +53,18 @@ pub struct OpenLog {
     pub recovered: Recovered,
 }
 
-/// What recovery found.
+/// The result of recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recovered {
     pub cluster: ClusterId,
     pub shard: ShardId,
-    /// The number of this start, one above the last.
+    /// The epoch of this run, one above the previous one.
     pub epoch: Epoch,
     /// The newest entry; 0 in an empty log.
     pub last_csn: Csn,
     /// Its time.
     pub last_time: Timestamp,
-    /// Whether the last broker ended without closing the log.
+    /// Whether the previous broker exited without closing the log.
     pub unclean: bool,
 }
 
@@ -73,7 +73,7 @@ pub trait LogUpkeep: fmt::Debug + Send {
     /// Follows the progress and the backlog.
     fn watch(&self) -> watch::Receiver<CleanerStats>;
 
-    /// Works until `stop` is set.
+    /// Runs until `stop` is set.
     fn run(
         self: Box<Self>,
         host: Arc<dyn LogHost>,
@@ -81,12 +81,13 @@ pub trait LogUpkeep: fmt::Debug + Send {
     ) -> TaskFuture<'static, ()>;
 }
 
-/// What the upkeep of a log needs from the engine.
+/// The engine services that log maintenance needs.
 pub trait LogHost: Send + Sync {
     /// Commits records to `_segments`, like any other change.
     fn commit(&self, records: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>>;
 
-    /// Commits a checkpoint of the producers: a start then needs no earlier entry to know them.
+    /// Commits a checkpoint of the producer state, so that recovery needs no earlier entries for
+    /// it.
     fn checkpoint(&self) -> TaskFuture<'_, Result<(), NotCommitted>>;
 
     /// All views durably include the entries up to this one. Later ones must stay as they are.
@@ -98,14 +99,14 @@ pub trait LogHost: Send + Sync {
     /// Whether a partition needs only the last value of each key, by the current policies.
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool>;
 
-    /// Newer records of `_state` all stay, even if their keys were set again.
+    /// Newer records of `_state` are all retained, even if they are superseded.
     fn state_since(&self) -> Timestamp;
 
     /// Notified when a topic's policy has changed.
     fn policies(&self) -> watch::Receiver<()>;
 }
 
-/// Why a [`LogHost`] has not committed something.
+/// Why a [`LogHost`] commit did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotCommitted {
     /// Nothing has changed. Has the reason.
@@ -114,12 +115,12 @@ pub enum NotCommitted {
     Unknown,
 }
 
-/// What the cleaner has done since the start, and its backlog.
+/// The cleaner's counters since startup, and its backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CleanerStats {
-    /// Completed jobs, with scans of compacted topics.
+    /// Completed jobs, including scans of compacted topics.
     pub jobs: u64,
-    /// Failed jobs, with those whose records were refused.
+    /// Failed jobs, including those whose records were rejected.
     pub failed_jobs: u64,
     /// Bytes read and written.
     pub bytes: u64,

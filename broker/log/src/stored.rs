@@ -1,4 +1,4 @@
-//! What goes into the log and comes out of it.
+//! The types that are written to and read from the log.
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
@@ -14,7 +14,7 @@ pub struct StoredBatch {
 }
 
 impl StoredBatch {
-    /// Its size in the limit of a read, in bytes: batch and envelope.
+    /// The size that counts toward a read's byte limit: batch and envelope.
     #[must_use]
     pub fn bytes(&self) -> usize {
         ENVELOPE_BYTES + self.batch.bytes().len()
@@ -80,10 +80,10 @@ pub struct NewEntry {
 pub enum Durability {
     /// It survives a power cut, and readers see it.
     Durable,
-    /// The journal has failed or stopped. The next start finds the entry whole or not at all.
+    /// The journal has failed or stopped. Recovery finds the entry either complete or absent.
     Unknown,
 }
 
 /// Runs on the writer's thread, in the order of entries, once each is durable and visible; or with
-/// [`Durability::Unknown`] when the journal stops. It must be quick and must not wait.
+/// [`Durability::Unknown`] when the journal stops. It must be fast and must not block.
 pub type Completion = Box<dyn FnOnce(Durability) + Send>;

@@ -104,8 +104,8 @@ fn is_corrupt<T>(read: &Result<T, Error>) -> bool {
     matches!(read, Err(Error::CorruptRange { .. }))
 }
 
-/// The entry after an accepted corruption becomes corrupt too: the corruption has grown, and is
-/// open again.
+/// The entry after an accepted corruption becomes corrupt too: the corruption has grown, so it is
+/// no longer accepted.
 #[test]
 fn new_corruption_next_to_an_accepted_one_is_not_accepted() {
     let mut files = history(|_| {});
@@ -127,7 +127,7 @@ fn new_corruption_next_to_an_accepted_one_is_not_accepted() {
     assert_eq!(Running::open(&storage, settings()).unwrap().log.corruptions(), []);
 }
 
-/// Its only batch is in an unreadable file, so only a limit of its end is known.
+/// Its only batch is in an unreadable file, so only an upper bound of its end is known.
 #[test]
 fn a_completely_lost_partition_continues_after_every_possible_offset() {
     let one = (PartitionId::CURSORS, Record::default());
@@ -167,7 +167,7 @@ fn a_partition_created_after_a_corruption_has_lost_nothing_in_it() {
     assert!(!running.log.corruptions().is_empty());
 }
 
-/// Removed records are no loss.
+/// Removed records are not a loss.
 #[test]
 fn offsets_before_the_start_of_a_partition_are_not_lost() {
     let mut bad = without_indexes(&history(|_| {}));

@@ -1,4 +1,4 @@
-//! A backup is the log as of one moment, or is marked as incomplete.
+//! A backup is a point-in-time copy of the log, or is marked as incomplete.
 
 use std::sync::Arc;
 
@@ -300,7 +300,7 @@ fn only_a_backup_is_overwritten() {
     assert!(matches!(back_up(&running.log, &other, &mut all), Err(Error::Foreign { .. })));
     assert_eq!(snapshot(&other), before);
 
-    // A backup that a broker has continued.
+    // A backup that a broker has since written to.
     let backup = FaultyStorage::new();
     back_up(&running.log, &backup, &mut all).unwrap();
     check_backup(&backup, 60).unwrap();

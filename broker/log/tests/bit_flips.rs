@@ -21,7 +21,7 @@ const FLIPS: u64 = 1000;
 /// How many flips hit the same directory, one at a time.
 const FLIPS_EACH: u64 = 50;
 const PARTITIONS: u32 = 4;
-/// Files that hold the log, and files that only help.
+/// Files that hold the log, and auxiliary files.
 const KINDS: [&str; 5] = ["journal", "segment", "index", "torn", "ahead"];
 
 type Found = BTreeMap<(PartitionId, Offset), (Option<Bytes>, Option<Bytes>)>;
@@ -172,7 +172,7 @@ impl Flip {
         files
     }
 
-    /// Without indexes, the broker reads everything at its start.
+    /// Without indexes, the broker reads everything at startup.
     fn check(&self, directory: &Directory, with_indexes: bool) -> Result<(), String> {
         let mut files = self.apply(&directory.files);
         files.retain(|path, _| with_indexes || !is_index(path));
@@ -226,7 +226,7 @@ impl Flip {
     ) -> Result<(), String> {
         for id in (0..PARTITIONS).map(partition) {
             let (end, before) = (broker.log.end_offset(id), directory.ends[&id]);
-            // Only what could be torn may be cut off, and it is kept.
+            // Only what could be torn may be truncated, and it is kept.
             let is_cut = storage.paths().iter().any(|path| path.ends_with(".torn"));
             if end < before && !is_cut {
                 return Err(format!("{id} ended at {before} and continues at {end}"));

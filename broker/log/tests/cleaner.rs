@@ -1,4 +1,4 @@
-//! The cleaner without failures: what it drops, what it rewrites, and what readers see.
+//! The cleaner without failures: dropped files, rewritten files, and reader visibility.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -50,14 +50,14 @@ fn files_with_no_needed_records_are_dropped() {
     again.check().unwrap();
 }
 
-/// The start after a crash records that it continues after the last entry, even if that file's seal
-/// did not reach the disk. This holds after the record was cleaned away.
+/// Recovery records that the log continues after the last entry, even if that file's seal did not
+/// reach the disk. This still holds after the record was cleaned away.
 #[test]
 fn a_file_without_its_seal_is_whole_after_later_files_were_cleaned() {
     for dropped in [false, true] {
         let storage = FaultyStorage::new();
         let mut broker = opened(&storage);
-        // The first file has everything that stays.
+        // The first file holds all live records.
         (0..12).for_each(|_| broker.append_value(partition(2), 1000).unwrap());
         while journals(&storage) < 2 {
             broker.append_value(partition(0), 400).unwrap();

@@ -1,5 +1,5 @@
-//! A cleaning is interrupted at each of its steps, by a crash of the process or the machine: every
-//! record exists once, before and after.
+//! Cleaning is interrupted at each step by a process crash or power cut. No record may be lost or
+//! duplicated.
 
 use crate::cleaning::cuts::{SEEDS, cut_all_cleanings, prepared};
 use crate::cleaning::{Broker, SEGMENTS, mix, partition, settings};
@@ -10,7 +10,7 @@ fn a_cleaning_interrupted_at_any_step_loses_and_duplicates_nothing() {
     assert!(cuts > SEEDS * 2 * 15, "{cuts} cuts");
 }
 
-/// A start removes the leftovers of a cleaning, and is interrupted in turn.
+/// Recovery removes the leftovers of cleaning, and is itself interrupted.
 #[test]
 fn a_start_after_an_interrupted_cleaning_can_be_interrupted_anywhere() {
     for seed in 0..SEEDS {

@@ -1,5 +1,5 @@
-//! What compaction keeps, whatever happens to the broker: the last value of each key at its offset,
-//! records without a key, and tombstones for as long as anybody needs them.
+//! Whatever happens to the broker, compaction retains the last value of each key at its offset,
+//! records without a key, and tombstones for as long as they are needed.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn opened(storage: &FaultyStorage) -> Broker {
     Broker::open(storage, settings(), compacted(&[0])).unwrap()
 }
 
-/// Replays ask for the state that a module had at some time.
+/// Replays need the past state of a module.
 #[test]
 fn values_of_module_state_stay_until_they_are_old() {
     let (storage, state) = (FaultyStorage::new(), PartitionId::new(TopicId::STATE, 3));
@@ -268,7 +268,7 @@ fn a_restart_costs_one_more_scan_and_no_more_rewrites() {
     assert_eq!(files_in(&storage, "segments/", ".segment")[0], segments[0]);
 }
 
-/// Its loss was accepted, and the file stays as it is: no start reads it again.
+/// Its loss was accepted, and the file is left unchanged: recovery does not scan it again.
 #[test]
 fn the_cleaner_leaves_a_file_with_accepted_corruption_alone() {
     let storage = FaultyStorage::new();

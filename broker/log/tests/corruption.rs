@@ -1,5 +1,5 @@
 //! Changed bytes that were proven durable are corrupt: they are reported with file and position,
-//! never cut off, and never served. Everything else is served.
+//! never truncated, and never served. Everything else is served.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn refusal(snapshot: &Snapshot) -> Error {
     error
 }
 
-/// A flipped bit is found by the start and reported with its position.
+/// A flipped bit is found by recovery and reported with its position.
 #[test]
 fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
     let clean = history(|running| running.close().unwrap());
@@ -68,7 +68,7 @@ fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
     }
 }
 
-/// A start does not scan a file with an index: readers find its corruption.
+/// Recovery does not scan a file with an index: readers find its corruption.
 #[test]
 fn a_flipped_bit_anywhere_costs_only_the_entry_it_hits() {
     let mut found = 0;
@@ -112,7 +112,7 @@ fn a_checkpoint_closes_the_window_of_the_last_group() {
 }
 
 /// Without the checkpoint, a flipped bit in the very last group looks like a torn write: the group
-/// is cut off and kept.
+/// is truncated and kept.
 #[test]
 fn a_flipped_bit_in_the_last_group_before_its_checkpoint_looks_torn() {
     let snapshot = history(Running::drop_journal);
@@ -219,7 +219,7 @@ fn files_of_another_journal_are_refused_by_name() {
     Running::open(&restored(&hidden), settings()).unwrap().check().unwrap();
 }
 
-/// Somebody restores a file from before a recovery cut it: the newer file counts.
+/// An operator restores a file from before recovery truncated it: the newer file wins.
 #[test]
 fn an_old_copy_of_a_recovered_file_restores_nothing() {
     let before = history(Running::drop_journal);
@@ -247,7 +247,7 @@ fn the_scrubber_finds_corruption_that_nobody_reads_and_stops_at_once() {
         let corruption = running.log.corruptions().remove(0);
         assert_eq!((&corruption.path, corruption.position), (path, at as u64));
         scrubber.stop();
-        // A scrubber with a long wait also stops at once, and one without a rate does nothing.
+        // A scrubber with a long wait also stops immediately, and one without a rate does nothing.
         running.log.scrub(1).unwrap().stop();
         running.log.scrub(0).unwrap().stop();
     }

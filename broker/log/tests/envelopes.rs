@@ -1,4 +1,4 @@
-//! A start reads the envelopes of the newest entries.
+//! Recovery reads the envelopes of the newest entries.
 
 use logmill_log::Log as _;
 use logmill_log::faulty::FaultyStorage;

@@ -36,7 +36,7 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_visible_is_lost() {
         assert_eq!(reported.len(), 1, "the failure is reported once");
         assert!(matches!(reported[0], Error::Sync { .. }), "{}", reported[0]);
 
-        // The page cache has everything and calls it clean, but the disk doesn't have it.
+        // The page cache has everything and marks it clean, but it never reached the disk.
         storage.restart();
         let mut again = Running::open(&storage, settings()).unwrap();
         again.check_against(&acked, &seen).unwrap();

@@ -1,4 +1,4 @@
-//! Several places of a log are corrupt at once, even whole files: everything else is served, and no
+//! Several regions of a log are corrupt at once, even whole files: everything else is served, and no
 //! offset is used twice.
 
 use logmill_log::faulty::FaultyStorage;
@@ -141,7 +141,7 @@ fn a_last_file_shorter_than_its_index_says_has_lost_the_rest() {
     running.check().unwrap();
 }
 
-/// The broker stopped in order, so its last file does not prove a newer one.
+/// The broker shut down cleanly, so its last file does not imply a newer one.
 #[test]
 fn the_index_of_a_missing_last_file_reports_it_and_its_loss_can_be_accepted() {
     let storage = restored(&history(|running| running.close().unwrap()));
@@ -208,7 +208,7 @@ fn verify_finds_nothing_in_an_intact_directory() {
     }
 }
 
-/// In a closed directory, every bit counts except those of the last seal.
+/// In a closed directory, every bit is verified except those of the last seal.
 #[test]
 fn verify_reports_the_position_of_every_flipped_bit() {
     let good = history(|running| running.close().unwrap());

@@ -206,7 +206,7 @@ fn appends_to_a_closed_or_dropped_journal_are_unknown() {
     assert_eq!(second.0, Csn(2));
 }
 
-/// Readers follow every partition while it is written: they get dense, whole and durable batches.
+/// Readers follow every partition while it is written: they get dense, intact and durable batches.
 #[test]
 fn readers_follow_the_writer() {
     let storage = FaultyStorage::new();

@@ -1,4 +1,4 @@
-//! Tests of the log, on disks that fail when they should. They are one program, so that their harness is compiled once.
+//! Integration tests of the log with fault injection, in one binary that shares the harness.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 

@@ -1,4 +1,4 @@
-//! Files are missing or truncated: whatever was acknowledged in a closed directory exists, or is
+//! Files are missing or truncated: every acknowledged entry in a closed directory exists or is
 //! reported as lost.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::harness::{
 
 const COMMITS: u64 = 30;
 
-/// A closed directory of several files and two starts, with all its commits; and the same after a
+/// A closed directory of several files and two runs, with all its commits; and the same after a
 /// kill.
 fn histories() -> [(Snapshot, Survivors); 2] {
     [true, false].map(|in_order| {
@@ -68,8 +68,8 @@ fn behind(file: &[u8], at: usize) -> Vec<Csn> {
     cut.map(|((_, csn), _)| *csn).collect()
 }
 
-/// The start refuses and changes nothing, or reports the loss; so does verification. After the loss
-/// was accepted, the log continues without using an offset twice.
+/// Startup either fails without changes or reports the loss, and so does verification. After the
+/// loss is accepted, the log continues without reusing an offset.
 fn is_reported(
     case: &str,
     bad: &Snapshot,
@@ -77,7 +77,7 @@ fn is_reported(
     lost: &[Csn],
     survivors: Survivors,
 ) {
-    // The loss may be accepted before any start.
+    // The loss may be accepted before any restart.
     let storage = restored(bad);
     accept_knowing(&storage, known);
     goes_on(&storage, known, lost, survivors.clone());

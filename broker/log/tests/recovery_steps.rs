@@ -31,7 +31,7 @@ fn unproven_entries_are_written_again_and_stay() {
     assert!(superseded > SEEDS / 2, "{superseded} entries were unproven");
 }
 
-/// The tail of one start is the source of the next one, and so on.
+/// The tail of one run is the source of the next one, and so on.
 #[test]
 fn many_crashes_in_a_row_lose_nothing() {
     for seed in seeds(SEEDS) {

@@ -1,4 +1,4 @@
-//! The scrubber does not delay others.
+//! The scrubber does not delay file removal.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The logs in memory and on files against one reference.
+//! Checks the in-memory and file-backed logs against the same reference model.
 
 use std::sync::Arc;
 

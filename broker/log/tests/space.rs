@@ -1,4 +1,4 @@
-//! The disk runs full: the level reports it before anything is lost, nothing fails, and writes
+//! The disk fills up: the level reports it before anything is lost, nothing fails, and writes
 //! resume automatically.
 
 use std::sync::Arc;
@@ -157,7 +157,7 @@ fn a_broker_killed_on_a_full_disk_restarts_there_without_loss() {
     }
 }
 
-/// Others have filled the disk completely: there is no reserve.
+/// Other processes have filled the disk completely: there is no reserve.
 #[test]
 fn a_broker_killed_on_a_disk_without_a_free_byte_restarts_in_its_own_space() {
     let storage = FaultyStorage::new();
@@ -174,7 +174,7 @@ fn a_broker_killed_on_a_disk_without_a_free_byte_restarts_in_its_own_space() {
     again.check_against(&acked, &seen).unwrap();
 }
 
-/// Others take every byte that becomes free, also between a crash and the next start.
+/// Other processes take every byte that becomes free, even between a crash and the restart.
 #[test]
 fn a_start_on_a_disk_without_a_free_byte_takes_a_spare_file_and_leaves_one_for_the_next() {
     let settings = || Settings { journal_file_bytes: 1 << 20, ..settings() };

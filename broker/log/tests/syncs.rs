@@ -1,5 +1,5 @@
-//! Each place in the code that syncs is disabled in turn, and a run with power cuts must then lose
-//! something. A new place without such a run fails here, and so does one without a use.
+//! Disables each sync site in turn, and expects a run with power cuts to lose data. A new site that
+//! is not covered by a scenario, or is unnecessary, fails this test.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::harness::power_cuts::cut_everywhere;
 use crate::harness::recovery_cuts::cut_all_recoveries;
 use crate::harness::{Running, entries_of, is_journal, newest_file, restored, settings, snapshot};
 
-/// Runs with storages prepared like this, and reports what was lost.
+/// Runs on storage prepared by the given function, and reports any loss.
 type Scenario = fn(&dyn Fn(&FaultyStorage)) -> Result<(), String>;
 
 /// The quick ones first.
@@ -61,7 +61,7 @@ fn each_disabled_sync_causes_a_loss() {
 }
 
 /// A checkpoint proves the last group, so that a flipped bit in it can't look like a torn write and
-/// be cut off.
+/// be truncated.
 fn flip_the_last_group(prepare: &dyn Fn(&FaultyStorage)) -> Result<(), String> {
     let idle = Settings { checkpoint_after: Duration::from_millis(1), ..settings() };
     for seed in 0..20 {
@@ -92,7 +92,7 @@ fn flip_the_last_group(prepare: &dyn Fn(&FaultyStorage)) -> Result<(), String> {
     Ok(())
 }
 
-/// Recovery keeps the bytes that it cuts off.
+/// Recovery keeps the bytes that it truncates.
 fn lose_the_torn_bytes(prepare: &dyn Fn(&FaultyStorage)) -> Result<(), String> {
     for seed in 0..20 {
         let storage = FaultyStorage::new();

@@ -1,5 +1,5 @@
-//! The end of the journal is truncated at every byte, zeroed, or overwritten: the next start keeps
-//! everything acknowledged, and keeps a copy of what it cuts off.
+//! The end of the journal is truncated at every byte, zeroed, or overwritten: recovery keeps
+//! everything acknowledged, and saves a copy of the bytes that it truncates.
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Log as _, Settings};
@@ -32,7 +32,7 @@ fn one_file() -> Settings {
     Settings { journal_file_bytes: 1 << 16, ..settings() }
 }
 
-/// Opens a directory whose newest file is `bytes`; checks what it holds, and what was cut off.
+/// Opens a directory whose newest file is `bytes`; checks what it holds, and what was truncated.
 fn open_with(snapshot: &Snapshot, path: &str, bytes: &[u8]) -> Csn {
     let (entries, end) = entries_of(&snapshot[path]);
     let mut snapshot = snapshot.clone();

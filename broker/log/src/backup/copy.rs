@@ -71,7 +71,7 @@ pub(super) fn active(
     Ok(())
 }
 
-/// Copies an unreadable file as it is.
+/// Copies an unreadable file verbatim.
 pub(super) fn headerless(
     from: &dyn Storage,
     path: &str,
@@ -160,7 +160,7 @@ fn length_there(
     Ok(Some(length))
 }
 
-/// A file of the target until it is whole.
+/// A partially written file in the target.
 struct Part {
     path: String,
     file: Arc<dyn StorageFile>,
@@ -189,7 +189,7 @@ impl Part {
         Ok(())
     }
 
-    /// Makes the file durable, except for its name; returns its size.
+    /// Syncs the file, but not its directory entry, and returns its size.
     fn finish(mut self, target: &Target) -> Result<u64, Error> {
         self.flush()?;
         let path = &self.path;

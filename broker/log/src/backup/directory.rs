@@ -8,8 +8,8 @@ use super::{INCOMPLETE, MANIFEST};
 use crate::Error;
 use crate::storage::DiskStorage;
 
-/// Opens a directory that is empty or holds a backup. Any other one is refused, above all that of
-/// the log itself.
+/// Opens a directory that is empty or contains a backup. Rejects any other directory, in particular
+/// the log's own.
 pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
     let shown = to.display();
     let failed = |source: io::Error| {
@@ -29,7 +29,7 @@ pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
     }
     fs::create_dir_all(to).map_err(failed)?;
     let is_backup = [INCOMPLETE, MANIFEST].iter().any(|name| to.join(name).exists());
-    // A backup that failed at once leaves only the lock file.
+    // A backup that failed immediately leaves only the lock file.
     if !is_backup && !is_empty(to).map_err(failed)? {
         return Err(refused(format!(
             "{shown} is neither empty nor a backup; choose an empty directory"
@@ -42,7 +42,7 @@ pub(super) fn refused(why: String) -> Error {
     Error::BackupRefused(why)
 }
 
-/// Whether a path is a directory or lies in it. The path may not exist yet.
+/// Whether `path` is `directory` or inside it. The path need not exist yet.
 fn is_within(path: &Path, directory: &Path) -> io::Result<bool> {
     let existing = path.ancestors().find(|it| it.exists()).unwrap_or(path);
     Ok(existing.canonicalize()?.starts_with(directory.canonicalize()?))

@@ -1,4 +1,4 @@
-//! The list of files that makes a directory a backup.
+//! The manifest: the list of files in a complete backup.
 
 use logmill_model::{Csn, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use super::{Copied, MANIFEST, PinnedLog};
 use crate::storage::Storage;
 use crate::{ExpectedEntry, ExpectedState};
 
-/// A larger manifest is damaged, and not read.
+/// A larger manifest is considered damaged and is not read.
 const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Manifest {
         serde_json::to_vec_pretty(self).expect("numbers and strings are JSON")
     }
 
-    /// `None` when the directory is no backup, or its manifest is damaged.
+    /// Returns `None` if the directory is not a backup or its manifest is damaged.
     fn read(storage: &dyn Storage) -> Option<Self> {
         let bytes = storage
             .read_whole(MANIFEST, BYTES_MAX)
@@ -60,7 +60,7 @@ impl Manifest {
 }
 
 impl ExpectedState {
-    /// Adds what the manifest says, if the directory is a backup.
+    /// Adds the expectations from the manifest, if the directory is a backup.
     pub(crate) fn with_backup(mut self, storage: &dyn Storage) -> Self {
         let Some(manifest) = Manifest::read(storage) else { return self };
         let entries = [self.entry.take(), manifest.newest()];

@@ -1,4 +1,4 @@
-//! Reads a file to be copied: verifies each entry, and passes on accepted corruption as it is.
+//! Reads a source file: verifies each entry, and passes accepted corruption through verbatim.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use crate::format::{FILE_HEADER_BYTES, Head, Kind};
 use crate::read::VisibleLog;
 use crate::{Corruption, Error};
 
-/// Takes bytes; returns `false` when it needs no more.
+/// Consumes bytes; returns `false` to stop reading.
 pub(super) type Take<'a> = &'a mut dyn FnMut(&[u8]) -> Result<bool, Error>;
 
-/// A file, read from front to back.
+/// Sequential reader of a log file.
 pub(super) struct EntryReader<'a> {
     visible: &'a VisibleLog,
     file: &'a LogFile,
@@ -20,7 +20,7 @@ pub(super) struct EntryReader<'a> {
     /// The size of the file.
     bytes: u64,
     position: u64,
-    /// Where its content ends, if that is known.
+    /// The end of its content, if known.
     end: u64,
 }
 
@@ -31,7 +31,7 @@ pub(super) enum Step {
     Seal,
     /// Accepted corruption.
     Corruption,
-    /// Nothing more is needed.
+    /// The consumer stopped reading.
     Enough,
 }
 

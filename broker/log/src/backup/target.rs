@@ -1,7 +1,7 @@
-//! The directory that a backup fills.
+//! The target directory of a backup.
 //!
-//! **A previous backup there stays whole until the new one is complete**: new files wait under
-//! temporary names, and replace the old ones only then.
+//! **A previous backup stays intact until the new one is complete**: new files are written under
+//! temporary names and replace the old ones only at the end.
 
 use std::collections::HashSet;
 use std::io::IoSlice;
@@ -19,11 +19,11 @@ use crate::storage::{Storage, StorageLock, SyncSite};
 const INCOMPLETE_TEXT: &[u8] =
     b"This backup is incomplete. Run `logmill backup` to this directory again.\n";
 
-/// The directory of a backup, locked while it is filled.
+/// The target directory, locked for the duration of the backup.
 #[derive(Debug)]
 pub struct Target {
     storage: Arc<dyn Storage>,
-    /// Files that wait to be renamed, since a previous backup exists.
+    /// Files whose rename is deferred because a previous backup exists.
     waiting: Mutex<Vec<String>>,
     has_older: bool,
     _lock: Box<dyn StorageLock>,
@@ -59,7 +59,7 @@ impl Target {
         self.sync_dir("")
     }
 
-    /// Renames a file, which is durable under its temporary name; at the end, if a previous backup
+    /// Renames a file that is durable under its temporary name. Deferred if a previous backup
     /// exists.
     pub(super) fn add(&self, path: &str) -> Result<(), Error> {
         if self.has_older {
@@ -78,11 +78,11 @@ impl Target {
         &*self.storage
     }
 
-    /// Refuses to overwrite a log that is no backup, or that belongs to another cluster.
+    /// Rejects a target whose log is not a backup or belongs to another cluster.
     fn check_is_backup(&self, cluster: ClusterId) -> Result<(), Error> {
         let is_part = self.storage.exists(INCOMPLETE)?;
         let found = match cluster_of(&self.storage) {
-            // It stopped after the first segment or index.
+            // An earlier backup was interrupted after the first segment or index.
             Err(Error::JournalMissing { .. }) if is_part => None,
             found => found?,
         };
@@ -101,8 +101,8 @@ impl Target {
         }
     }
 
-    /// Ends a backup: makes names durable, removes files that don't belong to it, and marks it as
-    /// complete. `files` are all paths that belong to it.
+    /// Completes a backup: syncs the directories, removes stale files, and marks the backup as
+    /// complete. `files` lists all paths that belong to it.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Sync`]; the backup is then still marked as incomplete.
@@ -135,7 +135,7 @@ impl Target {
         self.sync_dir("")
     }
 
-    /// Writes a small file durably, except for its name.
+    /// Writes and syncs a small file, but not its directory entry.
     pub(super) fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
         let file = self.storage.replace(path).context("create", path)?;
         file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;

@@ -1,9 +1,9 @@
-//! Decides which records of a compacted partition stay, from what is known of their keys.
+//! Decides which records of a compacted partition are retained.
 //!
-//! A record goes when a newer one of its key exists. So a reader that starts at the beginning
-//! always ends with the last value of each key, however far cleaning has come. A record without a
-//! key stays. A tombstone goes when it was served long enough, every view includes it, and no older
-//! record of its key is left to reappear.
+//! A record is removed when a newer record has the same key, so a reader that starts at the
+//! beginning always ends up with the last value of each key, regardless of cleaning progress.
+//! Records without a key are retained. A tombstone is removed once its retention has expired, every
+//! view includes it, and no older record of its key remains that could reappear.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use logmill_model::{
 use super::keys::KeyMap;
 use crate::{StoredBatch, TimeCorrections};
 
-/// Until when tombstones and traces of producers must stay.
+/// Retention cutoffs for tombstones and producer state.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Horizon {
-    /// Newer records of `_state` all stay.
+    /// Newer records of `_state` are all retained.
     pub(super) state: Timestamp,
-    /// Tombstones of this time or earlier were served long enough.
+    /// Tombstones at or before this time have expired.
     pub(super) tombstones: Timestamp,
     /// Every view includes the entries up to this one.
     pub(super) synced: Csn,
@@ -30,8 +30,8 @@ pub(super) struct Horizon {
 }
 
 impl Horizon {
-    /// For the time of the newest entry, the time since when `_state` stays whole, and the entry up to which
-    /// every view is durable.
+    /// `now` is the time of the newest entry, `state` the time from which all of `_state` is
+    /// retained, and `synced` the entry up to which every view is durable.
     pub(super) fn new(
         (now, state, synced): (Timestamp, Timestamp, Csn),
         tombstones_kept: Duration,
@@ -44,13 +44,13 @@ impl Horizon {
         Self { state, tombstones, synced, producers, corrected }
     }
 
-    /// Whether all records of a partition stay that are as new as this.
+    /// Whether all records of a partition at this time are retained.
     pub(super) fn keeps_all(&self, partition: PartitionId, time: Timestamp) -> bool {
         partition.topic == TopicId::STATE && time > self.state
     }
 }
 
-/// What is known of the keys of a partition.
+/// The known newest offsets of a partition's keys.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LatestKeys<'a> {
     pub(super) partition: PartitionId,
@@ -64,7 +64,7 @@ pub(super) struct LatestKeys<'a> {
 }
 
 impl LatestKeys<'_> {
-    /// The part of a batch that stays, compressed as before; `None` when nothing does.
+    /// The retained part of a batch, with the same compression; `None` if no record is retained.
     pub(super) fn compact(&self, envelope: Envelope, batch: RecordBatch) -> Option<StoredBatch> {
         let partition = self.partition;
         let Some(records) = readable(&batch) else {
@@ -116,8 +116,8 @@ impl LatestKeys<'_> {
     }
 }
 
-/// The records of a batch; `None` for one that was compressed into something unreadable, which
-/// stays as it is.
+/// The records of a batch; `None` if it cannot be decompressed, in which case it is retained
+/// unchanged.
 fn readable(batch: &RecordBatch) -> Option<PlainBatch> {
     batch.decompressed(limits::BATCH_BYTES_MAX).ok()
 }
@@ -129,7 +129,7 @@ pub(super) fn note_keys(
     envelope: &Envelope,
     batch: &RecordBatch,
 ) {
-    // They supersede nothing yet.
+    // These records do not supersede older ones yet.
     if horizon.keeps_all(partition, envelope.append_ts) {
         return;
     }

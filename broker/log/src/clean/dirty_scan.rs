@@ -1,8 +1,8 @@
-//! Finds how much of compacted partitions is superseded, and in which files.
+//! Measures the superseded bytes of compacted partitions per file.
 //!
-//! It gathers the keys that are new since the last scan and compares everything with them. Older
-//! records were compared with one another when their file was rewritten, or when that was not worth
-//! it.
+//! It collects the keys written since the last scan and compares all records against them. Older
+//! records were already compared with each other when their file was rewritten, or when a rewrite
+//! was found not worthwhile.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -10,8 +10,8 @@ use super::rewrite::{Rewrite, Rewritten};
 use crate::Error;
 use crate::files::LogFile;
 
-/// Work for the cleaner. Nothing changes before [`run`](Self::run), and nothing that counts after
-/// it.
+/// A unit of cleaner work. Nothing changes before [`run`](Self::run), and its result takes effect
+/// only once committed.
 #[derive(Debug)]
 #[must_use = "a job does nothing until it runs"]
 pub struct Job(pub(super) Task);
@@ -30,7 +30,7 @@ pub(super) struct Dropping {
     pub(super) records: Vec<SegmentsRecord>,
 }
 
-/// Files to become one segment, and the records that install it.
+/// Files to rewrite into one segment, and the records that install it.
 #[derive(Debug)]
 pub(super) struct Rewriting {
     pub(super) rewrite: Rewrite,
@@ -38,7 +38,7 @@ pub(super) struct Rewriting {
     pub(super) records: Vec<SegmentsRecord>,
 }
 
-/// The result of a job. It counts when its records are durable.
+/// The result of a job. It takes effect once its records are durable.
 #[derive(Debug)]
 #[must_use = "it counts only when its records are committed"]
 pub struct Cleaned {
@@ -54,7 +54,7 @@ pub(super) enum Done {
 }
 
 impl Job {
-    /// Does the job. Blocks for as long as the throttle requires.
+    /// Runs the job. Blocks for as long as the throttle requires.
     ///
     /// # Errors
     /// [`Error::Interrupted`] when the throttle was stopped; [`Error::Corrupt`]; [`Error::Io`],
@@ -75,7 +75,7 @@ impl Job {
     }
 }
 
-/// What a job has reclaimed.
+/// The space that a job reclaimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Report {
     /// Files that are removed.

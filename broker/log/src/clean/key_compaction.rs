@@ -1,4 +1,4 @@
-//! Compaction by key for a log that isn't on files: the same decisions as the cleaner's.
+//! Key compaction for logs that are not file-backed, with the same rules as the cleaner.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::compact::{Horizon, LatestKeys, note_keys};
 use super::keys::KeyMap;
 use crate::{LogHost, StoredBatch, TimeCorrections};
 
-/// The newest offset of each key in compacted partitions, and what must stay although it is superseded.
+/// The newest offset of each key in compacted partitions, and the retention cutoffs.
 #[derive(Debug)]
 pub struct KeyCompaction {
     keys: KeyMap,
@@ -14,8 +14,8 @@ pub struct KeyCompaction {
 }
 
 impl KeyCompaction {
-    /// Knows no key yet. Keys use up to `keys_bytes_max`; if there are more, some stay unknown, and their
-    /// records stay. Tombstones stay for `tombstones_kept`.
+    /// Creates an empty key map of up to `keys_bytes_max`. Keys that do not fit are not tracked,
+    /// and their records are retained. Tombstones are retained for `tombstones_kept`.
     pub fn new(
         host: &dyn LogHost,
         times: &TimeCorrections,
@@ -30,8 +30,8 @@ impl KeyCompaction {
         Self { keys: KeyMap::new(keys_bytes_max), horizon }
     }
 
-    /// Adds the keys of a batch. Batches of a partition come in order. Returns false if nothing newer of
-    /// the partition counts yet either.
+    /// Adds the keys of a batch. A partition's batches must be added in order. Returns `false` if
+    /// this batch and all newer ones of the partition cannot supersede records yet.
     pub fn add(&mut self, stored: &StoredBatch) -> bool {
         let StoredBatch { partition, envelope, batch } = stored;
         if envelope.csn > self.horizon.synced
@@ -43,8 +43,8 @@ impl KeyCompaction {
         true
     }
 
-    /// The part of a batch that stays; `None` when nothing does. `from_first`: the partition has no older
-    /// batch that isn't compacted at the same time.
+    /// The retained part of a batch; `None` if no record is retained. `from_first` means that all
+    /// older batches of the partition are compacted at the same time.
     #[must_use]
     pub fn compact(&self, stored: StoredBatch, from_first: bool) -> Option<StoredBatch> {
         let StoredBatch { partition, envelope, batch } = stored;

@@ -1,9 +1,9 @@
 //! The newest offset of each key, in bounded memory.
 //!
-//! A key is identified by 128 bits of a keyed hash, so nobody can make two keys collide. When there
-//! are more keys than fit, half of all possible keys are left out, by a bit of the hash. Answers
-//! are then always true, but some keys are unknown. The next map draws another hash key, and leaves
-//! out other keys.
+//! A key is identified by a 128-bit keyed hash, so clients cannot provoke collisions. When the map
+//! is full, it drops half of the key space, selected by one bit of the hash. Lookups then remain
+//! correct, but some keys are unknown. The next map uses a new hash key and therefore drops
+//! different keys.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
@@ -14,7 +14,7 @@ use logmill_model::{Offset, PartitionId};
 /// the table of half the size that it grows from.
 const KEY_BYTES: usize = 25 * 16 / 7 * 3 / 2;
 
-/// In two halves of bytes, so that an entry takes 24 bytes instead of 32.
+/// Two byte arrays, so that an entry takes 24 bytes instead of 32.
 type KeyHash = [[u8; 8]; 2];
 
 /// The newest offsets of keys in any number of partitions.

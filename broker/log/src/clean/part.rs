@@ -1,4 +1,4 @@
-//! What a run of files holds of one partition.
+//! The data of one partition in a run of files.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(super) struct Part {
     pub(super) partition: PartitionId,
     /// In the files of the run, in order; at least one.
     pub(super) spans: Vec<Span>,
-    /// Nothing before it is needed.
+    /// The partition's start offset; earlier records are not needed.
     pub(super) start: Offset,
     /// Whether the partition has nothing before these spans.
     pub(super) from_first: bool,
@@ -29,7 +29,7 @@ impl Part {
         self.spans.iter().map(|span| span.bytes).sum()
     }
 
-    /// What the segment will cover of the partition.
+    /// The offsets of the partition that the segment will cover.
     pub(super) fn coverage(&self) -> Option<Coverage> {
         let (first, last) = (self.spans.first()?, self.spans.last()?);
         Some(Coverage {

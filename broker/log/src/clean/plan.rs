@@ -1,9 +1,8 @@
-//! Decides which files to drop or rewrite, from what is known of them.
+//! Decides which files to drop or rewrite, based on their statistics.
 //!
-//! A file of which nothing is needed is dropped. Neighboring files that are more than half dead
-//! become one segment. Small segments join where that is cheap: a neighbor no larger than the rest
-//! at most doubles what is written, so no byte is written more often than the logarithm of the
-//! segment's size.
+//! A file without live data is dropped. Adjacent files that are more than half dead become one
+//! segment. Small segments are merged where that is cheap: a neighbor no larger than the rest at
+//! most doubles the bytes written, so write amplification is logarithmic in the segment's size.
 
 use std::ops::Range;
 
@@ -11,16 +10,16 @@ use std::ops::Range;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileStats {
     pub(crate) bytes: u64,
-    /// How much of it is not needed.
+    /// Estimated bytes that are no longer needed.
     pub(crate) dead_bytes: u64,
     /// How much of it a rewrite may keep, since the value above is an estimate.
     pub(crate) most_bytes: u64,
     /// Whether certainly nothing of it is needed.
     pub(crate) is_dead: bool,
     pub(crate) is_segment: bool,
-    /// Whether it may be touched now.
+    /// Whether the file may be cleaned now.
     pub(crate) cleanable: bool,
-    /// Whether its first entry corrects the time: a segment can't hold it together with earlier
+    /// Whether its first entry corrects the time, so that it cannot share a segment with earlier
     /// entries.
     pub(crate) corrects_time: bool,
 }
@@ -29,9 +28,9 @@ pub(crate) struct FileStats {
 pub(crate) struct Bounds {
     /// The largest target size of a segment.
     pub(crate) segment_bytes: u64,
-    /// A rewrite that reclaims less is not worth it.
+    /// Minimum bytes that a rewrite must reclaim.
     pub(crate) gain_bytes_min: u64,
-    /// The most files of one job.
+    /// Maximum files per job.
     pub(crate) files_max: usize,
 }
 
@@ -65,7 +64,7 @@ impl FileStats {
     }
 }
 
-/// The next step for these files, if any is worth it.
+/// The next step for these files, if one is worthwhile.
 pub(crate) fn plan(files: &[FileStats], bounds: Bounds) -> Option<Planned> {
     let is_droppable = |at: &usize| files[*at].is_dead && files[*at].cleanable;
     let dead: Vec<usize> = (0..files.len()).filter(is_droppable).take(bounds.files_max).collect();
@@ -139,7 +138,7 @@ fn joined(files: &[FileStats], mut run: Range<usize>, bounds: Bounds) -> Range<u
     }
 }
 
-/// Two small neighboring segments, as remain when the files between them were dropped.
+/// Two small adjacent segments, as left behind when the files between them are dropped.
 fn mergeable(files: &[FileStats], bounds: Bounds) -> Option<Range<usize>> {
     let is_small = |file: &FileStats| {
         file.cleanable && file.is_segment && file.live_bytes() <= bounds.gain_bytes_min
@@ -254,8 +253,8 @@ mod tests {
     }
 
     proptest! {
-        /// Repeating what the plan says ends, touches no file that must stay, and leaves little to
-        /// reclaim.
+        /// Repeatedly applying the plan terminates, touches only cleanable files, and leaves little
+        /// to reclaim.
         #[test]
         fn planning_ends(mut files in prop::collection::vec(any_file(), 0..40)) {
             let kept: Vec<FileStats> = files.iter().copied().filter(|it| !it.cleanable).collect();

@@ -1,10 +1,10 @@
-//! Writes one segment from a run of files: what is needed of each partition, in order, with its
-//! envelopes.
+//! Rewrites a run of files into one segment: the live batches of each partition, in order, with
+//! their envelopes.
 //!
 //! Partitions are copied in groups that fit a buffer: one pass over the files gathers their
 //! batches, which are then written partition by partition. A partition that exceeds the buffer is
 //! copied alone and unbuffered, since its batches come in order. So memory is bounded, and no file
-//! is read more often than the run fills buffers.
+//! is read more than once per group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub(super) struct Rewritten {
     pub(super) old: Vec<Arc<LogFile>>,
     pub(super) new: Arc<LogFile>,
     pub(super) summary: Summary,
-    /// The partitions that had anything needed in the old files.
+    /// The partitions that had live data in the old files.
     pub(super) partitions: Vec<PartitionId>,
 }
 
@@ -63,7 +63,7 @@ impl Rewrite {
         match written {
             Ok(written) => Ok(self.rewritten(written)),
             Err(error) => {
-                // If this fails, the next start removes it.
+                // Best effort: startup removes leftovers.
                 let _ = storage.remove(&path);
                 Err(error)
             }
@@ -121,7 +121,7 @@ impl Group<'_> {
         gathered.iter().flatten().try_for_each(|batch| writer.push(batch))
     }
 
-    /// The part of a batch that stays.
+    /// The retained part of a batch.
     fn kept(
         &self,
         here: &KeyMap,

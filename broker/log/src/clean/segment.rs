@@ -1,8 +1,8 @@
 //! Writes a segment: blocks of batches sorted by partition, their coverage, and the seal.
 //!
-//! The file has its final name from the start, but counts only once its record in `_segments` is
-//! durable. That record is committed after [`SegmentWriter::finish`] returns: a file that a crash
-//! leaves before that is garbage, which the next start removes.
+//! The file has its final name from the beginning, but becomes live only once its record in
+//! `_segments` is durable. That record is committed after [`SegmentWriter::finish`] returns; a file
+//! left by an earlier crash is garbage, which recovery removes.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 const _: () = assert!(BLOCK_BYTES + ROW_BYTES + limits::BATCH_BYTES_MAX < limits::COMMIT_BYTES_MAX);
 const _: () = assert!(BLOCK_BYTES / ROW_BYTES < limits::APPENDS_MAX);
 
-/// What a segment is made from, and by whom.
+/// The source of a segment, and the broker run that writes it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Origin {
     pub(super) identity: StartIdentity,
@@ -120,7 +120,7 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    /// Ends the file; it is complete and durable, with its name, when this returns.
+    /// Completes the file. It is durable, including its directory entry, when this returns.
     pub(super) fn finish(mut self, coverage: &[Coverage]) -> Result<Written, Error> {
         self.flush()?;
         for part in coverage.chunks(limits::APPENDS_MAX) {

@@ -1,4 +1,4 @@
-//! What is known of the sealed files and their contents at one moment.
+//! A snapshot of statistics about the sealed files and their contents.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,16 +19,16 @@ pub(super) struct CleanerView {
     pub(super) due: Vec<(PartitionId, Offset)>,
 }
 
-/// What a file holds, in bytes.
+/// The live bytes of a file.
 #[derive(Debug, Default, Clone, Copy)]
 struct Live {
-    /// The estimate of what is needed.
+    /// Estimated live bytes.
     needed: u64,
-    /// Everything that may be needed.
+    /// Upper bound of the live bytes.
     most: u64,
 }
 
-/// What sealed files hold of a compacted partition.
+/// The total and dirty bytes of a compacted partition in sealed files.
 #[derive(Debug)]
 struct Due {
     /// Where the last scan ended. Before the first one, segments at the beginning count as scanned:
@@ -42,7 +42,8 @@ struct Due {
 
 impl Cleaner {
     pub(super) fn view(&self, inputs: &CleanerInputs<'_>) -> CleanerView {
-        // Files first: a file that is sealed meanwhile is then not judged by half of its spans.
+        // List files first, so that a file sealed meanwhile is not judged by only some of its
+        // spans.
         let files = self.visible.sealed.all();
         let avoided = files.iter().filter(|it| self.is_avoided(&it.file)).map(|it| it.file.id);
         let avoided: HashSet<u64> = avoided.collect();
@@ -84,13 +85,13 @@ impl Cleaner {
         seen && !self.is_avoided(file)
     }
 
-    /// Whether the cleaner leaves a file alone because something in it is corrupt, even if
-    /// accepted. Its compacted partitions stay, and are not scanned.
+    /// Whether the cleaner skips a file because it contains corruption, accepted or not. Its
+    /// compacted partitions are retained and not scanned.
     pub(super) fn is_avoided(&self, file: &LogFile) -> bool {
         self.avoided.contains(&file.id) || self.visible.corruptions.is_in(&file.path)
     }
 
-    /// What these files hold of each partition, ordered by partition.
+    /// The data of each partition in these files, ordered by partition.
     pub(super) fn parts(
         &self,
         files: &HashSet<u64>,

@@ -1,4 +1,4 @@
-//! Limits the cleaner's share of the disk, and ends it when the broker stops.
+//! Limits the cleaner's disk bandwidth, and cancels its work at shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
 
-/// Counts the bytes that the cleaner reads and writes, and delays it when there are too many.
+/// Rate limiter for the bytes that the cleaner reads and writes.
 #[derive(Debug)]
 pub struct Throttle {
     state: Mutex<State>,
@@ -28,24 +28,24 @@ impl Throttle {
         Self { state: Mutex::new(State { pace, bytes: 0, stopped: false }), wake: Condvar::new() }
     }
 
-    /// Changes the pace from the next bytes on.
+    /// Changes the rate for subsequent bytes.
     pub fn set_pace(&self, bytes_per_second: u64) {
         self.state.lock().pace.bytes_per_second = bytes_per_second;
     }
 
-    /// Ends the current and all later work with this throttle, waking it if it waits.
+    /// Cancels current and future work that uses this throttle, and wakes waiting threads.
     pub fn stop(&self) {
         self.state.lock().stopped = true;
         self.wake.notify_all();
     }
 
-    /// How many bytes were taken.
+    /// Total bytes acquired.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.state.lock().bytes
     }
 
-    /// Takes bytes that are about to be read or written; waits for their turn.
+    /// Acquires budget for bytes that are about to be read or written, blocking if necessary.
     pub(crate) fn take(&self, bytes: u64) -> Result<(), Error> {
         let mut state = self.state.lock();
         state.bytes += bytes;
@@ -64,7 +64,7 @@ impl Throttle {
     }
 }
 
-/// Assigns moments to bytes. Unused time is not saved.
+/// Schedules bytes at a fixed rate. Idle time does not allow later bursts.
 #[derive(Debug)]
 struct Pace {
     bytes_per_second: u64,
@@ -76,7 +76,7 @@ impl Pace {
     fn take(&mut self, bytes: u64, now: Instant) -> Duration {
         let begin = self.free_at.map_or(now, |at| at.max(now));
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second.max(1));
-        // Only a stop ends a wait of centuries.
+        // Cap waits that would last centuries; only `stop` interrupts a wait.
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX).min(WAIT_NANOS_MAX);
         self.free_at = Some(begin + Duration::from_nanos(nanos));
         begin - now

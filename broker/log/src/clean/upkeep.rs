@@ -1,8 +1,8 @@
-//! The upkeep of a log on files: reclaims space, one job at a time, and looks for corruption.
+//! Maintenance of a file-backed log: reclaims space, one job at a time, and scrubs for corruption.
 //!
-//! A commit to `_segments` makes a job count, like any other durable change. A job has three steps:
-//! sync its segment, commit its records, switch readers to the segment. If the broker stops before
-//! the second, the work is lost; before the third, the next start completes it.
+//! A job takes effect through a commit to `_segments`, like any other durable change. It has three
+//! steps: sync its segment, commit its records, switch readers to the segment. If the broker stops
+//! before the second, the work is lost; before the third, recovery completes it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ pub(crate) struct JournalUpkeep {
     work: Work,
 }
 
-/// What the cleaner's task shares with those who stop or watch it.
+/// State that the cleaner's task shares with its supervisor and observers.
 #[derive(Debug, Clone)]
 struct Work {
     throttle: Arc<Throttle>,
@@ -87,7 +87,7 @@ impl LogUpkeep for JournalUpkeep {
         let Self { cleaner, scrubber, work } = *self;
         Box::pin(async move {
             let cleaning = tokio::spawn(work.clone().run(cleaner, host, stop.clone()));
-            // An error means the same: nobody needs the log any more.
+            // A dropped sender also means stop.
             let _ = stop.wait_for(|stop| *stop).await;
             work.throttle.stop();
             scrubber.stop();
@@ -110,8 +110,8 @@ impl Work {
                 Turn::Failed => CLEAN_FAILED_WAIT,
                 Turn::Ended => return,
             };
-            // After an idle turn, the next one is due when something has changed, or when time alone
-            // may have left something to clean.
+            // When idle, run again once something has changed, or once enough time has passed for
+            // records to expire.
             let begin = Instant::now();
             let is_due = || {
                 let has_news = cleaner.as_ref().is_none_or(Cleaner::has_news);
@@ -167,8 +167,8 @@ impl Work {
         (turn, Some(cleaner))
     }
 
-    /// The larger the backlog, the faster the cleaner, so that the backlog stays bounded. On a full disk
-    /// there is no limit: no writes compete with it.
+    /// The rate grows with the backlog to keep it bounded. On a full disk there is no limit, since
+    /// no writes compete with the cleaner.
     fn pace(&self, backlog_bytes: u64) -> u64 {
         if self.pool.level() != DiskLevel::Normal {
             return u64::MAX;

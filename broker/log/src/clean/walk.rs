@@ -26,7 +26,7 @@ pub(super) fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 /// Receives each batch.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&Row, RecordBatch) -> Result<(), Error>;
 
-/// A file that is read at the pace of a throttle.
+/// Throttled reader of a file.
 pub(super) struct Walk<'a> {
     pub(super) files: &'a Files,
     pub(super) file: &'a Arc<LogFile>,

@@ -1,5 +1,5 @@
-//! Losses that somebody has accepted. Records of `_segments` name them, and their offsets read as
-//! gaps.
+//! Losses that an operator has accepted. They are recorded in `_segments`, and their offsets read
+//! as gaps.
 
 use std::collections::HashMap;
 
@@ -44,7 +44,7 @@ impl AcceptedLosses {
         })
     }
 
-    /// The record that accepts a corruption, with what was accepted of it earlier.
+    /// The record that accepts a corruption, merged with any earlier acceptance.
     pub(crate) fn record_of(&self, corruption: &Corruption) -> SegmentsRecord {
         let range = |it: &OffsetRange| AcceptedRange {
             topic: it.partition.topic,

@@ -1,4 +1,4 @@
-//! Corruption: durable bytes that have changed, and what was lost with them.
+//! Corruption: durable bytes that have changed, and the resulting losses.
 //!
 //! **A file with corruption is quarantined**: the cleaner never touches it, not even after the loss
 //! was accepted.
@@ -13,13 +13,13 @@ use super::accepted::AcceptedLosses;
 use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES};
 use crate::{Error, OffsetRange};
 
-/// The most corruptions that are recorded; a dying disk would add them without end.
+/// Maximum recorded corruptions; a failing disk would add them without bound.
 const CORRUPTIONS_MAX: usize = 1000;
-/// The most lost ranges that are recorded for one corruption.
+/// Maximum recorded lost ranges per corruption.
 const LOST_MAX: usize = 16 * 1024;
 /// The largest size of a range in a record, in bytes.
 const RANGE_BYTES_MAX: usize = 53;
-// One record holds the loss together with what was accepted earlier.
+// One record must hold both the new and the previously accepted ranges.
 const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::BATCH_BYTES_MAX * 9 / 10);
 /// More than missing files can have held, in bytes, when their size is unknown.
 pub(crate) const GONE_BYTES_MAX: u64 = 1 << 40;
@@ -28,22 +28,22 @@ const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES + BATCH_BYTES_MIN) 
 /// The size of the smallest batch: its header.
 const BATCH_BYTES_MIN: usize = 16;
 
-/// Bytes of a file that are not what was written.
+/// A corrupt region of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Corruption {
     pub path: String,
     pub position: u64,
-    /// How many bytes can't be read.
+    /// The number of unreadable bytes.
     pub bytes: u64,
     /// Entries that were lost completely; `None` when there are none or it is unknown.
     pub csns: Option<CsnRange>,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
     /// The offsets that are lost, or that lost records may have had.
     pub lost: Vec<OffsetRange>,
     /// Whether partitions without any other batch in the log may have lost records.
     pub may_hide_partitions: bool,
-    /// Whether bytes are missing from the file, so that they can't be counted.
+    /// Whether the file is truncated, so that the number of lost bytes is unknown.
     pub(crate) is_cut: bool,
 }
 
@@ -61,7 +61,7 @@ impl Corruption {
         }
     }
 
-    /// The error of a backup that found it.
+    /// The error for a backup that encounters this corruption.
     pub(crate) fn not_accepted(self) -> Error {
         let Self { path, position, what, .. } = self;
         Error::NotAccepted { path, position, what }
@@ -86,8 +86,8 @@ impl Corruption {
         }
     }
 
-    /// How many offsets of one partition the lost entries can have used. The partition's end moves
-    /// by this much when no later batch proves it, so that no offset is used twice.
+    /// Upper bound of the offsets that the lost entries used in one partition. Unless a later batch
+    /// proves the partition's end, the end advances by this much so that no offset is reused.
     ///
     /// Each append takes a row and at least a batch header, and has at most `BATCH_RECORDS_MAX`
     /// records. The size of the corruption is a limit only if no bytes are missing.
@@ -99,13 +99,13 @@ impl Corruption {
     }
 }
 
-/// How many entries fit into this many bytes. The newest CSN moves by this much when no later entry
-/// proves it.
+/// Upper bound of the entries in this many bytes. Unless a later entry proves the newest CSN, it
+/// advances by this much.
 pub(crate) fn entries_in(bytes: u64) -> u64 {
     bytes / ENTRY_BYTES_MIN + 1
 }
 
-/// All known corruption, and what was accepted of it.
+/// All known corruption, and the accepted losses.
 #[derive(Debug, Default)]
 pub(crate) struct Corruptions {
     known: Mutex<Vec<Corruption>>,
@@ -147,7 +147,7 @@ impl Corruptions {
         }
     }
 
-    /// What this partition has lost in all corruptions.
+    /// The offsets that this partition has lost across all corruptions.
     pub(crate) fn lost_of(&self, partition: PartitionId) -> Vec<OffsetRange> {
         let corruptions = self.lock();
         let lost = corruptions.iter().flat_map(|corruption| &corruption.lost);

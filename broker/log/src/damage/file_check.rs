@@ -1,7 +1,7 @@
-//! Reads a file of the log from front to back and finds all corruption.
+//! Reads a log file sequentially and finds all corruption.
 //!
-//! It does not judge: what it finds at the end of the last file may be torn. It keeps one entry and
-//! the end of each partition in memory.
+//! It does not classify: damage at the end of the last file may be a torn write. It keeps one entry
+//! and the end of each partition in memory.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -18,7 +18,7 @@ use crate::{Corruption, Error, OffsetRange};
 pub(crate) struct FileCheck {
     pub(crate) corruptions: Vec<Corruption>,
     pub(crate) entries: u64,
-    /// Where the last whole entry ends.
+    /// Where the last intact entry ends.
     pub(crate) end: u64,
     pub(crate) is_sealed: bool,
     ends: HashMap<PartitionId, Offset>,
@@ -94,12 +94,12 @@ impl FileCheck {
     }
 }
 
-/// Whether its partitions continue where they ended. In a segment, they may not.
+/// Whether the entry's batches have contiguous offsets. Segments may have gaps.
 fn header_is_dense(head: &Head) -> bool {
     head.header.kind == Kind::Commit
 }
 
-/// An entry whose header and table are whole.
+/// An entry whose header and table are intact.
 pub(crate) struct EntryRead {
     pub(crate) head: Head,
     pub(crate) entry: Bytes,
@@ -107,7 +107,7 @@ pub(crate) struct EntryRead {
     pub(crate) damage: Option<Corruption>,
 }
 
-/// Reads the next entry; or else the corruption there, up to the next entry or the end.
+/// Reads the next entry, or else the corrupt region up to the next entry or the end.
 pub(crate) fn read_entry(
     entries: &mut Entries<'_>,
     path: &str,

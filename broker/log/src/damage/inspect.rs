@@ -15,7 +15,7 @@ use crate::Error;
 use crate::format::{FOLDER, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX};
 use crate::storage::{Storage, StorageLock};
 
-/// Keeps brokers out, unless nobody can write to the directory.
+/// Locks the directory against brokers, unless it is read-only.
 fn own(storage: &dyn Storage) -> Result<Option<Box<dyn StorageLock>>, Error> {
     match storage.own() {
         Err(Error::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => Ok(None),

@@ -1,6 +1,6 @@
-//! Reads sealed files at a limited rate, to find corruption before somebody needs the data.
+//! Reads sealed files at a limited rate, to find corruption before the data is needed.
 //!
-//! The thread changes nothing on disk, and starts over some time after it has read everything.
+//! The thread changes nothing on disk, and starts a new pass some time after finishing one.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -43,11 +43,11 @@ impl Stop {
 }
 
 impl JournalLog {
-    /// Starts a thread that reads all sealed files again and again, at most this fast, and records
-    /// the corruption it finds. 0 disables it.
+    /// Spawns a thread that repeatedly reads all sealed files at up to this rate, and records the
+    /// corruption it finds. A rate of 0 disables it.
     ///
     /// # Errors
-    /// When the thread can't be started.
+    /// If the thread cannot be spawned.
     pub fn scrub(&self, bytes_per_second: u64) -> std::io::Result<Scrubber> {
         Scrubber::start(Arc::clone(&self.visible), bytes_per_second)
     }
@@ -85,7 +85,7 @@ impl Drop for Scrubber {
 }
 
 /// Reads all sealed files once; breaks when stopped. It holds one file at a time, since a removed
-/// file keeps its space while somebody holds it.
+/// file keeps its space while it is open.
 fn pass(visible: &VisibleLog, bytes_per_second: u64, stop: &Stop) -> ControlFlow<()> {
     let mut throttle = Throttle { bytes_per_second, bytes: 0, stop };
     let mut next = Csn::ZERO;

@@ -1,4 +1,4 @@
-//! Reads the entries of a file one after another.
+//! Sequential reader of a file's entries.
 
 use std::ops::Range;
 
@@ -9,17 +9,17 @@ use super::resync::next_entry;
 use crate::Error;
 use crate::format::{Head, Salt};
 
-/// The entries in a range of bytes of a file, which begins where an entry does.
+/// The entries in a byte range of a file. The range starts at an entry boundary.
 pub(crate) struct Entries<'a> {
     pub(crate) buffer: &'a mut ReadBuffer,
     salt: Salt,
-    /// Where the last entry begins that was read, or that can't be read.
+    /// The position of the entry that was read last, or failed to be read.
     pub(crate) position: u64,
     next: u64,
     end: u64,
 }
 
-/// What comes next, or why it can't be read; `None` at the end.
+/// The next item, or why it is unreadable; `None` at the end.
 type Next<T> = Result<Option<Result<T, &'static str>>, Error>;
 
 impl ReadBuffer {
@@ -55,8 +55,8 @@ impl Entries<'_> {
         Ok(Some(Ok((head, bytes))))
     }
 
-    /// Moves past a place where no entry can be read, to the next whole header or the end; returns how
-    /// many bytes that skips.
+    /// Skips an unreadable region, up to the next valid header or the end. Returns the number of
+    /// bytes skipped.
     pub(crate) fn skip(&mut self) -> Result<u64, Error> {
         let next = next_entry(self.buffer, self.salt, self.position, self.end)?;
         self.next = next.unwrap_or(self.end);

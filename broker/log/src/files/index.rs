@@ -1,8 +1,8 @@
-//! The index of a file of the log: what the file holds, and where. It is built while the file is
-//! written or read, and saved next to a sealed file.
+//! The index of a log file. It is built while the file is written or scanned, and saved next to a
+//! sealed file.
 //!
-//! **An index is derived, never the truth.** It is not synced. Readers check its checksums and that
-//! it belongs to this very file, and rebuild a missing or corrupt index from the file.
+//! **An index is derived data, never the source of truth.** It is not synced. Readers verify its
+//! checksums and that it matches the file, and rebuild a missing or corrupt index.
 //!
 //! # Layout of an index file, version 1 (little-endian)
 //!
@@ -51,8 +51,8 @@
 //! | 16 | 4 | where in the file the entry with that batch begins |
 //! | 20 | 4 | bytes from there to the end of the point's last entry |
 //!
-//! A point represents neighboring batches of one partition: all entries with them are within the
-//! bytes that it names, which are at most 32 KiB, or one entry.
+//! A point represents adjacent batches of one partition. Their entries all lie within its byte
+//! range, which spans at most 32 KiB or a single entry.
 
 mod codec;
 
@@ -105,7 +105,7 @@ impl IndexEntry {
     }
 }
 
-/// What a file holds of one partition.
+/// The index of one partition in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartitionIndex {
     pub(crate) base: Offset,
@@ -217,7 +217,7 @@ pub(crate) struct Seal {
     pub(crate) end: u64,
 }
 
-/// What is known of a sealed file without reading it.
+/// The metadata of a sealed file, available without scanning it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) salt: Salt,
@@ -227,7 +227,7 @@ pub(crate) struct Summary {
     pub(crate) partitions: Vec<PartitionSummary>,
 }
 
-/// What a sealed file holds of one partition.
+/// The summary of one partition in a sealed file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PartitionSummary {
     pub(crate) partition: PartitionId,

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::index::IndexEntry;
 
-/// The memory of a partition's points in a file besides themselves, in bytes.
+/// Memory overhead per cache entry, in bytes.
 const OVERHEAD_BYTES: usize = 192;
 
 type Key = (u64, PartitionId);

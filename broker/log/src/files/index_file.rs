@@ -1,5 +1,5 @@
 //! Reads and writes index files. **Nothing here fails**: a corrupt index is rebuilt, and one that
-//! can't be written is missing.
+//! cannot be written is treated as missing.
 
 use std::io::{self, IoSlice};
 
@@ -91,8 +91,8 @@ fn read_exactly(file: &dyn StorageFile, position: u64, length: usize) -> Option<
     file.read_at(position, length).ok().filter(|bytes| bytes.len() == length)
 }
 
-/// The first wrong position in the index of the file at `path`; `None` when the index is intact,
-/// missing, or that of a file with corruption.
+/// The first corrupt position in the index of the file at `path`; `None` if the index is intact,
+/// missing, or belongs to a corrupt file.
 pub(crate) fn first_bad(
     storage: &dyn Storage,
     path: &str,
@@ -110,20 +110,20 @@ pub(crate) fn first_bad(
     bad.map(|place| u64::from(place.position))
 }
 
-/// Removes the summary from the index of a file with corruption: its points stay useful, but each
-/// start must read the file and find the corruption again.
+/// Erases the summary from the index of a corrupt file. Its points stay usable, but every recovery
+/// must scan the file and find the corruption again.
 pub(crate) fn hide_summary(index: &mut [u8]) {
     index[..SUMMARY_HEADER_BYTES].fill(0);
 }
 
-/// Writes the index of the sealed file at `path` without a sync; returns whether that succeeded,
-/// and logs why not.
+/// Writes the index of the sealed file at `path` without syncing. Returns whether it succeeded, and
+/// logs failures.
 pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
     let path = index_path(path);
     let written = storage.replace(&path).and_then(|it| it.write_at(&[IoSlice::new(bytes)], 0));
     match written {
         Ok(()) => true,
-        // Inspecting changes nothing.
+        // Inspection is read-only.
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => false,
         Err(error) => {
             // A partial index is useless.
@@ -135,6 +135,6 @@ pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
 }
 
 pub(crate) fn remove(storage: &dyn Storage, path: &str) {
-    // If this fails, the next start removes it.
+    // Best effort: startup removes leftovers.
     let _ = storage.remove(&index_path(path));
 }

@@ -1,4 +1,4 @@
-//! A file of the log, for everybody but its writer. Readers hold it by an `Arc`.
+//! Read-side handle to a log file, shared through an `Arc`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use crate::storage::{Storage, StorageFile};
 
 #[derive(Debug)]
 pub(crate) struct LogFile {
-    /// Its number while the log is open.
+    /// Unique while the log is open.
     pub(crate) id: u64,
     pub(crate) path: String,
     pub(crate) header: FileHeader,
@@ -25,7 +25,7 @@ pub(crate) struct LogFile {
     handle: Mutex<Option<Arc<dyn StorageFile>>>,
     /// The time of its last read.
     pub(crate) used: AtomicU64,
-    /// Set when the file is not needed any more: the last reader removes it.
+    /// Set when the file is no longer needed: the last reader removes it.
     obsolete: OnceLock<Arc<dyn Storage>>,
 }
 
@@ -60,7 +60,7 @@ impl LogFile {
         self.obsolete.get_or_init(|| storage);
     }
 
-    /// Whether it only waits for its readers.
+    /// Whether the file is marked for removal.
     pub(crate) fn is_obsolete(&self) -> bool {
         self.obsolete.get().is_some()
     }

@@ -1,4 +1,4 @@
-//! Reads a file in large pieces.
+//! Buffered reads of a file in large chunks.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl ReadBuffer {
         Self { chunk_bytes: bytes, ..self }
     }
 
-    /// Nothing from `end` on is needed.
+    /// Limits read-ahead to `end`.
     pub(crate) fn read_ahead_to(&mut self, end: u64) {
         self.end = Some(end);
     }
@@ -88,7 +88,7 @@ impl ReadBuffer {
         Ok((bytes.len() >= length).then(|| bytes.slice(..length)))
     }
 
-    /// Where the file's content ends and only zeros follow. Reads from the back.
+    /// The position where the trailing zeros begin. Scans backward.
     pub(crate) fn zeros_from_end(&mut self) -> Result<u64, Error> {
         let failed = |error| Error::io("read", &self.path, error);
         let mut end = self.file.bytes().map_err(failed)?;
@@ -104,7 +104,7 @@ impl ReadBuffer {
         Ok(0)
     }
 
-    /// Where only zeros follow, from `position` on.
+    /// The position where the trailing zeros begin, scanning forward from `position`.
     pub(crate) fn zeros_from(&mut self, position: u64) -> Result<u64, Error> {
         let mut zeros_from = position;
         let mut at = position;

@@ -1,7 +1,7 @@
-//! Finds whole entries after an unreadable place.
+//! Finds intact entries after an unreadable region.
 //!
-//! Entries can't be forged, since their checksums include the file's salt. So wherever a valid
-//! header is, an entry was written.
+//! Entries cannot be forged, since their checksums include the file's salt. A valid header
+//! therefore proves that an entry was written there.
 
 use std::ops::ControlFlow;
 
@@ -43,7 +43,7 @@ pub(crate) fn find_headers<B>(
     }
 }
 
-/// The first valid header after a bad place, before `end`.
+/// The first valid header after `bad_at` and before `end`.
 pub(crate) fn next_entry(
     buffer: &mut ReadBuffer,
     salt: Salt,

@@ -38,7 +38,7 @@ pub(crate) struct FileSnapshot {
     /// In the order of their entries, without the active file.
     pub(crate) sealed: Vec<Arc<LogFile>>,
     pub(crate) active: Arc<LogFile>,
-    /// Segments that may replace some of those.
+    /// Uncommitted segments that may replace some of the sealed files.
     pub(crate) pending: Vec<Arc<LogFile>>,
     /// Paths of unreadable files.
     pub(crate) headerless: Vec<String>,
@@ -65,8 +65,8 @@ impl SealedFiles {
         self.lock().add(file, summary);
     }
 
-    /// Adds a segment whose records are about to be committed: it may count before the cleaner
-    /// hears of it.
+    /// Adds a segment whose records are about to be committed: it may become live before the
+    /// cleaner is notified.
     pub(crate) fn add_pending(&self, segment: &Arc<LogFile>) {
         self.lock().pending.push(Arc::clone(segment));
     }
@@ -75,7 +75,7 @@ impl SealedFiles {
         self.lock().remove_pending(segment);
     }
 
-    /// The segment counts, in place of these files.
+    /// Replaces these files with a committed segment.
     pub(crate) fn replace(&self, old: &[Arc<LogFile>], segment: &Arc<LogFile>, summary: &Summary) {
         let mut all = self.lock();
         all.remove(old);

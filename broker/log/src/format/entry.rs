@@ -45,7 +45,7 @@
 //! looks like a commit, but has the appends of many commits to one partition, with their envelopes.
 //! All entries of a segment have the CSN and time of the last commit of the files that it was made
 //! from, and its seal has that commit's entry CRC, which the next file continues. Blocks and coverages
-//! have the entry CRC of the commit before those files. A segment counts only once it is durable.
+//! have the entry CRC of the commit before those files. A segment is live only once it is durable.
 
 mod batches;
 pub mod fuzzing;
@@ -59,7 +59,7 @@ use super::file_header::Salt;
 use super::layout::{array_at, u16_at, u32_at, u64_at};
 use crate::{OffsetRange, StoredBatch};
 
-/// The size of an entry's header. Entries that are no commits have nothing else.
+/// The size of an entry's header. Marks consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
 /// The size of a row of the table of appends.
 pub(crate) const ROW_BYTES: usize = 16 + ENVELOPE_BYTES;

@@ -1,4 +1,4 @@
-//! The header of a file of the log: what it is, whose it is, and its salt.
+//! The header of a log file: its kind, owner and salt.
 //!
 //! # Layout, version 1: 4096 bytes (little-endian)
 //!
@@ -16,9 +16,9 @@
 //! | 10 | 2 | shard |
 //! | 12 | 4 | 0 |
 //! | 16 | 16 | cluster id |
-//! | 32 | 16 | salt: random, never sent out |
+//! | 32 | 16 | salt: random, never exposed |
 //! | 48 | 8 | CSN of the first entry; of a segment, that of the first file that it was made from |
-//! | 56 | 8 | epoch: the start that made the file |
+//! | 56 | 8 | epoch: the broker run that created the file |
 //! | 64 | 8 | supersedes: 0, or the CSN from which on this file replaces all older ones; 0 in a segment |
 //! | 72 | 4 | 0 |
 //! | 76 | 4 | CRC-32C of the 76 bytes before |
@@ -42,7 +42,7 @@ const COPIES_AT: [usize; 2] = [0, 2048];
 
 const _: () = assert!(COPIES_AT[1] + FIELDS_BYTES <= FILE_HEADER_BYTES);
 
-/// What all files of one start have in common.
+/// The identity shared by all files of one broker run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StartIdentity {
     pub(crate) cluster: ClusterId,
@@ -79,7 +79,7 @@ impl std::fmt::Debug for Salt {
 pub(crate) enum FileKind {
     /// Commits, in order.
     Journal = 0,
-    /// What the cleaner kept of older files, sorted by partition.
+    /// Records that the cleaner retained from older files, sorted by partition.
     Segment = 1,
 }
 
@@ -124,7 +124,7 @@ impl FileHeader {
         bytes
     }
 
-    /// Reads the first bytes of a file, however many there are.
+    /// Decodes the first bytes of a file. `bytes` may be shorter than a header.
     pub(crate) fn decode(bytes: &[u8]) -> DecodedFileHeader {
         let copies = COPIES_AT.map(|at| match bytes.get(at..at + FIELDS_BYTES) {
             Some(fields) => Self::decode_copy(fields),

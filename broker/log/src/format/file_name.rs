@@ -1,5 +1,5 @@
 //! The names of files: `<first CSN>-<epoch>.journal` and `<first CSN>-<epoch>-<number>.segment`,
-//! where the number counts the segments of one start. Numbers have 20 digits, so that a listing is
+//! where the number counts the segments of one epoch. Numbers have 20 digits, so that a listing is
 //! in the order of entries. No name is used twice.
 
 use std::fmt;
@@ -10,14 +10,14 @@ use logmill_model::{Csn, Epoch};
 /// The directory of journal files.
 pub(crate) const FOLDER: &str = "journal";
 pub(crate) const SUFFIX: &str = ".journal";
-/// Added to a file's name for the bytes that recovery cut off.
+/// Added to a file's name for the bytes that recovery truncated.
 pub(crate) const TORN_SUFFIX: &str = ".torn";
 /// The directory of segments.
 pub(crate) const SEGMENT_FOLDER: &str = "segments";
 pub(crate) const SEGMENT_SUFFIX: &str = ".segment";
 /// Replaces the suffix of a file in the name of its index.
 pub(crate) const INDEX_SUFFIX: &str = ".index";
-/// Added to the name of a file in a backup until it is whole.
+/// Added to the name of a file in a backup until it is complete.
 pub(crate) const PART_SUFFIX: &str = ".part";
 /// The file that marks a backup as incomplete.
 pub const INCOMPLETE: &str = "backup-incomplete";

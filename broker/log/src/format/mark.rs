@@ -1,4 +1,4 @@
-//! Marks: entries without appends, which end a file or prove what lies before them.
+//! Marks: entries without appends, which seal a file or prove that earlier entries are durable.
 
 use logmill_model::{Csn, Timestamp};
 

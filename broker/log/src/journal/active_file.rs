@@ -1,7 +1,7 @@
 //! The journal file that is being written.
 //!
-//! It only grows at its end. After a method fails, don't write to the file again: the next start
-//! finds out what it holds.
+//! The file is append-only. It must not be written again after a method fails: recovery determines
+//! what it holds.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -96,8 +96,8 @@ impl ActiveFile {
         position + entry_bytes + MARKS_BYTES <= self.allocated
     }
 
-    /// Allocates space for more entries; returns `false` when the disk has none or the file would
-    /// exceed the index's positions.
+    /// Allocates space for more entries. Returns `false` if the disk is full or the file would
+    /// exceed the range of index positions.
     pub(crate) fn grow(&mut self, entries_bytes: u64) -> Result<bool, Error> {
         let end = self.position + entries_bytes + MARKS_BYTES;
         let end = end.next_multiple_of(PAGE_BYTES);
@@ -147,8 +147,8 @@ impl ActiveFile {
         let bytes = mark(kind, newest, durable_csn, &self.header);
         self.write(&[IoSlice::new(&bytes)], bytes.len() as u64)?;
         if matches!(kind, Kind::Seal(_)) {
-            // Releases the preallocated space. An empty file keeps what the next start needs of it,
-            // so that others can't take it.
+            // Release the preallocated space. An empty file keeps what the next startup needs, so
+            // that other processes cannot take it.
             let spare = if self.has_commits { 0 } else { self.allocated.min(SPARE_BYTES) };
             self.file.truncate(self.position.max(spare)).context("truncate", &self.path)?;
         }
@@ -156,8 +156,8 @@ impl ActiveFile {
     }
 }
 
-/// Seals an older file after `newest`, whose entry ends at `position`, and cuts off the rest. A
-/// newer file must durably hold that.
+/// Seals an older file after `newest`, whose entry ends at `position`, and truncates the rest,
+/// which must be durable in a newer file.
 pub(crate) fn seal_superseded(
     storage: &dyn Storage,
     path: &str,

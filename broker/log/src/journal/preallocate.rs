@@ -1,8 +1,8 @@
 //! Preallocates journal files, so that a full disk is noticed before anything is lost.
 //!
-//! A thread keeps [`READY_FILES`] files of zeros ready, with all their space. When the writer's file
-//! is full, the writer takes the oldest, and gives it a header and its name. The number of ready files
-//! is also the level of the disk:
+//! A thread keeps [`READY_FILES`] fully allocated, zeroed files ready. When the active file is
+//! full, the writer takes the oldest one, writes its header and renames it. The number of ready
+//! files also determines the disk level:
 //!
 //! | ready | level |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! The thread leaves `reserve_bytes` of the disk free, which the cleaner needs to reclaim more. The
 //! writer also uses them for entries that were sequenced before the level changed.
 //!
-//! After a crash, these files may not hold zeros: a start removes them.
+//! After a crash, these files may not be zeroed, so startup removes them.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -38,11 +38,11 @@ pub(crate) const AHEAD_PREFIX: &str = "ahead-";
 /// How long to wait before checking a full disk again.
 const RETRY_WAIT: Duration = Duration::from_millis(500);
 
-/// Called with each new level of the disk, immediately and in order. It must not wait, nor call the
+/// Called with each new disk level, immediately and in order. It must not block or call into the
 /// journal.
 pub type OnDiskLevel = Box<dyn Fn(DiskLevel) + Send + Sync>;
 
-/// A file of zeros with all its space.
+/// A fully allocated, zeroed file.
 #[derive(Debug, Clone)]
 pub(crate) struct PreallocatedFile {
     pub(crate) path: String,
@@ -56,15 +56,16 @@ impl PreallocatedFile {
         let path = format!("{FOLDER}/{AHEAD_PREFIX}{number}");
         let file = storage.create(&path).context("create", &path)?;
         if let Err(error) = file.preallocate(bytes) {
-            // If this fails, the next start removes it.
+            // Best effort: startup removes leftovers.
             let _ = storage.remove(&path);
             return Err(Error::io("allocate space for", &path, error));
         }
         Ok(Self { path, file, bytes })
     }
 
-    /// Creates a file for a start: of full size, or if the disk is too full, a spare file. If there
-    /// is none, `free_space` may free space for it, and it has the smallest size if necessary.
+    /// Creates the first file at startup: at full size, or from a spare file if the disk is too
+    /// full. Without a spare file, it calls `free_space` and falls back to the minimum size if
+    /// necessary.
     pub(crate) fn create_first(
         storage: &dyn Storage,
         settings: &Settings,
@@ -86,7 +87,7 @@ impl PreallocatedFile {
     }
 }
 
-/// Removes the files of an earlier start, except for spare files.
+/// Removes the preallocated files of an earlier run, except for spare files.
 pub(crate) fn clear(storage: &dyn Storage) -> Result<(), Error> {
     let names = storage.names(FOLDER)?;
     let left = names.iter().filter(|name| name.starts_with(AHEAD_PREFIX));
@@ -108,7 +109,7 @@ struct State {
     shortage: Option<Shortage>,
     /// The thread waits before it tries again.
     pausing: bool,
-    /// The thread must end.
+    /// The thread must exit.
     stopped: bool,
     /// The thread has ended.
     ended: bool,
@@ -127,7 +128,7 @@ impl State {
     }
 }
 
-/// The files that are ready, shared by the thread, the writer, and everybody who needs the level.
+/// The pool of ready files, shared by the preallocator thread, the writer and disk level readers.
 pub(crate) struct FilePool {
     storage: Arc<dyn Storage>,
     settings: Settings,
@@ -157,7 +158,7 @@ impl FilePool {
         state.on_space = Some(on_space);
     }
 
-    /// Wakes those who wait for a change, and reports a new level.
+    /// Wakes all waiters, and reports the level if it has changed.
     fn notify(&self, state: &State) {
         self.changed.notify_all();
         let level = state.level();
@@ -205,7 +206,8 @@ impl FilePool {
         }
     }
 
-    /// Returns a file that could not be renamed, since the disk has no space even for a name.
+    /// Puts back a file that could not be renamed because the disk has no space for a directory
+    /// entry.
     pub(crate) fn put_back(&self, file: PreallocatedFile) {
         let mut state = self.state.lock();
         state.ready.push_front(file);
@@ -238,7 +240,7 @@ impl FilePool {
         }
     }
 
-    /// Waits until a file is needed; returns `false` when the thread must end.
+    /// Waits until a file is needed; returns `false` when the thread must exit.
     fn wait_for_demand(&self) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -296,13 +298,13 @@ impl FilePool {
     /// spare files.
     fn remove_ready(&self) {
         for file in self.state.lock().ready.drain(..) {
-            // If this fails, the next start removes it.
+            // Best effort: startup removes leftovers.
             let _ = self.storage.remove(&file.path);
         }
     }
 }
 
-/// Owns the thread that creates files, and ends it when dropped.
+/// Owns the preallocator thread, and stops it when dropped.
 #[derive(Debug)]
 pub(crate) struct Preallocator {
     pool: Arc<FilePool>,
@@ -330,7 +332,7 @@ impl Preallocator {
         &self.pool
     }
 
-    /// Ends the thread, and removes unused files.
+    /// Stops the thread, and removes unused files.
     pub(crate) fn finish(&mut self) {
         self.stop();
         self.pool.remove_ready();

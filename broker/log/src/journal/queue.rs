@@ -1,6 +1,6 @@
 //! The queue of entries for the writer.
 //!
-//! Callers take permits for their bytes before they append: this limits the queue, which never
+//! Callers acquire permits for their bytes before they append. This bounds the queue, which never
 //! blocks them.
 
 use std::time::Duration;
@@ -47,14 +47,14 @@ impl Drop for Pending {
     }
 }
 
-/// What the writer does next.
+/// The writer's next action.
 pub(crate) enum Work {
     Entries,
     /// Nothing was appended for a while.
     Idle,
     /// Seal the journal.
     Close,
-    /// Stop at once: the handle was dropped.
+    /// Stop immediately: the handle was dropped.
     Abandon,
 }
 
@@ -132,12 +132,12 @@ impl Queue {
         }
     }
 
-    /// Ends the queue; what is queued must still be written.
+    /// Closes the queue; queued entries must still be written.
     pub(crate) fn close(&self) {
         self.end(Phase::Closing);
     }
 
-    /// Ends the queue; nothing more need be written.
+    /// Closes the queue; queued entries need not be written.
     pub(crate) fn abandon(&self) {
         self.end(Phase::Abandoned);
     }
@@ -151,8 +151,8 @@ impl Queue {
         self.wake.notify_one();
     }
 
-    /// The writer has stopped: queued entries are unknown. Returns whether the journal was being
-    /// closed in order.
+    /// Marks the writer as stopped; queued entries complete with an unknown outcome. Returns
+    /// whether the journal was being closed gracefully.
     pub(crate) fn stop(&self) -> bool {
         let mut state = self.state.lock();
         let closing = state.phase == Phase::Closing;

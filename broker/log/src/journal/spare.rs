@@ -1,9 +1,9 @@
-//! Spare files, which let a start succeed on a disk that others have filled completely.
+//! Spare files, which let a broker start on a disk that other processes have filled completely.
 //!
-//! A start needs a new journal file before it can end the last one. If the disk has no space, it
-//! takes a spare file. An empty last journal file becomes a spare file instead of being removed,
-//! since others would take the space. So a broker starts however often it is killed, and has space
-//! for commits that free more. Spare files stay when it stops.
+//! Recovery needs a new journal file before it can seal the last one. If the disk is full, it takes
+//! a spare file. An empty last journal file becomes a spare file instead of being removed, since
+//! other processes would take the space. A broker therefore starts no matter how often it is
+//! killed, and has space for commits that free more. Spare files are kept at shutdown.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::format::FOLDER;
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::{Error, Settings};
 
-/// A start uses one up if the previous run committed something and others have taken the rest: this
-/// many such runs can follow one another.
+/// Startup consumes one if the previous run committed something and other processes have taken the
+/// remaining space. This is the maximum number of such consecutive runs.
 const SPARE_FILES: u8 = 8;
-/// The size of each: enough to delete some hundred topics, or one with thousands of partitions.
+/// The size of each: enough to delete several hundred topics, or one with thousands of partitions.
 pub(crate) const SPARE_BYTES: u64 = 256 << 10;
 /// Space is allocated in whole pages.
 const PAGE_BYTES: u64 = 4096;
@@ -75,8 +75,8 @@ pub(crate) fn take(storage: &dyn Storage, least: u64) -> Result<Option<Prealloca
     Ok(Some(PreallocatedFile { path, file, bytes }))
 }
 
-/// Creates a file for this many bytes. If the disk has no space for them, it is a spare file, so
-/// that a small write that frees much need not wait for others.
+/// Creates a file for this many bytes. Uses a spare file if the disk is full, so that a small write
+/// that frees a lot of space is not blocked.
 pub(crate) fn create(
     storage: &dyn Storage,
     path: &str,

@@ -1,7 +1,7 @@
-//! Limits the batches in memory for readers at the tail.
+//! Bounds the memory of the batches cached for tail readers.
 //!
-//! Partitions hold the batches. This ring, which only the writer has, knows their order, so that
-//! the oldest of all is dropped first.
+//! Partitions hold the batches. This ring, owned by the writer, tracks their order so that the
+//! globally oldest batch is evicted first.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::StoredBatch;
 use crate::files::{EntryLocation, LogFile};
 use crate::read::Partition;
 
-/// The memory of a batch besides its bytes: its entries in two queues and its buffer's header.
+/// Memory overhead per batch: its entries in two queues and its buffer's header.
 const OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl TailRing {
         Self { batches: VecDeque::new(), bytes: 0, bytes_max }
     }
 
-    /// Makes a durable batch visible, and drops old ones from memory when the ring is full.
+    /// Makes a durable batch visible, and evicts old ones when the ring is full.
     pub(crate) fn push(
         &mut self,
         partition: Arc<Partition>,

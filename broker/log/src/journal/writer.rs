@@ -1,8 +1,8 @@
 //! The writer: one thread that makes entries durable, then visible, then acknowledged.
 //!
-//! After each sync it writes everything that is queued, and syncs once. So the longer a sync takes,
-//! the more entries share the next one, and no entry waits for others. After a failure, nothing is
-//! acknowledged and nothing is synced again.
+//! It uses group commit: after each sync it writes everything that is queued and syncs once. The
+//! longer a sync takes, the more entries share the next one, and no entry waits for a group to
+//! fill. After a failure, nothing is acknowledged or synced again.
 
 mod current;
 mod group;
@@ -26,7 +26,7 @@ use crate::{Error, Settings};
 pub(crate) use current::Current;
 use group::Group;
 
-/// What recovery passes to the writer.
+/// The state that recovery passes to the writer.
 #[derive(Debug)]
 pub(crate) struct Start {
     pub(crate) storage: Arc<dyn Storage>,
@@ -57,7 +57,7 @@ pub(crate) struct Writer {
     tail: TailRing,
     /// Dropped before the lock, since it creates files in the directory.
     preallocator: Preallocator,
-    /// Held until the writer ends.
+    /// Held until the writer exits.
     _lock: Box<dyn StorageLock>,
 }
 
@@ -99,7 +99,7 @@ impl Writer {
         Arc::clone(self.preallocator.pool())
     }
 
-    /// Works until the journal is closed, dropped, or fails.
+    /// Runs until the journal is closed, dropped, or fails.
     pub(crate) fn run(mut self) -> Result<(), Error> {
         let result = self.work();
         if let Err(error) = &result {
@@ -141,10 +141,10 @@ impl Writer {
         Ok(Room::Found)
     }
 
-    /// Finds space for the next entry: in the file, in a new one, or if the disk has no space for
-    /// that, by extending this one for the entries in flight. Waits while the disk is full: nothing
-    /// of the entry is written yet, so nothing is lost. An entry whose time goes back begins a
-    /// file.
+    /// Finds space for the next entry: in the active file, in a new one, or, if the disk is too
+    /// full for that, by extending the active file for the in-flight entries. Waits while the disk
+    /// is full; the entry has not been written, so nothing is lost. An entry whose time goes
+    /// backward starts a new file.
     fn make_room(&mut self, entry_bytes: u64, begins_file: bool) -> Result<Room, Error> {
         loop {
             let file = &self.current.file;
@@ -175,8 +175,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends a journal that was closed while it waited for space. None of the waiting entries was
-    /// written, and later ones must not be, however small.
+    /// Shuts down a journal that was closed while waiting for space. None of the waiting entries
+    /// were written, so later ones must not be either, however small.
     fn end_without_room(&mut self) -> Result<(), Error> {
         self.in_flight.clear();
         if self.queue.stop() { self.end() } else { Ok(()) }
@@ -262,14 +262,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Continues in a new file, if possible. The new file is durable before the old one is sealed,
-    /// and the seal before the new one gets an entry.
+    /// Rolls over to a new file, if possible. The new file is durable before the old one is sealed,
+    /// and the seal is durable before the new file gets an entry.
     fn roll(&mut self) -> Result<bool, Error> {
         let Some(file) = self.pool().take()? else { return Ok(false) };
         let beginning = Beginning { first: self.newest.csn.next(), supersedes: None };
         let begun = ActiveFile::begin(&*self.storage, file.clone(), self.identity, beginning);
         let next = match begun {
-            // It has no name yet, and holds nothing of the journal.
+            // It has not been renamed and holds no journal data.
             Err(error @ Error::Io { .. }) if error.is_disk_full() => {
                 self.pool().put_back(file);
                 return Ok(false);
@@ -310,7 +310,7 @@ enum Room {
 }
 
 impl Drop for Writer {
-    /// However the writer ends, every entry gets an outcome.
+    /// Every entry gets an outcome, regardless of how the writer exits.
     fn drop(&mut self) {
         self.in_flight.clear();
         self.queue.stop();

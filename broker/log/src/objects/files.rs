@@ -1,7 +1,7 @@
 //! [`Objects`] as files of a data directory.
 //!
 //! A file is written under a temporary name, synced, and renamed. So a file with the name of an
-//! object is always whole.
+//! object is always complete.
 
 use std::collections::BTreeSet;
 use std::io::IoSlice;
@@ -18,10 +18,10 @@ use crate::{Error, LogFuture};
 
 /// The suffix of a file that is being written.
 const PARTIAL: &str = ".partial";
-/// A snapshot that an earlier version was writing.
+/// A partial snapshot left by an earlier version.
 const OLD_PARTIAL: &str = "state.new";
 
-/// A handle on the objects in a data directory. Clones are the same.
+/// Handle to the objects in a data directory. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct ObjectFiles {
     storage: Arc<dyn Storage>,
@@ -48,7 +48,7 @@ impl ObjectFiles {
         let renamed =
             written.and_then(|()| self.storage.rename(&partial, name).context("rename", &partial));
         if renamed.is_err() {
-            // If this fails, the next write or the next start removes it.
+            // Best effort: the next write or startup removes it.
             let _ = self.storage.remove(&partial);
         }
         renamed?;
@@ -93,7 +93,7 @@ fn is_partial(name: &str) -> bool {
     name.ends_with(PARTIAL) || name == OLD_PARTIAL
 }
 
-/// Removes the files of interrupted writes, at a start. If that fails, the next start tries again.
+/// Removes the files of interrupted writes at startup. On failure, the next startup retries.
 pub(crate) fn clear(storage: &dyn Storage) {
     for dir in OBJECT_DIRS {
         let names = storage.names(dir).unwrap_or_default();

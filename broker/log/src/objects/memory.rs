@@ -10,7 +10,7 @@ use super::Objects;
 use crate::LogFuture;
 use crate::seam::ready;
 
-/// Clones are the same objects.
+/// In-memory objects. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryObjects(Arc<Mutex<BTreeMap<String, Bytes>>>);
 

@@ -1,7 +1,7 @@
-//! The envelopes of the newest entries, from which a start rebuilds what internal topics don't hold.
+//! The envelopes of the newest entries, from which recovery rebuilds state not in internal topics.
 //!
-//! Only headers and tables are read. They lie between the batches, so a file of small batches is
-//! read whole, and one of large batches hardly at all.
+//! Only headers and tables are read. They are interleaved with the batches, so a file of small
+//! batches is read in full, and one of large batches hardly at all.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{EnvelopePage, Error};
 
 /// The size of one read, in bytes: headers lie far apart where batches are large.
 const READ_BYTES: usize = 64 * 1024;
-/// The most envelopes of a page, except for a segment, which is read whole: about 30 MB.
+/// Maximum envelopes per page, about 30 MB. A segment is always read in full.
 pub(super) const ENVELOPES_MAX: usize = 1 << 18;
 
 /// The envelopes of the entries after `csn`, in order. A page ends with an entry, after `max`

@@ -1,4 +1,4 @@
-//! A partition as readers see it: where its batches are, the newest ones in memory, and its ends.
+//! The read view of a partition: its batch locations, its cached tail and its offset range.
 //!
 //! Only recovery and the writer add to it, and only durable batches.
 
@@ -30,18 +30,18 @@ struct State {
     /// The newest batches, without a gap.
     tail: VecDeque<StoredBatch>,
     losses: LostOffsets,
-    /// Nothing before it is served.
+    /// Offsets before this are not served.
     start: Offset,
     end: Offset,
 }
 
-/// What a partition has at an offset.
+/// The result of looking up an offset.
 #[derive(Debug)]
 pub(crate) enum Available {
     /// Batches from memory; none at the end.
     InMemory(Vec<StoredBatch>),
-    /// Batches on disk: these ranges lead to the first of them and a few more. Those from the
-    /// second offset on are after a loss.
+    /// Batches on disk: file ranges with the first batch and a few more, and the offset where the
+    /// next loss begins.
     OnDisk(Vec<FileRange>, Option<Offset>),
     Lost(CorruptRange),
     /// The offset is before the partition's start.
@@ -69,7 +69,7 @@ impl Partition {
         self.read().start()
     }
 
-    /// What it was trimmed to.
+    /// The offset that it was trimmed to.
     pub(crate) fn trimmed_to(&self) -> Offset {
         self.read().start
     }
@@ -111,7 +111,7 @@ impl Partition {
         drop(state);
     }
 
-    /// Adds a sealed file; fails with the partition's end when the file begins before it.
+    /// Adds a sealed file. Fails with the partition's end offset if the file begins before it.
     pub(crate) fn push_span(&self, span: Span) -> Result<(), Offset> {
         let mut state = self.write();
         if span.base < state.end {
@@ -237,14 +237,14 @@ impl State {
     }
 }
 
-/// A limit of bytes that always allows the first item.
+/// A byte limit that always admits the first item.
 pub struct ByteLimit {
     left: usize,
     any: bool,
 }
 
 impl ByteLimit {
-    /// For this many bytes.
+    /// Creates a limit of `bytes`.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         Self { left: bytes, any: false }

@@ -28,7 +28,7 @@ pub(crate) struct Read {
 #[derive(Debug)]
 pub(crate) struct CorruptRead {
     pub(crate) lost: CorruptRange,
-    /// How many bytes can't be read.
+    /// The number of unreadable bytes.
     pub(crate) bytes: u64,
     pub(crate) what: String,
 }
@@ -173,7 +173,7 @@ enum Flow {
     Done,
 }
 
-/// Goes through the entries of one file that have batches of one partition.
+/// Iterates over the entries of one file that have batches of one partition.
 struct Walk<'a> {
     buffer: ReadBuffer,
     partition: PartitionId,
@@ -186,7 +186,7 @@ struct Progress<'a> {
     file: &'a LogFile,
     /// The offset of the next batch if nothing is missing before it.
     expected: Offset,
-    /// The last unreadable place, until a later batch of the partition is found.
+    /// The last unreadable region, until a later batch of the partition is found.
     bad: Option<Bad>,
 }
 
@@ -285,8 +285,8 @@ impl<'a> Walk<'a> {
 }
 
 impl Progress<'_> {
-    /// A batch begins at `base`: visits the loss before it if there was an unreadable place since the
-    /// last batch. Otherwise, compaction removed what is missing.
+    /// Advances to a batch at `base`. Visits the loss before it if there was an unreadable region
+    /// since the last batch; otherwise, any gap is due to compaction.
     fn reach(
         &mut self,
         base: Offset,

@@ -1,5 +1,5 @@
-//! Where the batches of a partition are: a span for each sealed file, index points for the active
-//! one.
+//! Batch locations of a partition: a span for each sealed file, and index points for the active
+//! file.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use logmill_model::{Offset, Timestamp};
 
 use crate::files::{IndexEntry, IndexRange, LogFile, PartitionIndex, PartitionSummary};
 
-/// What a sealed file holds of one partition.
+/// The data of one partition in a sealed file.
 #[derive(Debug, Clone)]
 pub(crate) struct Span {
     pub(crate) base: Offset,
@@ -42,7 +42,7 @@ impl Span {
     }
 }
 
-/// What the active file holds of one partition.
+/// The data of one partition in the active file.
 #[derive(Debug)]
 pub(crate) struct ActiveSpan {
     pub(crate) file: Arc<LogFile>,
@@ -73,7 +73,7 @@ impl From<&Span> for FileRange {
 }
 
 impl ActiveSpan {
-    /// The part that these points lead to.
+    /// The file range that these points cover.
     pub(crate) fn range(&self, points: &[IndexEntry]) -> FileRange {
         let file = Arc::clone(&self.file);
         FileRange { file, points: IndexEntries::Active(points.into()), end: self.index.end }

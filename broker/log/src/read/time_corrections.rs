@@ -1,11 +1,11 @@
 //! Corrections of entry time after a wrong clock.
 //!
-//! Entry times never go back, except at an entry that corrects the time. Earlier entries with a
-//! later time then count as written at that moment. Files keep the written times, but readers get
-//! the corrected ones.
+//! Entry times never go backward, except at an entry that corrects the time. Earlier entries with a
+//! later time are then treated as written at that moment. Files keep the original times, but
+//! readers get the corrected ones.
 //!
-//! **An entry whose time goes back begins a file**, and no segment spans it. So times only rise
-//! within a file, and can be corrected together.
+//! **An entry whose time goes backward starts a new file**, and no segment spans it. Times are
+//! therefore monotonic within a file, and can be corrected together.
 
 use logmill_model::{Csn, Envelope, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
@@ -17,7 +17,7 @@ use crate::files::LogFile;
 #[derive(Debug, Default)]
 pub struct TimeCorrections(RwLock<Vec<(Csn, Timestamp)>>);
 
-/// The time at which entry `csn` counts as written.
+/// The effective write time of entry `csn`.
 fn corrected(corrections: &[(Csn, Timestamp)], csn: Csn, written: Timestamp) -> Timestamp {
     let later = corrections.iter().filter(|(at, _)| *at > csn).map(|(_, time)| *time);
     later.fold(written, Timestamp::min)
@@ -28,12 +28,12 @@ impl TimeCorrections {
         self.0.read()
     }
 
-    /// From this entry on, earlier ones with a later time count as written at `time`.
+    /// Adds a correction: entries before `csn` with a later time are treated as written at `time`.
     pub fn add(&self, csn: Csn, time: Timestamp) {
         self.0.write().push((csn, time));
     }
 
-    /// The time at which entry `csn` counts as written.
+    /// The effective write time of entry `csn`.
     #[must_use]
     pub fn time_of(&self, csn: Csn, written: Timestamp) -> Timestamp {
         corrected(&self.read(), csn, written)
@@ -45,7 +45,7 @@ impl TimeCorrections {
         file.seal().map_or(written, |seal| self.time_of(seal.newest.csn, written))
     }
 
-    /// All entries before this one count as written at `time` or earlier.
+    /// The CSN before which all entries are treated as written at or before `time`.
     pub(crate) fn all_before(&self, time: Timestamp) -> Csn {
         let corrections = self.read();
         let older = corrections.iter().filter(|(_, at)| *at <= time).map(|(csn, _)| *csn);
@@ -64,7 +64,7 @@ impl TimeCorrections {
     #[must_use]
     pub fn correct_all(&self, mut batches: Vec<StoredBatch>) -> Vec<StoredBatch> {
         let corrections = self.read();
-        // Usually there is none, and every read comes through here.
+        // Fast path: every read calls this, and there are usually no corrections.
         if !corrections.is_empty() {
             for StoredBatch { envelope, .. } in &mut batches {
                 envelope.append_ts = corrected(&corrections, envelope.csn, envelope.append_ts);

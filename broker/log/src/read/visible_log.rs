@@ -1,4 +1,4 @@
-//! What readers see: all durable entries, and nothing else.
+//! The state visible to readers: all durable entries, and nothing else.
 //!
 //! Readers share it with the writer. Each partition has its own lock, which is never held while
 //! reading from disk.
@@ -30,9 +30,9 @@ pub(crate) struct VisibleLog {
     pub(crate) times: TimeCorrections,
     /// Corruption that may have contained all batches of some partitions.
     hiding: Mutex<Vec<Corruption>>,
-    /// Where partitions started when the log was opened.
+    /// The start offsets of the partitions when the log was opened.
     starts: OnceLock<HashMap<PartitionId, Offset>>,
-    /// Counts everything that may give the cleaner work.
+    /// Counts the changes that may create work for the cleaner.
     changes: AtomicU64,
     stats: Mutex<Stats>,
 }
@@ -76,18 +76,18 @@ impl VisibleLog {
         partitions
     }
 
-    /// All partitions, in no order.
+    /// All partitions, in arbitrary order.
     pub(crate) fn all_partitions(&self) -> Vec<(PartitionId, Arc<Partition>)> {
         self.read().iter().map(|(id, partition)| (*id, Arc::clone(partition))).collect()
     }
 
-    /// Where partitions start: nobody misses anything before that.
+    /// Sets the start offsets. Losses before them are irrelevant.
     pub(crate) fn set_starts(&self, starts: HashMap<PartitionId, Offset>) {
         let is_first = self.starts.set(starts).is_ok();
         debug_assert!(is_first, "a log is opened once");
     }
 
-    /// Where a partition starts now.
+    /// The current start offset of a partition.
     pub(crate) fn start_of(&self, id: PartitionId) -> Offset {
         let start = self.starts.get().and_then(|starts| starts.get(&id)).copied();
         let trimmed = self.partition(id).map(|it| it.trimmed_to());
@@ -109,8 +109,8 @@ impl VisibleLog {
         *self.hiding.lock() = corruptions;
     }
 
-    /// A partition exists since this commit. If the log has no batch of it, later losses may have
-    /// contained some.
+    /// Declares that a partition has existed since this commit. If the log has no batch of it,
+    /// later losses may have contained some.
     pub(crate) fn ensure_partition(&self, id: PartitionId, since: Csn) {
         let has_batches = |it: Arc<Partition>| it.last_file().is_some();
         if self.partition(id).is_some_and(has_batches) {
@@ -131,7 +131,7 @@ impl VisibleLog {
         }
     }
 
-    /// Applies the accepted losses, after recovery has found all corruption. Their cost is known
+    /// Applies the accepted losses after recovery has found all corruption. Their extent is known
     /// from then on.
     pub(crate) fn accept(&self, accepted: AcceptedLosses) {
         for OffsetRange { partition, from, to } in accepted.ranges() {
@@ -146,7 +146,7 @@ impl VisibleLog {
         self.hiding.lock().retain(is_open);
     }
 
-    /// Whether everything that a corruption has cost was accepted.
+    /// Whether all losses caused by a corruption were accepted.
     pub(crate) fn is_accepted(&self, corruption: &Corruption) -> bool {
         let is_accepted = |lost: &OffsetRange| {
             let partition = self.partition(lost.partition);
@@ -171,7 +171,7 @@ impl VisibleLog {
         open
     }
 
-    /// Records corruption that was found after the start.
+    /// Records corruption that was found after startup.
     pub(crate) fn found(&self, corruption: Corruption) {
         if self.corruptions.add(corruption.clone()) && !self.is_accepted(&corruption) {
             corruption.report();
@@ -187,7 +187,7 @@ impl VisibleLog {
         self.count_change();
     }
 
-    /// Updates the counts.
+    /// Updates the statistics.
     pub(crate) fn count(&self, update: impl FnOnce(&mut Stats)) {
         update(&mut self.stats.lock());
     }
@@ -219,7 +219,7 @@ impl VisibleLog {
         Ok(())
     }
 
-    /// The active file is sealed.
+    /// Publishes the summary of the active file after it was sealed.
     pub(crate) fn seal_file(&self, file: &Arc<LogFile>, summary: &Summary) {
         for row in &summary.partitions {
             if let Some(partition) = self.partition(row.partition) {

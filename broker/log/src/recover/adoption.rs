@@ -1,8 +1,8 @@
-//! Finds segments that count although their record is lost.
+//! Finds live segments whose record is lost.
 //!
-//! Only its record in `_segments` makes a segment count. If that may be lost, and entries are in no
-//! file, a whole segment that holds them is adopted: the files that it was made from are gone. Of
-//! several, the newest was made from the others.
+//! Normally, only its record in `_segments` makes a segment live. If that record may be lost and
+//! some entries are in no file, a complete segment that holds them is adopted, since its source
+//! files are gone. If several qualify, the newest one was made from the others.
 
 use logmill_model::Csn;
 use logmill_model::internal::{CsnRange, SegmentRecord};
@@ -53,7 +53,7 @@ fn gaps(set: &FileSet) -> Result<Vec<CsnRange>, Error> {
     Ok(gaps.into_iter().filter(gone).collect())
 }
 
-/// The last entry of a segment; `None` when it has no end.
+/// The last entry of a segment; `None` if it is not sealed.
 fn last_of_segment(file: &JournalFile) -> Result<Option<Csn>, Error> {
     let seal = file.seal()?.filter(|seal| seal.kind == Kind::Seal(SealReason::Cleaned));
     Ok(seal.map(|seal| seal.csn))

@@ -1,5 +1,5 @@
-//! Decides whether a file continues the one before it. Entries between them were dropped, are lost,
-//! or refuse the start.
+//! Decides whether a file continues the previous one. Entries between them were dropped, are lost,
+//! or fail startup.
 
 use logmill_model::Csn;
 use logmill_model::internal::{CsnRange, RemovedRecord};
@@ -10,10 +10,10 @@ use crate::damage::{AcceptedLosses, GONE_BYTES_MAX, entries_in};
 use crate::format::{FILE_HEADER_BYTES, Newest, SEGMENT_FOLDER, file_name};
 use crate::{Corruption, Error};
 
-/// What a file follows.
+/// The predecessor of a file.
 pub(super) enum Predecessor {
     Commit(Newest),
-    /// Entries that are in no file, although no record says that they were dropped.
+    /// Entries that are in no file, although no record shows that they were dropped.
     Gap(CsnRange),
 }
 
@@ -26,7 +26,7 @@ pub(super) struct MissingSegment {
     pub(super) exists: bool,
 }
 
-/// What is known of entries that are in no file.
+/// Information about entries that are in no file.
 #[derive(Default)]
 pub(super) struct MissingEntries {
     /// The entries whose files were dropped.
@@ -42,17 +42,17 @@ pub(super) struct MissingEntries {
 }
 
 impl MissingEntries {
-    /// A record of `_segments` from before this entry may be lost.
+    /// Notes that a `_segments` record from before this entry may be lost.
     pub(super) fn unsure(&mut self, before: Csn) {
         self.unsure_before = self.unsure_before.max(before);
     }
 
-    /// Whether a file is an unreadable segment that counts, and must stay.
+    /// Whether a file is an unreadable live segment, which must be kept.
     pub(super) fn is_of_missing(&self, path: &str) -> bool {
         self.missing.iter().any(|it| it.exists && file_name(path) == it.name)
     }
 
-    /// Paths of unreadable segments that count.
+    /// Paths of unreadable live segments.
     pub(super) fn headerless_segments(&self) -> impl Iterator<Item = String> + '_ {
         let unreadable = self.missing.iter().filter(|it| it.exists);
         unreadable.map(|it| format!("{SEGMENT_FOLDER}/{}", it.name))
@@ -76,8 +76,8 @@ impl MissingEntries {
         Ok(Predecessor::Gap(gap))
     }
 
-    /// The corruption that stands for a gap before the file at `next`. Without an explanation the
-    /// start is refused, so that a partial copy of a directory is not taken for the whole.
+    /// The corruption that represents a gap before the file at `next`. An unexplained gap fails
+    /// startup, so that a partial copy of a directory is not mistaken for a complete one.
     ///
     /// If records of `_segments` are lost, the files of the gap may have been dropped. Then the
     /// rest is served, and the gap is reported as a loss.
@@ -107,14 +107,14 @@ impl MissingEntries {
         Ok(gone(gap, place, what))
     }
 
-    /// Whether something proves that a newer file than the last one was written. Only needed for a
-    /// file whose broker stopped in order: all other seals prove a newer file themselves.
+    /// Whether there is evidence of a file newer than the last one. Only needed after a clean
+    /// shutdown: all other seals imply a newer file.
     pub(super) fn is_followed(&self, newest: Csn) -> bool {
         newest < self.last_expected.csn
     }
 
-    /// The corruption after the last file, when a newer one is missing. Nobody knows how many
-    /// entries that had.
+    /// The corruption after the last file, when a newer one is missing. The number of lost entries
+    /// is unknown.
     pub(super) fn corruption_at_end(
         &self,
         newest: Csn,

@@ -53,7 +53,7 @@ impl JournalFile {
         index_file::read_points(&*self.storage, &self.path, place)
     }
 
-    /// Whether anything follows the header. Usually, the first bytes tell.
+    /// Whether anything follows the header. The first bytes are usually enough.
     pub(super) fn has_entries(&self) -> Result<bool, Error> {
         let begin = FILE_HEADER_BYTES as u64;
         let mut buffer = self.buffer()?.in_reads_of(ENTRY_HEADER_BYTES);
@@ -103,16 +103,16 @@ pub(super) struct HeaderlessFile {
 pub(super) struct Directory {
     /// In the order of their creation.
     pub(super) files: Vec<JournalFile>,
-    /// All segments, in no order.
+    /// All segments, in arbitrary order.
     pub(super) segments: Vec<JournalFile>,
     /// Journal files with entries but without a header, in the order of their creation.
     pub(super) headerless: Vec<HeaderlessFile>,
     /// Paths of files without a header, after a power cut. Such a journal file is empty, since
-    /// entries follow a durable header; such a segment does not count.
+    /// entries follow a durable header; such a segment is not live.
     pub(super) blank: Vec<String>,
     /// Paths of indexes whose file is missing.
     pub(super) stray_indexes: Vec<String>,
-    /// The newest start that created a file.
+    /// The newest epoch that created a file.
     pub(super) epoch: Epoch,
 }
 
@@ -193,8 +193,7 @@ pub(super) fn has_journal(storage: &dyn Storage) -> Result<bool, Error> {
     Ok(!names(FileKind::Journal, &storage.names(FOLDER)?)?.is_empty())
 }
 
-/// Refuses files that no broker creates, except for hidden ones, which file systems and editors
-/// create.
+/// Rejects unexpected files, except for hidden ones, which file systems and editors create.
 fn check_names(kind: FileKind, listed: &[String]) -> Result<(), Error> {
     let is_known = |text: &str| match kind {
         _ if text.ends_with(INDEX_SUFFIX) => true,
@@ -286,7 +285,7 @@ fn read_file(
     }
 }
 
-/// Fails when no file has a header, since it is unknown whose they are.
+/// Fails if no file has a valid header, since the cluster is then unknown.
 fn check_known(files: &[JournalFile], headerless: &[HeaderlessFile]) -> Result<(), Error> {
     match headerless.first() {
         Some(file) if files.is_empty() => Err(Error::corrupt(

@@ -1,8 +1,8 @@
-//! Decides by what follows whether an unreadable place was torn or is corrupt.
+//! Classifies an unreadable region as a torn write or corruption, based on what follows it.
 //!
 //! Marks (checkpoints, seals, completion records) are written only after everything before them is
 //! durable, and a commit's header names the newest durable commit. So a valid header after the
-//! unreadable place can prove that a power cut did not tear it. Headers can't be forged, since
+//! unreadable region can prove that a power cut did not tear it. Headers can't be forged, since
 //! their checksums include the file's salt.
 
 use std::ops::ControlFlow;
@@ -14,9 +14,9 @@ use crate::Error;
 use crate::files::find_headers;
 use crate::format::{ALIGNMENT, EntryHeader, FILE_HEADER_BYTES, Kind, SealReason};
 
-/// What follows an unreadable place.
+/// The evidence found after an unreadable region.
 pub(super) struct Lookahead {
-    /// Why the entry at the unreadable place must have been durable, if anything proves it.
+    /// Why the entry at the unreadable region must have been durable, if anything proves it.
     pub(super) proof: Option<&'static str>,
     /// Where the next possible entry begins.
     pub(super) next: Option<(u64, EntryHeader)>,
@@ -61,8 +61,8 @@ fn proves(header: &EntryHeader, expected: Csn) -> Option<&'static str> {
     }
 }
 
-/// Whether a superseding file got everything that it supersedes: it was sealed, by its index, or it
-/// has a completion record or a later entry.
+/// Whether a superseding file contains everything that it supersedes: its index shows that it was
+/// sealed, or it has a completion record or a later entry.
 pub(super) fn is_complete(file: &JournalFile) -> Result<bool, Error> {
     if file.sealed_at().is_some() {
         return Ok(true);

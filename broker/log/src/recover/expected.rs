@@ -1,4 +1,4 @@
-//! What is known of the log that should be in a directory, from a snapshot or a backup.
+//! The expected state of a directory's log, from a snapshot or a backup.
 
 use crate::error::IoContext as _;
 use logmill_model::internal::CatalogRecord;
@@ -13,7 +13,7 @@ pub struct ExpectedState {
     pub catalog: Vec<CatalogRecord>,
     /// An entry that was durable.
     pub entry: Option<ExpectedEntry>,
-    /// An object that only a broker with a journal leaves.
+    /// An object that proves that a journal existed.
     pub journal_proof: Option<String>,
     /// The files of a backup and their sizes in bytes; empty for other directories.
     pub files: Vec<(String, u64)>,
@@ -24,7 +24,7 @@ pub struct ExpectedState {
 pub struct ExpectedEntry {
     pub cluster: ClusterId,
     pub csn: Csn,
-    /// What proves it, as the words after "though".
+    /// The evidence, printed after "though" in errors.
     pub evidence: String,
 }
 
@@ -58,11 +58,11 @@ impl ExpectedState {
     }
 }
 
-/// The newest entry that anything proves.
+/// The newest entry that is known to have existed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LastExpected {
     pub(crate) csn: Csn,
-    /// The words after "though".
+    /// The evidence, printed after "though" in errors.
     pub(crate) evidence: String,
 }
 

@@ -1,4 +1,4 @@
-//! Finds out what a live file holds and how it ends: from its index, or else from all its bytes.
+//! Determines a live file's contents and how it ends, from its index or else by scanning it.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ pub(super) enum End {
     Sealed(SealReason),
     /// A newer file replaces the rest; with the seal there, if any.
     Replaced(Option<SealReason>),
-    /// Nothing whole follows, and the rest can have been torn.
+    /// No intact entry follows, and the rest may be a torn write.
     Torn,
     /// The rest was durable, and can't be read.
     Lost,
@@ -38,10 +38,10 @@ pub(super) struct FileRead {
     pub(super) before: Newest,
     /// Without the unproven commits.
     pub(super) contents: Contents,
-    /// Whole commits at the end that nothing proves durable.
+    /// Intact commits at the end that nothing proves durable.
     pub(super) unproven: VecDeque<Placed>,
     pub(super) end: End,
-    /// Where the last whole entry ends, before the seal.
+    /// Where the last intact entry ends, before the seal.
     pub(super) position: u64,
     pub(super) newest: Newest,
     /// The newest commit that is proven durable, or the one before the file.
@@ -100,7 +100,7 @@ impl FileRead {
         Ok(Self { corruptions, ..Self::sealed(file, Contents::Index(index), seal, before)? })
     }
 
-    /// A file that counts up to its seal.
+    /// A file that is live up to its seal.
     fn sealed(
         file: &JournalFile,
         contents: Contents,
@@ -239,17 +239,17 @@ impl Commits {
     }
 }
 
-/// What an unreadable place is.
+/// The classification of an unreadable region.
 enum Skipped {
     /// Corrupt; the scan continues after it.
     Corruption,
-    /// Corrupt, and nothing whole follows.
+    /// Corrupt, and no intact entry follows.
     Rest,
     /// Possibly torn.
     Torn,
 }
 
-/// What was certainly durable in a file.
+/// The part of a file that is known to have been durable.
 #[derive(Debug, Clone, Copy)]
 enum Durable {
     Unknown,
@@ -297,7 +297,7 @@ impl Durable {
     }
 }
 
-/// Continues after an unreadable place, if it was durable.
+/// Continues after an unreadable region, if it was durable.
 fn skip(
     file: &JournalFile,
     scan: &mut Scan<'_>,

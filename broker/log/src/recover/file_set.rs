@@ -1,13 +1,13 @@
-//! Decides which files are the log after the cleaner has replaced some.
+//! Selects the files that make up the log after the cleaner has replaced some.
 //!
-//! A segment counts as soon as its record in `_segments` is durable. From then on, it replaces all
+//! A segment is live once its record in `_segments` is durable. From then on, it replaces all
 //! other files that begin in its range, even if they still exist; so do records of dropped entries.
 //! Those records are in such files themselves. Therefore files are checked from the newest to the
-//! oldest: what replaces a file is always newer than everything in it, and a replaced file is not
+//! oldest: a replacement is always newer than everything it replaces, and a replaced file is not
 //! read.
 //!
-//! **If records of `_segments` may be lost, nothing is removed**, and a whole segment without a
-//! record counts if it holds entries that no other file has (`adoption.rs`).
+//! **If records of `_segments` may be lost, nothing is removed**, and a complete segment without a
+//! record is adopted if it holds entries that no other file has (`adoption.rs`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -25,9 +25,9 @@ use crate::format::{FileHeader, FileKind, SEGMENT_FOLDER, file_name};
 pub(super) struct FileSet {
     /// In the order of their entries.
     pub(super) live: Vec<Live>,
-    /// Paths of files that were replaced or never counted.
+    /// Paths of files that were replaced or never committed.
     pub(super) dead: Vec<String>,
-    /// What is known of entries in none of them.
+    /// Information about entries that are in none of them.
     pub(super) gaps: MissingEntries,
     pub(super) starts: HashMap<PartitionId, Offset>,
     /// The entries that corrected the time, and the corrected times.
@@ -44,10 +44,10 @@ pub(super) struct Candidates<'a> {
     pub(super) blank: &'a [String],
 }
 
-/// What a file says of the others.
+/// An item read from `_segments` in one file.
 pub(super) enum SegmentsItem {
     Record(SegmentsRecord),
-    /// An unreadable place. What was lost there is older than this entry.
+    /// An unreadable region. Anything lost there is older than this entry.
     Bad(Csn),
 }
 
@@ -78,7 +78,7 @@ struct Selection<'a> {
     blank: &'a [String],
     /// Files to be checked, by their first entry.
     waiting: BTreeMap<Csn, Live>,
-    /// The keys of the records that were taken.
+    /// The keys of the records that were applied.
     known: HashSet<String>,
     /// The entries that segments replace.
     replaced: Vec<CsnRange>,
@@ -86,7 +86,7 @@ struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    /// `adopted` are segments that count without a record.
+    /// `adopted` are segments that are live without a record.
     fn new(candidates: &Candidates<'a>, adopted: &[(String, SegmentRecord)]) -> Self {
         let Candidates { journal, segments, headerless, blank } = candidates;
         let by_first = |live: &Live| (live.file.header.first, live.clone());
@@ -212,9 +212,9 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Where a journal file stops counting, if something replaces its end: the next file, a segment, or
-/// dropped entries. Everything before that was durable. The file may lack its own seal: a crash can
-/// have prevented it, and the file in which the next start said so may be gone.
+/// The CSN at which a journal file stops being live, if the next file, a segment or dropped entries
+/// replace its end. Everything before that was durable. The file may lack its own seal: a crash may
+/// have prevented it, and the file in which the next recovery recorded that may be gone.
 fn until(live: &Live, next: FileHeader, gaps: &MissingEntries) -> Option<Csn> {
     let begins = gaps.removed.ranges().iter().map(|range| range.first);
     let removed = begins.filter(|it| *it > live.file.header.first && *it < next.first).min();

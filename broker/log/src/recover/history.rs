@@ -22,7 +22,7 @@ use crate::{Corruption, Error};
 pub(super) struct History {
     /// The newest commit.
     pub(super) newest: Newest,
-    /// The last file of the last broker.
+    /// The last file of the previous run.
     pub(super) tail: Option<Tail>,
     /// Older files that a newer one replaces from some entry on, and that lack a seal there.
     pub(super) unsealed: Vec<Unsealed>,
@@ -38,7 +38,7 @@ pub(super) struct History {
     /// Files with commits, and their size.
     pub(super) files: u64,
     pub(super) bytes: u64,
-    /// Files that were read whole, and their size.
+    /// Files that were scanned, and their size.
     pub(super) scanned_files: u64,
     pub(super) scanned_bytes: u64,
 }
@@ -46,15 +46,15 @@ pub(super) struct History {
 /// The end of the journal.
 pub(super) struct Tail {
     pub(super) file: JournalFile,
-    /// Whether the last broker closed it.
+    /// Whether it was closed cleanly.
     pub(super) stopped: bool,
     /// The newest commit that is proven durable, here or in an earlier file.
     pub(super) proven: Newest,
     /// Whether this file has a proven commit.
     pub(super) has_proven: bool,
-    /// Whole commits that nothing proves durable.
+    /// Intact commits that nothing proves durable.
     pub(super) unproven: VecDeque<Placed>,
-    /// Where the proven commits end, and where the whole ones do.
+    /// Where the proven commits end, and where the intact ones do.
     pub(super) proven_end: u64,
     pub(super) whole_end: u64,
 }
@@ -146,7 +146,7 @@ impl History {
         Ok(())
     }
 
-    /// Counts everything in an unreadable file as lost.
+    /// Treats all entries in an unreadable file as lost.
     fn skip_headerless(
         &mut self,
         file: &HeaderlessFile,
@@ -175,8 +175,8 @@ impl History {
         Ok(())
     }
 
-    /// Entries are in no file. The corruption is placed after the previous file, which therefore
-    /// stays, or before the first one.
+    /// Skips entries that are in no file. The corruption is placed after the previous file, which
+    /// is therefore kept, or before the first one.
     fn skip_gap(
         &mut self,
         gap: CsnRange,

@@ -1,7 +1,7 @@
-//! Decides which files are the journal after interrupted recoveries.
+//! Selects the files that make up the journal after interrupted recoveries.
 //!
 //! A complete superseding file replaces all older files from its first CSN on: files that begin
-//! there or later are dead, and the one before it counts only up to there. An incomplete
+//! there or later are dead, and the one before it is live only up to there. An incomplete
 //! superseding file is dead: a recovery crashed while it copied, and its source still exists.
 
 use logmill_model::Csn;
@@ -16,7 +16,7 @@ pub(super) struct Live {
     pub(super) file: JournalFile,
     /// Entries from this CSN on are in a newer file.
     pub(super) until: Option<Csn>,
-    /// Whether corruption was found in it: it is then read whole, even with an index.
+    /// Whether corruption was found in it: it is then scanned, even with an index.
     pub(super) has_bad: bool,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct LiveFiles {
     pub(super) live: Vec<Live>,
     /// Unreadable files with entries, in the same order.
     pub(super) headerless: Vec<HeaderlessFile>,
-    /// Paths of files that don't count.
+    /// Paths of files that are not live.
     pub(super) dead: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Finds out which offsets corruption has cost.
+//! Determines which offsets were lost to corruption.
 //!
 //! Journal files are dense: if a partition continues at a later offset after a corruption, exactly
 //! the offsets between are lost. If it does not continue, its end moves past every offset that the
@@ -85,8 +85,8 @@ impl Losses {
         }
     }
 
-    /// Moves the ends that nothing proves past what lost entries can have used. All files are
-    /// visible.
+    /// Advances unproven partition ends past any offsets that lost entries may have used. All files
+    /// must be visible.
     pub(super) fn move_ends(&self, visible: &VisibleLog) {
         let with_entries = || self.found.iter().filter(|found| found.corruption.csns.is_some());
         for (partition, Range { start: from, .. }) in visible.partitions() {

@@ -1,9 +1,9 @@
-//! Rebuilt indexes, kept until the start succeeds: a refused start changes nothing on disk.
+//! Rebuilt indexes, buffered until recovery succeeds: a failed startup changes nothing on disk.
 
 use crate::files::index_file;
 use crate::storage::Storage;
 
-/// How many bytes are kept. Others are rebuilt when they are read, or at the next start.
+/// Maximum buffered bytes. Other indexes are rebuilt on first read, or at the next startup.
 const KEEP_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 #[derive(Default)]

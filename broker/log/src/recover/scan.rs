@@ -25,7 +25,7 @@ pub(super) enum Next {
     /// The header and table are valid, but these batches are corrupt.
     Damaged(Placed, Vec<OffsetRange>, String),
     Mark(Kind),
-    /// Nothing whole is at the position.
+    /// There is no intact entry at the position.
     Bad(String),
 }
 
@@ -56,7 +56,7 @@ impl<'a> Scan<'a> {
         self.durable_csn
     }
 
-    /// Reads the next entry. A whole entry that does not belong here is an error.
+    /// Reads the next entry. An intact entry that does not belong here is an error.
     pub(super) fn next(&mut self) -> Result<Next, Error> {
         let head = match self.head()? {
             Ok(head) => head,
@@ -126,7 +126,7 @@ impl<'a> Scan<'a> {
         Ok(self.buffer.zeros_from(self.position)? - self.position)
     }
 
-    /// The kind of the entry at the position, if it is whole.
+    /// The kind of the entry at the position, if it is intact.
     pub(super) fn peek(&mut self) -> Result<Option<Kind>, Error> {
         Ok(self.head()?.ok().map(|head| head.header.kind))
     }
@@ -141,7 +141,7 @@ impl<'a> Scan<'a> {
         self.position += u64::from(head.header.length);
     }
 
-    /// Learns the previous commit's entry CRC from the first entry, if nothing else tells it.
+    /// Takes the previous commit's entry CRC from the first entry, if it is otherwise unknown.
     fn chain(&mut self, header: &EntryHeader) {
         if !self.newest.is_chained() {
             self.newest.entry_crc = header.prev_crc;

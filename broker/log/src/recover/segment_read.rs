@@ -1,8 +1,8 @@
 //! Reads a segment whose index is missing or corrupt.
 //!
-//! A segment counts only once it is durable, so nothing in it can be torn: what is unreadable is
-//! corrupt. Its partitions follow one another, so a lost entry belonged to those around it, between
-//! the neighboring batches. It may include offsets that compaction had removed.
+//! A segment is live only once it is durable, so unreadable data in it is corrupt, never torn. Its
+//! partitions are stored consecutively, so a lost entry held the offsets between the adjacent
+//! batches. That range may include offsets that compaction had removed.
 
 use logmill_model::internal::CsnRange;
 use logmill_model::{Offset, PartitionId, limits};

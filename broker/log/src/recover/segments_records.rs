@@ -1,4 +1,4 @@
-//! Reads the records of `_segments` in a file, before it is known whether the file counts.
+//! Reads the records of `_segments` in a file, before it is known whether the file is live.
 
 use bytes::Bytes;
 use logmill_model::internal::SegmentsRecord;
@@ -14,9 +14,9 @@ use crate::format::{FILE_HEADER_BYTES, Head, Kind};
 
 const PARTITION: PartitionId = PartitionId::SEGMENTS;
 
-/// Reads them, the newest first: by the file's index, or else from everything in the file that is
-/// whole or was durable. Everything was durable if a `newer` file exists. What may be torn is
-/// decided later.
+/// Reads the records, newest first: through the file's index, or else from all entries that are
+/// intact or were durable. Everything was durable if a `newer` file exists. Torn writes are
+/// classified later.
 pub(super) fn read(live: &Live, newer: Option<Csn>) -> Result<Vec<SegmentsItem>, Error> {
     let file = &live.file;
     let mut records = Records { file, newer, buffer: file.buffer()?, found: Vec::new() };
@@ -36,7 +36,7 @@ pub(super) fn read(live: &Live, newer: Option<Csn>) -> Result<Vec<SegmentsItem>,
     Ok(records.found)
 }
 
-/// Where they are; `None` when the index does not say.
+/// The index points of `_segments`; `None` if the index is unreadable.
 fn points(file: &JournalFile, summary: &Summary) -> Option<Vec<IndexEntry>> {
     match summary.partitions.iter().find(|row| row.partition == PARTITION) {
         Some(row) => file.points(row.points),
@@ -85,8 +85,8 @@ impl Records<'_> {
         Ok(())
     }
 
-    /// Where to continue after an unreadable place, if it was durable. If it may be torn, nothing
-    /// after it counts.
+    /// Where to resume after an unreadable region, if it was durable. If it may be torn, everything
+    /// after it is ignored.
     fn after_corrupt(&mut self, position: u64, expected: Csn) -> Result<Option<u64>, Error> {
         let durable = self.newer.map(|_| "a later file follows");
         let Lookahead { proof, next } = look_ahead(self.file, position, expected, durable)?;

@@ -1,14 +1,14 @@
-//! Creates the journal file of the new start, and ends the old one after its proven entries.
+//! Creates the journal file of the new epoch, and seals the old one after its proven entries.
 //!
-//! After an unclean stop, the page cache is not trusted: entries that nothing proves durable are
-//! written again. After each step, the next start would recover the same entries:
+//! After an unclean shutdown, the page cache is not trusted: entries not proven durable are
+//! rewritten. A crash after any step recovers the same entries:
 //!
-//! 1. The bytes to be cut off are durably kept in a `.torn` file.
+//! 1. The bytes to be truncated are durably kept in a `.torn` file.
 //! 2. A new file declares that it supersedes everything after the proven entries, and durably gets the
 //!    unproven ones. The old file remains the source.
 //! 3. The completion record is durable: the new file is the source. The record does not prove the
 //!    copies before it, since it may only have been in the page cache: if nothing follows it, the next
-//!    start copies them again.
+//!    recovery copies them again.
 //! 4. Only then is the old file sealed after its proven entries, and empty files are removed.
 
 use std::io::IoSlice;
@@ -33,7 +33,7 @@ use crate::{Error, Settings};
 /// The size of one write of the torn bytes.
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Frees the space that the tail never used, since the start needs some on a full disk.
+/// Frees the space that the tail never used, since recovery needs some on a full disk.
 fn free_unused_space(storage: &dyn Storage, tail: &Tail) -> Result<(), Error> {
     if tail.stopped {
         return Ok(());
@@ -105,7 +105,7 @@ fn keep_beside(
         file.write_at(&[IoSlice::new(&bytes)], position - from).context("write", &path)?;
         position += bytes.len() as u64;
     }
-    // The name becomes durable with the new journal file's, before anything is cut off.
+    // The name becomes durable with the new journal file's, before anything is truncated.
     file.sync_as(&path, SyncSite::TORN)?;
     Ok((end - from, path))
 }
@@ -193,7 +193,7 @@ fn read_whole(
     Err(Error::corrupt(&file.path, placed.position, "the entry changed while it was copied"))
 }
 
-/// Ends the old files: the new one has everything that follows.
+/// Seals or removes the old files, once the new one holds everything that follows them.
 pub(super) fn end_old_files(
     storage: &dyn Storage,
     settings: &Settings,
@@ -213,17 +213,17 @@ pub(super) fn end_old_files(
     }
     history.new_indexes.write(storage);
     for path in stray_indexes {
-        // If this fails, the next start tries again.
+        // Best effort: the next startup retries.
         let _ = storage.remove(path);
     }
-    // If a power cut restores one, it is still dead, and the next start removes it.
+    // If a power cut restores one, it is still dead, and the next startup removes it.
     for path in dead.iter().chain(&history.empty) {
         index_file::remove(storage, path);
         if !spare::keep(storage, settings, path) {
             remove(storage, path)?;
         }
     }
-    // Takes the space before others do.
+    // Reserve the space before other processes take it.
     spare::refill(storage, settings);
     Ok(())
 }
@@ -232,7 +232,7 @@ fn remove(storage: &dyn Storage, path: &str) -> Result<(), Error> {
     storage.remove(path).context("remove", path)
 }
 
-/// The identity of this start: the cluster of the files or a new one, and an epoch above all
+/// The identity of this run: the cluster of the files or a new one, and an epoch above all
 /// others.
 pub(super) fn identity(
     cluster: Option<ClusterId>,

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use super::{Storage, StorageFile, StorageLock, SyncSite};
 
 const LOCK_FILE: &str = "lock";
-/// The most parts of one `pwritev` (`IOV_MAX`).
+/// Maximum buffers per `pwritev` call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
 /// The unit of `st_blocks`, whatever the file system's own block size is.
 const BLOCK_BYTES: u64 = 512;
@@ -48,7 +48,7 @@ impl DiskStorage {
     /// Opens a directory, creating it durably with its parents if it is missing.
     ///
     /// # Errors
-    /// What the file system reports.
+    /// Any file system error.
     pub fn create(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
@@ -75,7 +75,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(dir).into_iter().flatten().flatten()
 }
 
-/// Shows a file, or a directory and everything in it.
+/// Visits a file, or a directory and everything in it.
 fn visit(entry: &DirEntry, root: &Path, show: &mut dyn FnMut(&Path, u64)) {
     // This doesn't follow links.
     let Ok(metadata) = entry.metadata() else { return };
@@ -164,7 +164,7 @@ impl Storage for DiskStorage {
     }
 }
 
-/// Holds the advisory lock of the lock file, which the kernel releases when the process ends.
+/// Holds the advisory lock of the lock file, which the kernel releases when the process exits.
 #[derive(Debug)]
 struct DiskLock {
     _file: File,

@@ -1,9 +1,9 @@
-//! A data directory in memory that fails like a disk, for tests.
+//! An in-memory data directory with fault injection, for tests.
 //!
-//! It keeps what the page cache has and what the disk has, and moves bytes to the disk only on a
-//! sync of their file, and names only on a sync of their directory. [`FaultyStorage::power_cut`]
-//! then loses any subset of what was not synced, page by page, and tears pages in the middle. A
-//! failed sync leaves pages that the cache calls clean and the disk doesn't have, as Linux does.
+//! It models the page cache and the disk separately: bytes reach the disk only when their file is
+//! synced, and names only when their directory is. [`FaultyStorage::power_cut`] loses an arbitrary
+//! subset of the unsynced pages, and tears pages in the middle. As on Linux, a failed sync marks
+//! pages clean that never reached the disk.
 //!
 //! Faults depend only on a seed and the number of the operation, so that a run can be repeated.
 //! Operations on preallocated files are not counted, since another thread does them at any time.
@@ -21,7 +21,7 @@ use super::{Storage, StorageFile, StorageLock, SyncSite};
 use disk::Disk;
 use parking_lot::{Condvar, Mutex};
 
-/// Clones are the same directory.
+/// Fault-injecting storage. Clones share the same directory.
 #[derive(Debug, Clone, Default)]
 pub struct FaultyStorage {
     shared: Arc<Shared>,
@@ -54,9 +54,9 @@ impl FaultyStorage {
         Self::default()
     }
 
-    /// Cuts the power and restarts: each part of what was not synced is lost or kept, by the seed.
-    /// Open files are dead, the lock is free, and planned faults are canceled, but syncs that were
-    /// switched off stay off.
+    /// Simulates a power cut and restart: the seed decides which unsynced data is lost. Open files
+    /// become invalid, the lock is released, and planned faults are canceled, but disabled syncs
+    /// stay disabled.
     pub fn power_cut(&self, seed: u64) {
         self.shared.disk.lock().power_cut(seed);
         self.release_syncs();
@@ -97,7 +97,7 @@ impl FaultyStorage {
         disk.fail_sync = Some(disk.syncs() + n);
     }
 
-    /// Syncs at this place succeed without effect.
+    /// Syncs at this site succeed without effect.
     pub fn switch_off(&self, site: SyncSite) {
         self.shared.disk.lock().switched_off.insert(site);
     }
@@ -152,7 +152,7 @@ impl FaultyStorage {
         self.shared.disk.lock().syncs()
     }
 
-    /// How many syncs were requested at each place.
+    /// How many syncs were requested at each site.
     #[must_use]
     pub fn syncs_by_site(&self) -> BTreeMap<SyncSite, u64> {
         self.shared.disk.lock().syncs.clone()
@@ -163,7 +163,7 @@ impl FaultyStorage {
         self.shared.disk.lock().names.keys().cloned().collect()
     }
 
-    /// What a file holds in the page cache; `None` when it is missing.
+    /// The content of a file in the page cache; `None` if it is missing.
     #[must_use]
     pub fn contents(&self, path: &str) -> Option<Vec<u8>> {
         let disk = self.shared.disk.lock();
@@ -272,7 +272,7 @@ impl Drop for FaultyLock {
     }
 }
 
-/// A file opened in one run, and dead in the next.
+/// A file opened in one run, and invalid in the next.
 #[derive(Debug)]
 struct FaultyFile {
     shared: Arc<Shared>,

@@ -1,9 +1,9 @@
-//! All places in the code that sync. `tests/syncs.rs` disables each in turn, and demands that
-//! something durable is then lost.
+//! All call sites that sync. `tests/syncs.rs` disables each one and asserts that durable data is
+//! then lost.
 
 use std::fmt;
 
-/// A place in the code that syncs. Its name identifies it in tests and errors.
+/// A call site that syncs. Its name identifies it in tests and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SyncSite(&'static str);
 
@@ -29,9 +29,9 @@ sync_sites! {
     ROOT_FOLDER = "data directory";
     /// Recovery's copies of unproven entries.
     COPIES = "recovered entries";
-    /// The record that says that recovery's copies are complete.
+    /// The record that marks recovery's copies as complete.
     COMPLETION = "recovery's completion record";
-    /// What recovery cut off.
+    /// The bytes that recovery truncated.
     TORN = "torn bytes";
     SEGMENT = "segment";
     SEGMENT_FOLDER = "segments directory";

@@ -13,7 +13,7 @@ use crate::{
     OnFatal, OpenLog, Recovered, TaskFuture,
 };
 
-/// A log that outlives those who open it, one after another. Clones are the same store.
+/// An in-memory log that survives being closed and reopened. Clones share the same store.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     pub log: MemoryLog,
@@ -49,7 +49,7 @@ impl LogStore for MemoryStore {
     }
 }
 
-/// Memory needs none.
+/// An in-memory log needs no maintenance.
 #[derive(Debug)]
 struct NoUpkeep;
 

@@ -7,7 +7,7 @@ use super::{Broker, History, mix, noise, partition, record, settings};
 
 pub(crate) const SEEDS: u64 = 6;
 
-/// How a broker ends.
+/// How a broker crashes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Stop {
     Process,

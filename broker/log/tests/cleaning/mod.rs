@@ -63,10 +63,10 @@ pub(crate) fn mix(seed: u64, n: u64) -> u64 {
 type KeyValue = (Option<Bytes>, Option<Bytes>);
 type Records = BTreeMap<PartitionId, BTreeMap<Offset, KeyValue>>;
 
-/// What has certainly happened, over all starts.
+/// The known history across all restarts.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct History {
-    /// Newer records of `_state` all stay.
+    /// Newer records of `_state` are all retained.
     pub(crate) state_since: u64,
     written: Records,
     /// The unacknowledged commit when the broker stopped.
@@ -170,7 +170,7 @@ impl Broker {
         }
     }
 
-    /// One record with a value of this size, which identifies its place.
+    /// One record with a value of this size, which identifies its position.
     pub(crate) fn append_value(&mut self, to: PartitionId, bytes: usize) -> Result<(), Stopped> {
         let value = noise(self.next.0, bytes);
         self.append(&[(to, vec![record(None, Some(&value))])])
@@ -205,7 +205,7 @@ impl Broker {
         })
     }
 
-    /// Does one job; returns whether there was one.
+    /// Runs one job; returns whether there was one.
     pub(crate) fn clean_once(&mut self) -> Result<bool, Stopped> {
         let Some(job) = self.plan() else { return Ok(false) };
         let cleaned = job.run(&Throttle::new(u64::MAX));

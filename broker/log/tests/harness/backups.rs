@@ -8,7 +8,7 @@ use logmill_log::{Error, JournalLog};
 
 use super::{Running, settings};
 
-/// Starts or continues a backup. `go_on` is called after each file.
+/// Starts or resumes a backup. `on_progress` is called after each file.
 pub(crate) fn back_up(
     log: &JournalLog,
     to: &FaultyStorage,

@@ -7,7 +7,7 @@ use super::{Ends, Running, mix, seeds, settings};
 
 pub(crate) const SEEDS: u64 = 40;
 
-/// How a broker ends.
+/// How a broker crashes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Stop {
     Process,
@@ -48,7 +48,7 @@ fn cut_recovery(
     storage.stop_at_operation(nth, mix(seed, nth));
     let first = Running::open(&storage, settings());
     if let Ok(mut first) = first {
-        // A start and a reader both continue without an index that can't be written.
+        // Recovery and readers both continue without an index that can't be written.
         let checked = first.check_against(&acked, &seen);
         if !storage.has_stopped() {
             checked?;

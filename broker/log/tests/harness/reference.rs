@@ -14,7 +14,7 @@ use super::{batch, mix, partition, partitions, stored};
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap());
 
-/// Waits for what a log answers.
+/// Blocks on a log future.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.block_on(future)
 }

@@ -1,4 +1,4 @@
-//! What must survive when something in the log is corrupt.
+//! Checks the data that must survive corruption.
 
 use std::collections::BTreeMap;
 

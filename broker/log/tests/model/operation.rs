@@ -30,11 +30,11 @@ pub(crate) enum Operation {
     Prepare(Views),
     /// Commits the prepared job.
     Install,
-    /// Refuses the prepared job.
+    /// Discards the prepared job.
     Discard,
-    /// Closes the broker and starts it again.
+    /// Closes the broker and restarts it.
     Close,
-    /// Kills the broker and starts it again.
+    /// Kills the broker and restarts it.
     Crash(Crash),
     /// Stops the machine at the nth operation from now.
     DieAt { operation: u64, crash: Crash },
@@ -42,7 +42,7 @@ pub(crate) enum Operation {
     FailSync { sync: u64, crash: Crash },
 }
 
-/// How many commits the broker's views are behind.
+/// The lag of the broker's views, in commits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Views {
     pub(crate) behind: u64,
@@ -108,13 +108,13 @@ pub(crate) struct Read {
     pub(crate) bytes_max: usize,
 }
 
-/// How a broker dies and comes back.
+/// How a broker crashes and restarts.
 #[derive(Debug, Clone)]
 pub(crate) struct Crash {
     /// Whether the machine dies too, so that unsynced changes are lost in part.
     pub(crate) power: bool,
     pub(crate) seed: u64,
-    /// Every start except the last is interrupted at this operation.
+    /// Every restart except the last is interrupted at this operation.
     pub(crate) starts_cut_at: Vec<u64>,
 }
 

@@ -1,5 +1,5 @@
-//! What a log must do, without a disk: the commits that were appended, those that must exist, and
-//! what readers may get. It knows no files.
+//! The reference model of a log: the commits that were appended, those that must exist, and the
+//! results that readers may get. It has no notion of files.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -11,7 +11,7 @@ use logmill_model::{Csn, Offset, PartitionId, Record, RecordBatch, Timestamp, li
 /// An error message.
 pub(crate) type Complaint = String;
 
-/// What was appended, and what of it is certain.
+/// The appended commits, and which of them are certain.
 #[derive(Debug, Default)]
 pub(crate) struct Reference {
     partitions: BTreeMap<PartitionId, Partition>,
@@ -24,7 +24,7 @@ pub(crate) struct Reference {
     cleanings: Vec<Cleaning>,
 }
 
-/// What a cleaning may remove from compacted partitions.
+/// The records that a cleaning may remove from compacted partitions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cleaning {
     /// Tombstones of this time or earlier.
@@ -227,7 +227,7 @@ impl Reference {
         Ok(())
     }
 
-    /// Somebody read where a partition begins and ends. `settled`: nothing is in flight.
+    /// Checks an observed start and end of a partition. `settled` means that nothing is in flight.
     pub(crate) fn see_ends(
         &mut self,
         id: PartitionId,

@@ -364,7 +364,7 @@ impl Subject {
 
     fn crash(&mut self, crash: &Crash) -> Result<(), Complaint> {
         self.running.drop_journal();
-        // What was acknowledged before the crash counts.
+        // Commits acknowledged before the crash must survive.
         self.receive_outcomes();
         self.see_ends(false)?;
         (self.planned, self.prepared) = (None, None);

@@ -1,4 +1,4 @@
-//! Shows everything in the log, entry by entry.
+//! Dumps the log, entry by entry.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use crate::files::ReadBuffer;
 use crate::format::{DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, Head, Kind};
 use crate::storage::Storage;
 
-/// A whole entry of a file.
+/// An intact entry of a file.
 #[derive(Debug)]
 pub struct DumpedEntry {
     pub path: String,
     pub position: u64,
     pub bytes: u32,
-    /// What kind of entry it is.
+    /// The kind of entry.
     pub kind: &'static str,
-    /// Its number; for entries that are no commits, that of the previous commit.
+    /// Its CSN; for entries other than commits, that of the previous commit.
     pub csn: Csn,
-    /// The start that first wrote it.
+    /// The epoch in which it was first written.
     pub epoch: Epoch,
     pub time: Timestamp,
     /// The newest commit that was durable when it was written.
@@ -39,11 +39,11 @@ pub struct DumpedBatch {
     pub batch: Option<RecordBatch>,
 }
 
-/// Visits all whole entries of all files, in order, until `visit` breaks. It skips corruption,
+/// Visits all intact entries of all files, in order, until `visit` breaks. It skips corruption,
 /// which [`verify`](super::verify) reports.
 ///
 /// # Errors
-/// [`Error::Locked`] while a broker has the directory; [`Error::Io`].
+/// [`Error::Locked`] while a broker has the directory open; [`Error::Io`].
 pub fn dump(
     storage: &Arc<dyn Storage>,
     visit: &mut dyn FnMut(DumpedEntry) -> ControlFlow<()>,
@@ -63,7 +63,7 @@ pub fn dump(
     Ok(())
 }
 
-/// The header of a file, if it is whole and of a known version.
+/// The header of a file, if it is intact and of a known version.
 pub(super) fn read_header(buffer: &mut ReadBuffer) -> Result<Option<FileHeader>, Error> {
     let bytes = buffer.at(0, FILE_HEADER_BYTES)?;
     Ok(match FileHeader::decode(&bytes[..bytes.len().min(FILE_HEADER_BYTES)]) {

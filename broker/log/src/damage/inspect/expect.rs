@@ -1,5 +1,5 @@
-//! Finds out which partitions exist, so that the losses of those without any remaining batch are
-//! reported too.
+//! Determines which partitions exist, so that losses are also reported for partitions without any
+//! remaining batch.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -33,7 +33,7 @@ struct Existing {
 }
 
 impl Existing {
-    /// Reads the catalog around what is lost.
+    /// Reads the catalog, skipping lost ranges.
     fn read(&mut self, log: &JournalLog) -> Result<(), Error> {
         let mut next = log.start_offset(PartitionId::CATALOG);
         loop {
@@ -119,7 +119,7 @@ mod tests {
         for (known, records, expected) in [
             (None, vec![(0, topic(0))], Some(0)),
             (None, vec![(0, topic(0)), (1, deleted.clone())], None),
-            // The log's part of the catalog is older than what is known.
+            // The catalog in the log is older than the snapshot.
             (Some(topic(7)), vec![(0, topic(0)), (1, deleted.clone())], Some(7)),
             (Some(topic(7)), vec![(8, deleted.clone())], None),
             (Some(topic(7)), vec![(8, deleted), (9, topic(9))], Some(9)),

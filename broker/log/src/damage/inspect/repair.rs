@@ -17,11 +17,11 @@ use crate::recover::{MissingFiles, open_as};
 use crate::storage::Storage;
 use crate::{Corruption, Error, ExpectedState, Log as _, NewEntry, Opened, Settings, StoredBatch};
 
-/// Finds all losses in a directory and accepts them durably; returns those that were not accepted
-/// before. `known` is what a snapshot says of the directory.
+/// Finds all losses in a directory, accepts them durably, and returns the newly accepted ones.
+/// `known` is the expected state from a snapshot.
 ///
 /// # Errors
-/// [`Error::Locked`] while a broker has the directory; the refusals of [`open`](crate::open),
+/// [`Error::Locked`] while a broker has the directory open; the errors of [`open`](crate::open),
 /// except for missing files; [`Error::Io`], [`Error::Sync`].
 pub fn accept_losses(
     storage: &Arc<dyn Storage>,
@@ -41,8 +41,8 @@ pub fn accept_losses(
     Ok(corruptions)
 }
 
-/// Removes the indexes of these files, so that the next start reads the files themselves. The index
-/// of a file that was cut stays: it proves the loss.
+/// Removes the indexes of these files, so that recovery scans the files themselves. The index of a
+/// truncated file is kept, since it proves the loss.
 fn remove_indexes(storage: &dyn Storage, paths: &BTreeSet<String>) -> Result<(), Error> {
     let _lock = own(storage)?;
     for path in paths {

@@ -18,54 +18,54 @@ use crate::recover::{MissingFiles, open_read_only};
 use crate::storage::Storage;
 use crate::{Corruption, Error, ExpectedState, JournalLog};
 
-/// What a file holds, and what is wrong in it.
+/// The verification result of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileReport {
     pub path: String,
-    /// How many whole entries it has.
+    /// The number of intact entries.
     pub entries: u64,
     /// Its size, without preallocated space.
     pub bytes: u64,
-    /// What is wrong, by position.
+    /// The problems found, ordered by position.
     pub findings: Vec<Finding>,
 }
 
-/// Something that is not as it was written.
+/// A problem found by verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The file, or where it should be.
+    /// The path of the file, which may be missing.
     pub path: String,
     pub position: u64,
-    /// How many bytes it affects.
+    /// The number of affected bytes.
     pub bytes: u64,
     pub what: String,
     pub cost: Cost,
-    /// What of the log can't be read because of it; `None` when everything can.
+    /// The data that is unreadable as a result, if any.
     pub corruption: Option<Corruption>,
 }
 
-/// What a finding costs.
+/// The impact of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cost {
-    /// Something can't be read.
+    /// Data is unreadable.
     Loss,
     /// No broker starts on the directory, and accepting a loss would not help: the finding says
     /// what does.
     Refused,
     /// A loss that somebody has accepted.
     Accepted,
-    /// Nothing that was known to be durable: a power cut left it at the end of the journal.
+    /// A torn write at the end of the journal, left by a power cut. No data known to be durable is
+    /// lost.
     Torn,
-    /// Nothing: the bad part exists twice, or can be rebuilt.
+    /// No impact: the damaged part is redundant or can be rebuilt.
     Nothing,
 }
 
-/// Reads all files of a directory, and reports each, then the problems of the log as a whole.
-/// Returns the number of findings that nobody has accepted. `known` is what a snapshot says of the
-/// directory.
+/// Verifies all files of a directory and reports each, followed by log-wide problems. Returns the
+/// number of unaccepted findings. `known` is the expected state from a snapshot.
 ///
 /// # Errors
-/// [`Error::Locked`] while a broker has the directory; [`Error::Io`].
+/// [`Error::Locked`] while a broker has the directory open; [`Error::Io`].
 pub fn verify(
     storage: &Arc<dyn Storage>,
     known: &ExpectedState,
@@ -108,7 +108,7 @@ pub fn verify(
     Ok(findings)
 }
 
-/// The log as a broker would open it; if missing files prevent that, as after accepting their loss.
+/// Opens the log as a broker would, treating the loss of missing files as accepted if necessary.
 fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<JournalLog, Error> {
     let log = match open_read_only(storage, known, MissingFiles::Refused) {
         Err(error) if error.is_missing() => open_read_only(storage, known, MissingFiles::Accepted)?,
@@ -194,8 +194,8 @@ impl FileReport {
         self.push(Corruption::at(path, bytes.min(expected), 0, what), Cost::Loss);
     }
 
-    /// Adds what only the whole log shows: the cost of lost entries, accepted losses, and missing
-    /// entries.
+    /// Adds findings that require the whole log: the impact of lost entries, accepted losses, and
+    /// missing entries.
     fn add_opened(&mut self, opened: &JournalLog) {
         let path = self.path.clone();
         for known in

@@ -1,4 +1,4 @@
-//! The bytes of an index file. Decoders accept any bytes, and return `None` for invalid ones.
+//! Encoding of index files. Decoders accept arbitrary bytes and return `None` for invalid input.
 
 use logmill_model::{Csn, Offset, PartitionId, Timestamp, TopicId};
 
@@ -152,8 +152,8 @@ fn summary_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..CRC_AT]), &bytes[CRC_AT + 4..])
 }
 
-/// The size of the summary that begins with this header, unchecked. `None` when it is no header of
-/// an index.
+/// The size of the summary that begins with this header, unverified. `None` if it is not an index
+/// header.
 pub(crate) fn summary_bytes(header: &[u8; SUMMARY_HEADER_BYTES]) -> Option<u64> {
     let is_index = header[..8] == MAGIC && header[8] == VERSION;
     is_index.then(|| SUMMARY_HEADER_BYTES as u64 + u64::from(u32_at(header, 72)) * ROW_BYTES as u64)

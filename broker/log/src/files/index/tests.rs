@@ -1,4 +1,4 @@
-//! The bytes of an index, where points begin, and what bad bytes are: nothing.
+//! Tests of the index layout, point boundaries and invalid input.
 
 use logmill_model::{Compression, TopicId};
 use proptest::prelude::*;

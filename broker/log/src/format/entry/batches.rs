@@ -38,7 +38,7 @@ impl Head {
         self.checked(entry).filter_map(bad).collect()
     }
 
-    /// The batches of the entry, whose bytes are all of `entry`; shares them.
+    /// The batches of the entry, as zero-copy slices of `entry`, which must be the complete entry.
     pub(crate) fn batches(&self, entry: &Bytes) -> Result<Vec<StoredBatch>, String> {
         let batch_bytes: usize = self.rows.iter().map(|row| row.envelope.bytes as usize).sum();
         // A coverage entry has appends without batches.

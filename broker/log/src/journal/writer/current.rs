@@ -38,7 +38,7 @@ impl Current {
         self.index.add(partition, entry, envelope);
     }
 
-    /// Writes the index and moves readers to it. The seal is durable.
+    /// Writes the index and switches readers to it. The seal must be durable.
     pub(crate) fn end(
         &mut self,
         reason: SealReason,

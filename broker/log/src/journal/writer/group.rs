@@ -1,7 +1,7 @@
 //! The bytes of a group of entries, for one write.
 //!
-//! Small pieces are copied into one buffer, since each piece of a system call costs time; large
-//! batches are written from where they are.
+//! Small pieces are copied into one buffer, since each `iovec` adds overhead; large batches are
+//! written without copying.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// Batches up to this size are copied.
 const COPY_BYTES_MAX: usize = 4096;
-/// How much the buffer keeps between groups.
+/// Maximum buffer capacity retained between groups.
 const KEEP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 enum Piece {

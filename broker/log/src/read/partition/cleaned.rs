@@ -7,7 +7,7 @@ use logmill_model::Offset;
 use super::Partition;
 use crate::read::span::Span;
 
-/// What a set of files holds of a partition.
+/// The spans of a partition in a set of files.
 #[derive(Debug)]
 pub(crate) struct SpansIn {
     pub(crate) spans: Vec<Span>,
@@ -34,7 +34,7 @@ impl Partition {
         }
     }
 
-    /// Replaces the spans of these files by that of their segment. What was trimmed meanwhile stays
+    /// Replaces the spans of these files with that of their segment. Offsets trimmed meanwhile stay
     /// trimmed.
     pub(crate) fn replace(&self, old: &HashSet<u64>, new: Option<Span>) {
         let mut state = self.write();

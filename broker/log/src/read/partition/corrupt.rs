@@ -1,4 +1,4 @@
-//! The losses of a partition: offsets that answer `corrupt` until the loss is accepted.
+//! The losses of a partition: offsets whose reads fail with `corrupt` until the loss is accepted.
 
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ impl LostOffsets {
         self.lost.iter().filter(|lost| !self.is_accepted(lost.from, lost.to))
     }
 
-    /// The open loss at an offset, and the start of the next loss, accepted or not: no read passes
-    /// a loss unnoticed.
+    /// The unaccepted loss at an offset, and the start of the next loss, accepted or not, so that
+    /// no read silently skips a loss.
     pub(super) fn around(&self, offset: Offset) -> (Option<&CorruptRange>, Option<Offset>) {
         let at = self.open().find(|lost| lost.from <= offset && offset < lost.to);
         let next = self.lost.iter().find(|lost| lost.from > offset).map(|lost| lost.from);
@@ -73,7 +73,7 @@ impl LostOffsets {
 }
 
 impl Partition {
-    /// Adds a loss; the end is no lower than its end.
+    /// Adds a loss, and advances the end past it if necessary.
     pub(crate) fn lose(&self, lost: CorruptRange) {
         let mut state = self.write();
         state.end = state.end.max(lost.to);
@@ -84,13 +84,13 @@ impl Partition {
         }
     }
 
-    /// Whether a corruption has cost this partition anything.
+    /// Whether a corruption has caused a loss in this partition.
     pub(crate) fn has_lost_in(&self, corruption: &Corruption) -> bool {
         let is_in = |lost: &CorruptRange| corruption.is_at(&lost.path, lost.position);
         self.read().losses.lost.iter().any(is_in)
     }
 
-    /// Accepts the loss of a range; the end is no lower than its end.
+    /// Accepts the loss of a range, and advances the end past it if necessary.
     pub(crate) fn accept(&self, mut from: Offset, mut to: Offset) {
         let mut state = self.write();
         state.end = state.end.max(to);

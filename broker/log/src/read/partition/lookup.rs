@@ -1,4 +1,4 @@
-//! Finds a time or an amount of data in a partition.
+//! Looks up offsets in a partition by time or size.
 
 use logmill_model::{Offset, Timestamp};
 
@@ -6,7 +6,7 @@ use super::{Partition, State};
 use crate::read::span::{FileRange, Span, bytes_from, points_around};
 use crate::read::time_corrections::TimeCorrections;
 
-/// Where the first batch of a time or later is.
+/// The location of the first batch at or after a time.
 #[derive(Debug)]
 pub(crate) enum AtTime {
     /// It begins at this offset, which may be the end.
@@ -35,8 +35,8 @@ impl Partition {
         self.read().retained_from(bytes)
     }
 
-    /// The size of its batches from the start. In the file with the start, all batches count as
-    /// equally large.
+    /// The size of its batches from the start offset. For the file that contains the start offset,
+    /// this is prorated by offsets.
     pub(crate) fn bytes(&self) -> u64 {
         let state = self.read();
         let start = state.start();

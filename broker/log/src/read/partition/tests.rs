@@ -1,4 +1,4 @@
-//! Offsets lead to the right parts of the right files.
+//! Tests that offsets map to the right ranges of the right files.
 
 use logmill_model::{Compression, Csn, PartitionId, Timestamp, TopicId};
 

@@ -1,4 +1,4 @@
-//! A file as the page cache has it and as the disk has it.
+//! The page cache and on-disk states of a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -106,13 +106,13 @@ impl Contents {
         }
     }
 
-    /// A failed sync: the cache calls everything clean, but the disk has none of it.
+    /// Simulates a failed sync: marks all pages clean without writing them.
     pub(super) fn fail_sync(&mut self) {
         self.dirty.clear();
         self.dirty_bytes = false;
     }
 
-    /// A power cut: what is not certainly on disk survives, is lost, or survives partly.
+    /// Simulates a power cut: unsynced data survives, is lost, or survives partially.
     pub(super) fn power_cut(&mut self, random: &mut Random) {
         let mut image = self.durable.clone();
         let indexes: BTreeSet<u64> =

@@ -45,7 +45,7 @@ fn dir_of(path: &str) -> &str {
 
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// One higher after each power cut or restart: files opened earlier are dead.
+    /// One higher after each power cut or restart: files opened earlier are invalid.
     pub(super) generation: u64,
     pub(super) locked: bool,
     pub(super) files: BTreeMap<u64, Contents>,
