@@ -1,4 +1,4 @@
-//! What clients may do: rights on topics, which belong to tokens.
+//! Access control: tokens and their rights on topics.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,7 +11,7 @@ use crate::forms::{named_enum, parse_by_name, serialize_as_text};
 use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern};
 
 named_enum! {
-    /// What a token allows on its topics.
+    /// An action that a token allows on its topics.
     Right {
         /// Produce records.
         Produce = "produce",
@@ -138,7 +138,7 @@ impl Rights {
         Self::new([Right::Admin], TopicPattern::all())
     }
 
-    /// The patterns of the names on which they include this right.
+    /// The name patterns for which this right is granted.
     pub fn patterns(
         &self,
         right: Right,
@@ -151,32 +151,32 @@ impl Rights {
         })
     }
 
-    /// Whether they include this right on a topic.
+    /// Whether this right is granted on a topic.
     pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
         self.allows_name(right, ResourceKind::Topic, topic.as_str())
     }
 
-    /// Whether they allow a name, regardless of the topics that it uses.
+    /// Whether a name is allowed, regardless of the topics that it uses.
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
         let is_restricted =
             kind == ResourceKind::Topic || self.grants.iter().any(|grant| grant.kind == kind);
         !is_restricted || self.patterns(right, kind).any(|pattern| pattern.matches(name))
     }
 
-    /// Whether they include this right on all topics.
+    /// Whether this right is granted on all topics.
     pub fn allows_everywhere(&self, right: Right) -> bool {
         self.patterns(right, ResourceKind::Topic).any(|pattern| pattern.as_str() == "*")
     }
 
-    /// Whether they include managing the broker. A restricted token must not, since it could lift its
-    /// own restrictions.
+    /// Whether the token may manage the broker. A restricted token must not, since it could lift
+    /// its own restrictions.
     pub fn is_administrator(&self) -> bool {
         self.allows_everywhere(Right::Admin)
             && self.quotas.is_unlimited()
             && self.grants.iter().all(|grant| grant.kind == ResourceKind::Topic)
     }
 
-    /// Whether they include this right on some topic.
+    /// Whether this right is granted on any topic.
     pub fn has(&self, right: Right) -> bool {
         self.patterns(right, ResourceKind::Topic).next().is_some()
     }
@@ -187,12 +187,12 @@ impl Rights {
 pub struct TokenDescription {
     /// Its name.
     pub name: TokenName,
-    /// What it allows.
+    /// The token's rights.
     #[serde(flatten)]
     pub rights: Rights,
     /// When it was created.
     pub created_ts: Timestamp,
-    /// When it ends, if ever.
+    /// When the token expires, if ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
 }

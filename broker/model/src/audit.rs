@@ -73,10 +73,10 @@ pub struct AuditQuery {
 }
 
 impl AuditQuery {
-    /// The most entries in a response.
+    /// Maximum number of entries in a response.
     pub const MAX: u32 = 10_000;
 
-    /// Whether it selects an entry.
+    /// Whether the query selects an entry.
     pub fn matches(&self, entry: &AuditEntry) -> bool {
         self.from.is_none_or(|from| from <= entry.ts)
             && self.to.is_none_or(|to| entry.ts <= to)

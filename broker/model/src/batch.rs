@@ -123,7 +123,7 @@ impl RecordBatch {
         plain::check_records(records, self.record_count(), self.last_delta())
     }
 
-    /// Checks what the header alone reveals.
+    /// Checks only the header, without decompressing.
     fn check_compressed(&self) -> Result<(), Error> {
         let bytes = HEADER_BYTES + self.records_bytes();
         if bytes > limits::BATCH_BYTES_MAX {
@@ -142,11 +142,11 @@ impl RecordBatch {
     }
 
     /// Returns the records. A compressed batch is decompressed into new memory of the size in its
-    /// header, which is refused above `bytes_max` (header included) or [`limits::BATCH_BYTES_MAX`].
+    /// header, which is rejected above `bytes_max` (header included) or [`limits::BATCH_BYTES_MAX`].
     /// A plain batch is shared.
     ///
     /// # Errors
-    /// [`Error::Batch`] when the bytes do not decompress to what the header says;
+    /// [`Error::Batch`] when the bytes do not decompress to match the header;
     /// [`Error::BatchTooLarge`].
     pub fn decompressed(&self, bytes_max: usize) -> Result<PlainBatch, Error> {
         if let Some(plain) = self.plain() {
@@ -170,7 +170,7 @@ impl RecordBatch {
         is_plain.then(|| self.with_plain(self.bytes.slice(HEADER_BYTES..)))
     }
 
-    /// The batch with its records, which were checked.
+    /// Wraps records that were already validated.
     fn with_plain(&self, records: Bytes) -> PlainBatch {
         PlainBatch { records, record_count: self.record_count(), last_delta: self.last_delta() }
     }
@@ -193,7 +193,7 @@ impl RecordBatch {
         Self { bytes: bytes.freeze(), crc }
     }
 
-    /// Copies the batch out of the buffer that it shares with others read at the same time.
+    /// Copies the batch out of a read buffer that it shares with other batches.
     #[must_use]
     pub fn unshared(&self) -> Self {
         Self { bytes: Bytes::copy_from_slice(&self.bytes), crc: self.crc }

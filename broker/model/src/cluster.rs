@@ -1,4 +1,4 @@
-//! What clients see of a cluster.
+//! Cluster metadata for clients.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,47 +9,47 @@ use crate::{Offset, ShardId};
 pub struct ClusterDescription {
     /// The cluster's id.
     pub cluster: String,
-    /// The brokers that are alive.
+    /// The live brokers.
     pub brokers: Vec<BrokerDescription>,
 }
 
 /// A broker of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerDescription {
-    /// Its number.
+    /// The broker's id.
     pub id: u32,
     /// `HOST:PORT` for clients.
     pub address: String,
     /// `HOST:PORT` for health checks and metrics.
     pub http: String,
-    /// `HOST:PORT` for Kafka's clients.
+    /// `HOST:PORT` for Kafka clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka: Option<String>,
     /// The shards that it owns.
     pub shards: Vec<ShardId>,
-    /// Whether it is stopping.
+    /// Whether the broker is shutting down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_leaving: bool,
 }
 
-/// A step of moving a topic to another shard. Its client goes from one to the next, and copies the records between them.
+/// A step in moving a topic to another shard. The client drives the steps and copies the records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MoveStep {
-    /// In the old shard: it may be copied from now on.
+    /// In the source shard: allows the topic to be copied.
     Begin,
-    /// In the new one: creates the topic, which nobody sees yet.
+    /// In the target shard: creates the topic, hidden from clients.
     Receive {
-        /// The old shard.
+        /// The source shard.
         from: ShardId,
     },
-    /// In the old shard: it accepts no more records.
+    /// In the source shard: stops accepting records.
     Seal,
-    /// In the new one: it is complete, and clients see it.
+    /// In the target shard: makes the complete topic visible to clients.
     Finish {
-        /// Where its partitions start.
+        /// The start offset of each partition.
         starts: Vec<Offset>,
     },
-    /// In the old shard: it is gone from there.
+    /// In the source shard: deletes the topic.
     End,
 }

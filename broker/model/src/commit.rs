@@ -7,14 +7,14 @@ use crate::{
     ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
 };
 
-/// Batches to append, all or none, and the preconditions.
+/// Batches to append atomically, and their preconditions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Commit {
     /// Several appends to one partition keep this order.
     pub appends: Vec<Append>,
     /// Checked against everything sequenced before, durable or not.
     pub preconditions: Vec<Precondition>,
-    /// What the commit is for: this decides whether it is accepted when the disk is almost full.
+    /// Determines whether the commit is accepted when the disk is almost full.
     pub class: CommitClass,
 }
 
@@ -41,7 +41,7 @@ pub struct Append {
     pub keys: Option<BatchKeys>,
     /// The sources of its records, if they are outputs of a router on a topic with a dedupe window.
     pub sources: Option<OutputSources>,
-    /// The offset that it has in another shard, if it was copied from there.
+    /// The batch's offset in another shard, if it was copied from there.
     pub copied_from: Option<Offset>,
 }
 
@@ -53,8 +53,8 @@ impl Append {
     }
 }
 
-/// What must hold when the commit is sequenced. The partitions of its appends must exist in any
-/// case.
+/// A condition that must hold when the commit is sequenced. The partitions of its appends must
+/// exist in any case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Precondition {
     /// The partition ends at this offset.
@@ -65,7 +65,7 @@ pub enum Precondition {
         end: Offset,
     },
     /// A record of an internal topic has this revision. This keeps a later commit of its owner from
-    /// overtaking an earlier one that was refused.
+    /// overtaking an earlier one that was rejected.
     Revision {
         /// The record.
         key: RevisionKey,
@@ -224,7 +224,7 @@ pub enum Refusal {
     Invalid {
         /// The partition.
         partition: PartitionId,
-        /// What is wrong.
+        /// The validation failure.
         what: String,
     },
 }
@@ -237,6 +237,6 @@ pub enum Outcome {
     /// Not sequenced. Reported once everything that the decision is based on is durable.
     Refused(Refusal),
     /// The broker stopped with the commit in flight: it was applied completely or not at all, and
-    /// only reading back can tell.
+    /// only reading back shows which.
     Unknown,
 }

@@ -1,19 +1,19 @@
-//! Which records a binding copies, or a subscriber gets.
+//! Conditions that select records for a binding or subscription.
 
 use serde::{Deserialize, Serialize};
 
 use crate::DeploymentName;
 
-/// Conditions on a record. All that are given must hold; without any, each record matches.
+/// Conditions on a record. All must hold; without any, every record matches.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordConditions {
-    /// A pattern for the words of the key, which dots separate: `*` is one word, `#` any number.
+    /// A pattern for the dot-separated words of the key: `*` matches one word, `#` any number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pattern: Option<String>,
     /// Headers that the record must have, with these values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<(String, String)>,
-    /// Whether one of the headers is enough.
+    /// Whether one matching header is enough.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub any: bool,
     /// A CEL expression that must be true.
@@ -21,7 +21,7 @@ pub struct RecordConditions {
     pub expression: Option<String>,
 }
 
-/// What selects the records of a subscription.
+/// Selects the records of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum RecordFilter {

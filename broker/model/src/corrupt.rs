@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Offset, TopicId};
 
-/// What a loss in the catalog means.
+/// The effect of data loss in the catalog, for messages.
 pub const CATALOG_LOSS: &str = "topics and deployments created, changed or deleted there are unknown and may be missing completely";
 
 /// What accepting such a loss does.
@@ -20,28 +20,28 @@ pub struct CorruptionDescription {
     pub file: String,
     /// The position in the file.
     pub position: u64,
-    /// How many bytes can't be read; 0 if unknown.
+    /// How many bytes cannot be read; 0 if unknown.
     pub bytes: u64,
-    /// What is wrong.
+    /// A description of the damage.
     pub what: String,
     /// The offsets that are lost, or may be lost.
     pub lost: Vec<CorruptOffsets>,
 }
 
-/// Offsets of a partition that can't be read.
+/// Offsets of a partition that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorruptOffsets {
     /// The topic.
     pub topic: String,
     /// The partition.
     pub partition: u32,
-    /// The first.
+    /// The first offset.
     pub from: Offset,
-    /// The one after the last.
+    /// The offset after the last.
     pub to: Offset,
 }
 
-/// From this count on, the offsets are an upper limit: the number of lost records is unknown.
+/// From this count on, the offsets are an upper bound: the number of lost records is unknown.
 const UNCOUNTED: u64 = 1 << 32;
 
 impl CorruptOffsets {

@@ -1,7 +1,7 @@
 //! The provenance of a dead letter, stored in its record's headers.
 //!
 //! A dead letter keeps the key, value, headers and create time of its record. The broker adds
-//! headers whose names begin with `dlq-`, which clients can't send, so the original record can be
+//! headers whose names begin with `dlq-`, which clients cannot send, so the original record can be
 //! restored.
 
 use bytes::Bytes;
@@ -153,7 +153,8 @@ impl DeadLetter {
         std::str::from_utf8(dead_letter.control(EDITED_TS)?).ok()?.parse().ok().map(Timestamp)
     }
 
-    /// The same with the cause of its last failure, if it has failed again after a redrive.
+    /// Replaces the cause with that of the last failure, if the record failed again after a
+    /// redrive.
     #[must_use]
     pub fn latest(mut self) -> Self {
         let last = self.history.last().and_then(|it| LaterFailure::read(it));
@@ -161,7 +162,7 @@ impl DeadLetter {
             return self;
         };
         (self.attempts, self.last_failed_ts) = (attempts, failed_ts);
-        // One that fails for the same reason has done so since the first time. Older brokers didn't keep the later detail.
+        // An unchanged cause keeps its first failure time. Older brokers stored no later detail.
         let is_same = reason == self.reason && (detail.is_empty() || detail == self.detail);
         if !is_same {
             (self.reason, self.detail, self.version) = (reason, detail, version);

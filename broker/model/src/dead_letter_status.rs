@@ -50,7 +50,7 @@ pub struct DeadLettersMarked {
     pub marked: u64,
     /// How many were already redriven or purged.
     pub not_open: u64,
-    /// Those that can't be redriven, by reason.
+    /// Dead letters that cannot be redriven, by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<DeadLettersLeft>,
     /// Those that don't fit in their lanes now: retry them before any others.

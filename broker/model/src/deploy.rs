@@ -9,7 +9,7 @@ use crate::{
     StartPosition, TopicName, Unrouted, World,
 };
 
-/// What to deploy. A None setting is taken from the previous version, or else from the defaults.
+/// A deploy request. A None setting is inherited from the previous version, or else the defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeployRequest {
@@ -31,36 +31,36 @@ pub struct DeployRequest {
     /// Configuration keys to remove; each must exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config_unset: Vec<String>,
-    /// Where a new deployment starts; refused for an existing one. Consumers only.
+    /// Where a new deployment starts; rejected for an existing one. Consumers only.
     pub from: Option<StartPosition>,
     /// Failed attempts until a record is dead-lettered. Consumers only.
     pub max_attempts: Option<u32>,
     /// How long a failed record waits for its next attempt. Consumers only.
     pub backoff: Option<Backoff>,
-    /// What a record awaiting retry blocks. Consumers only.
+    /// Which records are blocked by a record awaiting retry. Consumers only.
     pub order: Option<Order>,
     /// Maximum number of parked records per lane under [`Order::Key`]. Consumers only.
     pub max_parked: Option<u32>,
     /// The dead-letter topic. Consumers only.
     pub dlq: Option<TopicName>,
-    /// Where a record has its idempotency key. Consumers only.
+    /// The source of a record's idempotency key. Consumers only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency: Option<Idempotency>,
     /// How long an idempotency key stays claimed, in milliseconds. Consumers only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_window_ms: Option<u64>,
-    /// What happens to a record without a route. Routers and bindings only.
+    /// The policy for records without a route. Routers and bindings only.
     pub unrouted: Option<Unrouted>,
     /// Hosts that the module may send HTTP requests to. Consumers only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_http: Option<Vec<String>>,
-    /// Whether they may be at private addresses. Consumers only.
+    /// Whether the hosts may resolve to private addresses. Consumers only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_private: Option<bool>,
-    /// Secrets for headers of these requests: names, and where the broker reads the values. Consumers only.
+    /// Secrets for request headers, as pairs of name and source. Consumers only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Vec<(String, String)>>,
-    /// What it does without a module.
+    /// The built-in behavior of a deployment without a module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub built_in: Option<BuiltIn>,
     /// Memory limit per instance, in bytes.
@@ -147,7 +147,7 @@ impl DeployRequest {
             .collect()
     }
 
-    /// The topics that it asks to write to, besides that of its dead letters.
+    /// The requested output topics, without the dead-letter topic.
     pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
         let alternate = self.unrouted.iter().filter_map(Unrouted::alternate);
         self.out.iter().flatten().map(|it| &it.topic).chain(alternate)
@@ -195,9 +195,9 @@ pub struct StartOffset {
     pub topic: TopicName,
     /// The partition.
     pub partition: u32,
-    /// The offset of the next new record: from there on, all are the new version's.
+    /// The offset of the next new record: the new version handles all records from there on.
     pub offset: Offset,
-    /// Number of earlier records that wait for a retry, which the new version makes.
+    /// Number of earlier records awaiting retry, which the new version retries.
     #[serde(default)]
     pub parked: u64,
     /// How many existing records a new lane skips because it starts after them.

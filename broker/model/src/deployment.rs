@@ -31,7 +31,7 @@ pub struct DeploymentSettings {
     pub max_attempts: u32,
     /// How long a failed record waits for its next attempt. Consumers only.
     pub backoff: Backoff,
-    /// What a record awaiting retry blocks. Consumers only.
+    /// Which records are blocked by a record awaiting retry. Consumers only.
     #[serde(default)]
     pub order: Order,
     /// Maximum number of parked records per lane under [`Order::Key`], at least 1. Consumers only.
@@ -39,29 +39,29 @@ pub struct DeploymentSettings {
     pub max_parked: u32,
     /// The dead-letter topic. Consumers only.
     pub dlq: TopicName,
-    /// Where a record has its idempotency key. Consumers only.
+    /// The source of a record's idempotency key. Consumers only.
     #[serde(default)]
     pub idempotency: Idempotency,
     /// How long an idempotency key stays claimed, in milliseconds. Consumers only.
     #[serde(default = "default_window")]
     pub idempotency_window_ms: u64,
-    /// What happens to a record without a route. Routers and bindings only.
+    /// The policy for records without a route. Routers and bindings only.
     pub unrouted: Unrouted,
     /// Where its module may send HTTP requests. Consumers only.
     #[serde(default, skip_serializing_if = "HttpGrants::is_empty")]
     pub http: Box<HttpGrants>,
-    /// What it does without a module; None if it has one.
+    /// The built-in behavior; None if the deployment has a module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub built_in: Option<BuiltIn>,
 }
 
-/// What a deployment without a module does.
+/// The behavior of a deployment without a module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BuiltIn {
     /// Leases records to workers.
     Queue {
-        /// How long a worker has a record if it asks for no other time, in milliseconds.
+        /// The default lease duration, in milliseconds.
         lease_ms: u64,
     },
     /// Copies the records that match to its output topics.
@@ -74,7 +74,7 @@ impl DeploymentSettings {
     /// The default of [`max_parked`](Self::max_parked).
     pub const MAX_PARKED: u32 = 10_000;
 
-    /// The topics that it may write to, besides that of its dead letters.
+    /// The output topics, without the dead-letter topic.
     pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
         self.out.iter().map(|it| &it.topic).chain(self.unrouted.alternate())
     }
@@ -89,7 +89,7 @@ impl DeploymentSettings {
         self.sources_and_outputs().chain(self.world.has_lanes().then_some(&self.dlq))
     }
 
-    /// The settings as people see them: without secrets, which are encrypted here.
+    /// The settings for display, with the encrypted secrets removed.
     pub fn without_secrets(&self) -> Self {
         let mut settings = self.clone();
         if let Some(BuiltIn::Webhook(webhook)) = &mut settings.built_in {
@@ -108,7 +108,7 @@ fn default_window() -> u64 {
 }
 
 named_enum! {
-    /// What a record awaiting retry blocks.
+    /// Which records are blocked by a record awaiting retry.
     #[derive(Default)]
     Order {
         /// All later records of its partition.
@@ -186,14 +186,14 @@ impl ModuleLimits {
     }
 }
 
-/// What happens to a record that a router returns no output for, or that no binding of its topic matches.
+/// The policy for a record that a router returns no output for, or that no binding matches.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unrouted {
     /// Keep the record in the topic that it was produced to.
     #[default]
     Keep,
-    /// Refuse the whole batch, with the record's index.
+    /// Reject the whole batch, reporting the record's index.
     Refuse,
     /// Copy the record to this topic.
     Alternate(TopicName),
@@ -247,7 +247,7 @@ pub enum Backoff {
         /// The longest wait.
         max_ms: u64,
     },
-    /// These waits in turn, in ms; the last one repeats. Never empty.
+    /// These waits in order, in ms; the last one repeats. Never empty.
     List(Vec<u64>),
 }
 
@@ -337,7 +337,7 @@ pub struct Counts {
     pub dropped: u64,
     /// Records skipped because their idempotency key was already claimed.
     pub duplicates: u64,
-    /// Attempts that ended with an error of the module.
+    /// Attempts for which the module returned an error.
     pub errors: u64,
     /// Attempts that trapped or exceeded a limit other than the deadline.
     pub trapped: u64,
@@ -345,7 +345,7 @@ pub struct Counts {
     pub timed_out: u64,
     /// Offsets that retention removed before they were handled, and that an operator skipped.
     pub lost: u64,
-    /// Records dropped because their time to live had passed.
+    /// Records dropped because their TTL expired.
     #[serde(skip_serializing_if = "is_zero")]
     pub expired: u64,
 }

@@ -26,7 +26,7 @@ pub struct TopicDescription {
     /// Its shard, in a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardId>,
-    /// How senders of webhooks sign what they send to it, if it has a secret of theirs.
+    /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<WebhookScheme>,
 }
@@ -43,7 +43,7 @@ pub struct PartitionDescription {
     /// Size of the existing batches with their envelopes, which retention uses.
     #[serde(default)]
     pub bytes: u64,
-    /// Number of offsets lost to corruption, accepted or not. An upper limit for the lost records:
+    /// Number of offsets lost to corruption, accepted or not. An upper bound for the lost records:
     /// if their number is unknown, the end moves past every offset they may have had.
     #[serde(default)]
     pub lost: u64,
@@ -65,7 +65,7 @@ named_enum! {
         Running = "running",
         /// Halted until it is resumed.
         Paused = "paused",
-        /// It can't run; the description has the reason.
+        /// It cannot run; the description has the reason.
         Failed = "failed",
     }
 }
@@ -75,7 +75,7 @@ named_enum! {
 pub struct DeploymentDescription {
     /// Its name.
     pub name: DeploymentName,
-    /// What its module is used as.
+    /// The module's world.
     pub world: World,
     /// Its status.
     pub state: DeploymentStatus,
@@ -85,7 +85,7 @@ pub struct DeploymentDescription {
     pub active_version: u32,
     /// The module.
     pub digest: ModuleDigest,
-    /// How it is used.
+    /// The settings of the active version.
     pub settings: DeploymentSettings,
     /// The limits of its instances.
     pub limits: ModuleLimits,
@@ -106,7 +106,7 @@ pub struct DeploymentDescription {
     pub expression_failures: Option<ExpressionFailures>,
 }
 
-/// Records that did not match because an expression had no result, since its deployment last started.
+/// Records that did not match because an expression failed, since the deployment last started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpressionFailures {
     /// Their number.
@@ -122,20 +122,20 @@ impl fmt::Display for ExpressionFailures {
 }
 
 impl DeploymentDescription {
-    /// Records that it has yet to handle.
+    /// The total lag of its lanes, in records.
     #[must_use]
     pub fn lag(&self) -> u64 {
         self.lanes.iter().map(|lane| lane.lag).sum()
     }
 
-    /// Whether it runs with lanes that don't.
+    /// Whether the deployment is running but some of its lanes are not.
     #[must_use]
     pub fn has_halted_lanes(&self) -> bool {
         self.state == DeploymentStatus::Running
             && self.lanes.iter().any(|lane| lane.state != LaneState::Running)
     }
 
-    /// Its state for people: a running one may have halted lanes.
+    /// A human-readable state, which includes halted lanes.
     #[must_use]
     pub fn state_in_words(&self) -> String {
         let state = self.state.as_str();
@@ -157,16 +157,16 @@ impl DeploymentDescription {
     }
 }
 
-/// The HTTP requests that a consumer's module has asked for.
+/// Counts of the HTTP requests of a consumer's module.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RequestsDescription {
-    /// Not answered yet.
+    /// Requests awaiting a response.
     pub waiting: u64,
-    /// Answered with success.
+    /// Requests that succeeded.
     pub sent: u64,
     /// Dead-lettered.
     pub dead_lettered: u64,
-    /// Why none is sent now.
+    /// Why sending is blocked, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -180,7 +180,7 @@ named_enum! {
         Running = "running",
         /// Halted until the loss is skipped: retention removed its next record.
         Lost = "lost",
-        /// Halted until the loss is accepted: its next records or its cursor can't be read.
+        /// Halted until the loss is accepted: its next records or its cursor cannot be read.
         Corrupt = "corrupt",
         /// Halted until the state limit of its deployment is raised.
         Halted = "halted",
@@ -190,9 +190,9 @@ named_enum! {
 /// Offsets that retention removed before a lane had handled them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostOffsets {
-    /// The first.
+    /// The first offset.
     pub from: Offset,
-    /// The one after the last.
+    /// The offset after the last.
     pub to: Offset,
 }
 
@@ -203,7 +203,7 @@ pub struct SkippedLane {
     pub topic: TopicName,
     /// The partition.
     pub partition: u32,
-    /// What it skipped.
+    /// The skipped offsets.
     pub lost: LostOffsets,
 }
 
@@ -337,7 +337,7 @@ pub struct BrokerStatus {
     /// Disk usage of the data directory.
     #[serde(default)]
     pub disk: DiskUsage,
-    /// Whether there is enough free space, and what is refused if not.
+    /// The free-space level, which determines the writes that are rejected.
     #[serde(default)]
     pub disk_level: DiskLevel,
     /// The newest durable commit.
@@ -345,7 +345,7 @@ pub struct BrokerStatus {
     /// The jump of the system clock that the broker does not trust, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_jump: Option<ClockJump>,
-    /// Why no records are removed by age, if so.
+    /// Set while time-based retention is suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_unconfirmed: Option<UnconfirmedClock>,
     /// The corruptions found so far.

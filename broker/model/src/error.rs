@@ -68,7 +68,7 @@ pub enum Error {
     /// A record batch has an invalid layout.
     #[error("malformed record batch: {what}")]
     Batch {
-        /// What is invalid.
+        /// The validation failure.
         what: &'static str,
     },
     /// A batch's bytes don't match the sender's checksum.
@@ -122,7 +122,7 @@ pub enum Error {
     ControlHeader {
         /// Index of the record in the batch.
         index: u32,
-        /// What is wrong with it.
+        /// The validation failure.
         problem: &'static str,
     },
     /// A record has an empty idempotency key, and its topic has a dedupe window.
@@ -139,9 +139,9 @@ pub enum Error {
     /// An envelope or internal record has an invalid layout.
     #[error("malformed {noun}: {what}")]
     Layout {
-        /// What was decoded.
+        /// The kind of value that was decoded.
         noun: &'static str,
-        /// What is invalid.
+        /// The validation failure.
         what: String,
     },
 }

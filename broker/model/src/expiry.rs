@@ -1,14 +1,14 @@
-//! When a record expires: after the time to live of its topic, or after its own.
+//! Record expiration, by the TTL of the topic or of the record.
 
 use crate::duration::parse_duration;
 use crate::{Record, Timestamp};
 
-/// The header with a record's own time to live: milliseconds, or a duration such as `30s`. Clients cannot produce
-/// another value, and a stored one has no effect.
+/// The header with a record's own TTL: milliseconds, or a duration such as `30s`. Clients cannot
+/// produce an invalid value, and a stored one has no effect.
 pub const TTL_HEADER: &str = "ttl";
 
-/// When a record expires; None if it never does. `ttl_ms` is the time to live of its topic, and the shorter one counts.
-/// From that time on, no consumer gets it.
+/// When a record expires; None if it never does. `ttl_ms` is the topic's TTL, and the shorter TTL
+/// applies. Expired records are not delivered to consumers.
 pub fn expiry(ttl_ms: Option<u64>, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
     // Most records have neither.
     if ttl_ms.is_none() && record.headers.is_empty() {

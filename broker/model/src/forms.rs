@@ -1,4 +1,4 @@
-//! Short forms of types: text, which is the same in JSON, flags and messages, and arrays.
+//! Macros for compact representations: text (the same in JSON, flags and messages) and arrays.
 
 /// Defines an enum whose variants have names.
 macro_rules! named_enum {
@@ -14,7 +14,7 @@ macro_rules! named_enum {
         }
 
         impl $name {
-            /// All of them, in order.
+            /// All variants, in order.
             pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
 
             /// Its name in JSON, flags and messages.

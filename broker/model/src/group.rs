@@ -1,4 +1,4 @@
-//! Groups of subscribers, which share the partitions of topics.
+//! Consumer groups, whose members share the partitions of topics.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,13 +6,13 @@ use crate::forms::named_enum;
 use crate::{GroupName, Offset, ShardId, StartPosition, TopicName};
 
 named_enum! {
-    /// What a group does.
+    /// The state of a group.
     GroupState {
         /// It has no members.
         Empty = "empty",
         /// Its partitions are being assigned.
         Rebalancing = "rebalancing",
-        /// Each partition has its member.
+        /// Every partition is assigned to a member.
         Stable = "stable",
     }
 }
@@ -31,7 +31,7 @@ pub struct TopicPartition {
 pub struct GroupDescription {
     /// Its name.
     pub group: GroupName,
-    /// What it does.
+    /// The group's state.
     pub state: GroupState,
     /// Its members.
     pub members: Vec<GroupMember>,
@@ -44,13 +44,13 @@ pub struct GroupDescription {
 pub struct GroupMember {
     /// Its id.
     pub id: String,
-    /// The name that the client gave itself.
+    /// The client's self-reported name.
     pub client: String,
     /// The partitions that it reads.
     pub partitions: Vec<TopicPartition>,
 }
 
-/// How far a group is in a partition.
+/// A group's position in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPartition {
     /// The topic.
@@ -66,24 +66,24 @@ pub struct GroupPartition {
     /// The age of the oldest of them, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
-    /// The shard of the topic, if it is not that of the groups: only its owner knows the end and the lag.
+    /// The topic's shard, if it is not the groups' shard: only its owner knows the end and the lag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardId>,
 }
 
-/// A member says what it reads, and asks what it may read.
+/// A member's heartbeat, which reports its owned partitions and requests its assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupPoll {
     /// The group.
     pub group: GroupName,
-    /// The member's id, which it has chosen at random.
+    /// The member's id, chosen at random by the member.
     pub member: String,
     /// The client's name.
     pub client: String,
     /// The topics that it subscribes to.
     pub topics: Vec<TopicName>,
-    /// The partitions that it reads now. It has committed what it did in others.
+    /// The partitions that the member owns. It has committed its offsets in all others.
     #[serde(default)]
     pub owned: Vec<TopicPartition>,
     /// How long to wait for a change, in milliseconds; at most 2000.
@@ -91,15 +91,15 @@ pub struct GroupPoll {
     pub wait_ms: u64,
 }
 
-/// What a member of a group may read. It stops reading all others, commits what it did there, and asks again.
+/// A member's assignment. The member releases all other partitions, commits, and polls again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupAssignment {
     /// The partitions, each with the committed offset if there is one.
     pub partitions: Vec<(TopicPartition, Option<Offset>)>,
-    /// Whether partitions may still come: other members have to stop first, or are silent.
+    /// Whether more partitions may follow, once other members release them or time out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_settling: bool,
-    /// A member that doesn't ask again within this time has left, in milliseconds.
+    /// The session timeout, in milliseconds: a member that does not poll within it is removed.
     pub session_ms: u64,
 }
 
@@ -116,7 +116,7 @@ pub struct GroupReset {
     pub partition: Option<u32>,
     /// Where the group continues.
     pub to: StartPosition,
-    /// Whether to only report what would change.
+    /// Whether to only report the changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
 }
@@ -128,8 +128,8 @@ pub struct MovedOffset {
     pub topic: TopicName,
     /// Its partition.
     pub partition: u32,
-    /// What was committed before.
+    /// The previous committed offset.
     pub from: Option<Offset>,
-    /// What is committed now.
+    /// The new committed offset.
     pub to: Offset,
 }

@@ -32,7 +32,7 @@ pub enum HeaderRole {
 }
 
 impl HeaderRole {
-    /// What precedes the name in storage and on the wire.
+    /// The prefix of the name in storage and on the wire.
     pub(crate) fn prefix(self) -> &'static str {
         match self {
             Self::Native => "",
@@ -77,7 +77,7 @@ impl Header {
         Self { name: name.into(), value: Bytes::new(), role: HeaderRole::Null }
     }
 
-    /// The name for a header that a user typed. `Idempotency-Key`, as HTTP spells it, means the control.
+    /// Normalizes a user-entered header name: HTTP's `Idempotency-Key` becomes the control's name.
     pub fn typed_name(name: &str) -> &str {
         if name.eq_ignore_ascii_case(Idempotency::HEADER) { Idempotency::HEADER } else { name }
     }

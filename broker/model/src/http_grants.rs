@@ -8,7 +8,7 @@ pub struct HttpGrants {
     /// `HOST` or `HOST:PORT`; without a port, those of http and https.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// Whether they may be at private, loopback or link-local addresses.
+    /// Whether the hosts may resolve to private, loopback or link-local addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
     /// Secrets for headers: the name, and where the broker reads the value.

@@ -1,9 +1,9 @@
-//! HTTP requests that modules ask for, and their form as records of `_requests`.
+//! HTTP requests from modules, and their encoding as records of `_requests`.
 //!
-//! | part of the record | what |
+//! | part of the record | content |
 //! |---|---|
 //! | value | the body |
-//! | headers `http-method`, `http-url`, `http-reply-to` | method, URL, topic for the answer |
+//! | headers `http-method`, `http-url`, `http-reply-to` | method, URL, topic for the response |
 //! | header `http-secret` | `NAME: PREFIX$SECRET`: a header with the value of a secret after a prefix |
 //! | other headers | those of the request |
 //!
@@ -18,7 +18,7 @@ const URL: &str = "http-url";
 const REPLY_TO: &str = "http-reply-to";
 const SECRET: &str = "http-secret";
 
-/// An HTTP request that a module asks for.
+/// An HTTP request from a module.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HttpOutput {
     /// The method.
@@ -29,20 +29,20 @@ pub struct HttpOutput {
     pub headers: Vec<(String, HttpHeaderValue)>,
     /// The body.
     pub body: Bytes,
-    /// Where the answer is written: an alias or topic that the deployment grants.
+    /// Where the response is written: an alias or topic that the deployment grants.
     pub reply_to: Option<String>,
 }
 
 /// The value of a request's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HttpHeaderValue {
-    /// A text.
+    /// A literal value.
     Text(Bytes),
     /// The value of a secret.
     Secret {
-        /// What comes before it, such as `Bearer `.
+        /// The text before the secret, such as `Bearer `.
         prefix: String,
-        /// Its name.
+        /// The secret's name.
         name: String,
     },
 }
@@ -51,7 +51,7 @@ impl HttpOutput {
     /// The topic of requests.
     pub const TOPIC: &str = "_requests";
 
-    /// Whether a header of a request can't have this name, since those of the record have it.
+    /// Whether a header name is reserved for the record encoding, and so not allowed in a request.
     pub fn is_reserved(name: &str) -> bool {
         name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("http-"))
     }
@@ -80,7 +80,7 @@ impl HttpOutput {
         }
     }
 
-    /// The request in a record.
+    /// Decodes the request in a record.
     ///
     /// # Errors
     /// What is wrong with it.

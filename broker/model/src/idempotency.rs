@@ -1,4 +1,4 @@
-//! Where a deployment's records have their idempotency key.
+//! Extracts idempotency keys from a deployment's records.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use crate::forms::serialize_as_text;
 use crate::limits::CLAIM_KEY_BYTES_MAX;
 use crate::{Error, Pointer, Record, RecordRef};
 
-/// Where a record has its idempotency key. A record is skipped if an earlier one claimed its key.
+/// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///
 /// Text: `header:NAME`, `key`, `json:/POINTER` (into the value), or `none`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -50,8 +50,8 @@ impl Idempotency {
     /// Maximum time for which a key stays claimed: 365 days.
     pub const WINDOW_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
-    /// Whether the bytes can be a key. An empty one can't, because all records with it would be
-    /// duplicates of each other. Holds for topics, deployments and modules alike.
+    /// Whether the bytes are a valid key. An empty one is not, because all records with it would be
+    /// duplicates of each other. Applies to topics, deployments and modules alike.
     pub fn is_key(key: &[u8]) -> bool {
         !key.is_empty()
     }
@@ -61,7 +61,7 @@ impl Idempotency {
         *self == Self::None
     }
 
-    /// Returns the key of a record if it takes no search in JSON.
+    /// Returns the key of a record, unless that requires parsing JSON.
     pub fn plain_key_of<'a>(&self, record: &RecordRef<'a>) -> Option<&'a [u8]> {
         match self {
             Self::None | Self::Json(_) => None,

@@ -123,7 +123,7 @@ macro_rules! ids {
                 matches!(self, $(Self::$OWN)|*)
             }
 
-            /// Whether an internal topic keeps the newest record of each key, and that alone.
+            /// Whether an internal topic keeps only the newest record of each key.
             pub fn is_compacted(self) -> bool {
                 match self {
                     $(Self::$OWN => $compacted,)*
@@ -139,7 +139,7 @@ macro_rules! ids {
             $(#[doc = concat!("The only partition of `", $log_name, "`.")]
             pub const $LOG: Self = Self::new(TopicId::$LOG, 0);)*
 
-            /// The partitions of internal topics that always exist, in the order in which a start reads them.
+            /// The partitions of internal topics that always exist, in recovery order.
             pub const INTERNAL: &[Self] = &[$(Self::$ID,)* $(Self::$LOG,)*];
 
             $(#[doc = concat!("The partition of `", $own_name, "` that belongs to a deployment; None beyond 2³² deployments.")]
@@ -232,7 +232,7 @@ impl fmt::Display for LaneId {
     }
 }
 
-/// The shard that an entry belongs to; a single node is shard 0.
+/// The shard that an entry belongs to; a standalone broker is shard 0.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -240,7 +240,8 @@ impl fmt::Display for LaneId {
 pub struct ShardId(pub u16);
 
 impl ShardId {
-    /// The shard that each broker and cluster has: it gives names to topics, and keeps groups, tokens and uploaded modules.
+    /// The shard that always exists: it allocates topic names, and stores groups, tokens and
+    /// modules.
     pub const FIRST: Self = Self(0);
 }
 
@@ -289,7 +290,7 @@ hex_id! {
 serialize_as_text!(ModuleDigest);
 
 impl ModuleDigest {
-    /// Stands for the module of a deployment that has none.
+    /// A placeholder for deployments without a module.
     pub const NONE: Self = Self([0; 32]);
 }
 

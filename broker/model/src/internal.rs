@@ -117,7 +117,7 @@ impl Kind {
         value.map(|value| decode(self.body(value)?)).transpose()
     }
 
-    /// What follows type and version.
+    /// Checks the type and version, and returns the bytes after them.
     fn body(self, value: &[u8]) -> Result<&[u8], Error> {
         let Some(([kind, version], body)) = value.split_first_chunk::<2>() else {
             return Err(self.bad("shorter than its type and version"));

@@ -2,23 +2,23 @@
 
 /// Largest encoded record that a client may produce, in bytes.
 pub const RECORD_BYTES_MAX: usize = 1024 * 1024;
-/// What the broker's own records (outputs, dead letters) may have in addition to
-/// [`RECORD_BYTES_MAX`], in bytes, for provenance headers.
+/// Extra bytes for provenance headers that the broker's own records (outputs, dead letters) may
+/// have beyond [`RECORD_BYTES_MAX`].
 pub const BROKER_HEADER_BYTES_MAX: usize = 64 * 1024;
-/// Largest encoded record batch, in bytes. Holds for the batch as sent and as decompressed, so
+/// Largest encoded record batch, in bytes. Applies to the batch as sent and as decompressed, so
 /// reading one takes at most twice this memory.
 pub const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Largest commit, in bytes: its batches, the table of its appends and its header.
 pub const COMMIT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Most appends in one commit.
+/// Maximum number of appends in one commit.
 pub const APPENDS_MAX: usize = 4096;
-/// Most records in one batch.
+/// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 65_536;
-/// Most headers on one record.
+/// Maximum number of headers on one record.
 pub const HEADERS_MAX: usize = 1024;
 /// How many of those are reserved for the broker: the provenance of a dead letter and its history.
 pub const BROKER_HEADERS_MAX: usize = 32;
-/// Most headers on a record from a client or module.
+/// Maximum number of headers on a record from a client or module.
 pub const PRODUCED_HEADERS_MAX: usize = HEADERS_MAX - BROKER_HEADERS_MAX;
 /// Longest topic name, in bytes.
 pub const TOPIC_NAME_BYTES_MAX: usize = 200;
@@ -26,7 +26,7 @@ pub const TOPIC_NAME_BYTES_MAX: usize = 200;
 pub const DEPLOYMENT_NAME_BYTES_MAX: usize = 100;
 /// Longest producer name, in bytes.
 pub const PRODUCER_NAME_BYTES_MAX: usize = 200;
-/// Epochs of Kafka's producers, which raise them themselves, begin here.
+/// The first epoch of Kafka producers, which bump their epochs themselves.
 pub const KAFKA_EPOCHS: u32 = 1 << 16;
 /// Maximum length of a group's name, in bytes.
 pub const GROUP_NAME_BYTES_MAX: usize = 249;
@@ -40,15 +40,15 @@ pub const DELAY_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 pub const PRODUCER_BATCHES_MAX: usize = 16;
 /// How long an idle producer stays registered, in milliseconds.
 pub const PRODUCER_IDLE_MS: u64 = 7 * 24 * 3600 * 1000;
-/// Most shards of a cluster.
+/// Maximum number of shards of a cluster.
 pub const SHARDS_MAX: u16 = 64;
-/// Most partitions of one topic.
+/// Maximum number of partitions of one topic.
 pub const PARTITIONS_MAX: u32 = 4096;
 /// Longest detail text in a dead letter, in bytes.
 pub const DETAIL_BYTES_MAX: usize = 1024;
-/// Most dead letters that one request redrives or purges.
+/// Maximum number of dead letters that one request redrives or purges.
 pub const DEAD_LETTERS_MAX: usize = 256;
-/// Most dead letters in one page.
+/// Maximum number of dead letters in one page.
 pub const DEAD_LETTERS_PAGE_MAX: usize = 1000;
 /// Longest idempotency key, in bytes.
 pub const CLAIM_KEY_BYTES_MAX: usize = 1024;

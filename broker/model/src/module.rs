@@ -8,8 +8,8 @@ use crate::forms::{named_enum, parse_by_name};
 use crate::{Header, Offset, Record, Timestamp, TopicName};
 
 named_enum! {
-    /// What a deployment does with records. A component may export several of the first three worlds;
-    /// a deployment uses one. The others need no module.
+    /// The kind of a deployment. A component may export several of the first three worlds; a
+    /// deployment uses one. The others need no module.
     World {
         /// Returns a verdict for each record.
         Consumer = "consumer",
@@ -91,7 +91,7 @@ pub enum Verdict {
     Done(Vec<Output>),
     /// Try again later.
     Retry(RetryRequest),
-    /// Can't be processed; the reason.
+    /// Cannot be processed; the reason.
     DeadLetter(String),
     /// Dropped; the reason.
     Drop(String),
@@ -130,7 +130,7 @@ named_enum! {
     FailureReason {
         /// The module returned `dead-letter`.
         Rejected = "rejected",
-        /// The module asked for retries until the attempts ran out.
+        /// The module requested retries until the attempts were exhausted.
         Retry = "retry",
         /// The module returned an error.
         Error = "error",
@@ -154,11 +154,11 @@ named_enum! {
         /// The record has passed through too many modules, and is dropped. Older brokers
         /// dead-lettered it instead, because of its outputs.
         Hops = "hops",
-        /// The broker's process repeatedly ended while handling the record.
+        /// The broker's process repeatedly crashed while handling the record.
         Crash = "crash",
         /// The record breaks a rule of its deployment, such as an idempotency key above 1 KiB.
         InvalidRecord = "invalid-record",
-        /// The record's time to live had passed before the module could handle it.
+        /// The record's TTL expired before the module could handle it.
         Expired = "expired",
     }
 }

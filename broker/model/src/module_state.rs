@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeploymentName, TopicName, byte_string};
 
-/// Which of a deployment's state to read.
+/// A query for a deployment's module state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateQuery {

@@ -1,4 +1,4 @@
-//! Names that people choose. A clone shares its text.
+//! Validated, user-chosen names. Clones share their text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,7 +64,7 @@ name! {
 }
 
 name! {
-    /// The name of a group of subscribers: 1 to 249 bytes of text without control characters.
+    /// The name of a consumer group: 1 to 249 bytes of text without control characters.
     GroupName, GroupName,
     |text| (1..=limits::GROUP_NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control)
 }
@@ -82,20 +82,20 @@ name! {
 }
 
 name! {
-    /// Selects topics by name: `*` stands for any text.
+    /// Selects topics by name: `*` matches any text.
     TopicPattern, TopicPattern,
     |text| is_name(&text.replace('*', "-"), limits::TOPIC_NAME_BYTES_MAX)
 }
 
 impl TopicName {
-    /// Stands for the partition of `_requests` that belongs to a deployment, among the outputs of its module.
+    /// The output name of a deployment's partition of `_requests`.
     pub fn requests() -> Self {
         Self(HttpOutput::TOPIC.into())
     }
 }
 
 impl TokenName {
-    /// The token that stands for clients without one.
+    /// The token name for unauthenticated clients.
     pub fn anonymous() -> Self {
         Self("anonymous".into())
     }
@@ -114,7 +114,7 @@ impl TopicPattern {
             return false;
         };
         let Some(last) = parts.next_back() else { return rest.is_empty() };
-        // The first place of each part leaves the most for the others.
+        // Matching each part at its first occurrence leaves the most text for the rest.
         for part in parts {
             match rest.split_once(part) {
                 Some((_, after)) => rest = after,

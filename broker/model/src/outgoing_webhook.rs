@@ -6,7 +6,7 @@ use crate::{
     Backoff, DeploymentName, Order, SealedSecret, Secret, StartPosition, Timestamp, TopicName,
 };
 
-/// What a webhook sends where.
+/// The settings of an outgoing webhook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookSettings {
     /// Where each record is sent.
@@ -20,7 +20,7 @@ pub struct WebhookSettings {
     /// An expression that selects the records, before the filter does.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub expression: Option<String>,
-    /// Whether the URL may lead to a private, loopback or link-local address.
+    /// Whether the URL may resolve to a private, loopback or link-local address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
 }
@@ -30,20 +30,20 @@ pub struct WebhookSettings {
 pub struct WebhookKey {
     /// The key, encrypted.
     pub secret: SealedSecret,
-    /// When it ends, after it was replaced.
+    /// When the key expires, once it has been rotated out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Timestamp>,
 }
 
-/// A new webhook.
+/// A request to create a webhook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateWebhook {
-    /// Its name, which no deployment has.
+    /// Its name, which must be unique among deployments.
     pub name: DeploymentName,
     /// The topics whose records it sends.
     pub on: Vec<TopicName>,
-    /// Where it sends them.
+    /// The destination URL.
     pub url: String,
     /// The filter that selects the records; absent sends all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,10 +51,10 @@ pub struct CreateWebhook {
     /// An expression that selects the records, before the filter does.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub expression: Option<String>,
-    /// Whether the URL may lead to a private, loopback or link-local address.
+    /// Whether the URL may resolve to a private, loopback or link-local address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
-    /// Where it starts; absent is the end of each topic.
+    /// The start position; defaults to the end of each topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<StartPosition>,
     /// Failed attempts until a record is dead-lettered.
@@ -63,19 +63,19 @@ pub struct CreateWebhook {
     /// How long a failed record waits for its next attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff: Option<Backoff>,
-    /// What a record awaiting retry blocks.
+    /// Which records are blocked by a record awaiting retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Order>,
 }
 
-/// A webhook with its new secret, which is shown this once.
+/// A webhook with its new secret, which is returned only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookSecret {
     /// The webhook.
     pub name: DeploymentName,
     /// Its active version.
     pub version: u32,
-    /// What receivers check signatures with, as text: `whsec_…`.
+    /// The secret for verifying signatures, as text: `whsec_…`.
     pub secret: Secret,
     /// Until when requests are signed with the previous secret too.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -22,7 +22,7 @@ pub enum StartPosition {
     Offset(Offset),
     /// The first record appended at this time or later.
     Time(Timestamp),
-    /// The first record appended within the last so many milliseconds, by the broker's clock.
+    /// The first record appended at most this many milliseconds ago, by the broker's clock.
     Ago(u64),
 }
 

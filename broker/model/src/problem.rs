@@ -1,4 +1,4 @@
-//! What needs an operator, found in the status of a broker. `logmill status`, `logmill top` and the console show the same.
+//! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
 use crate::forms::named_enum;
 use crate::{
@@ -11,11 +11,11 @@ named_enum! {
     ProblemKind {
         /// Only changes that free space are accepted.
         DiskCritical = "disk critical",
-        /// Writes are refused.
+        /// Writes are rejected.
         DiskFull = "disk full",
         /// Files of the log are damaged.
         Corrupt = "corrupt",
-        /// A deployment can't run.
+        /// A deployment cannot run.
         Failed = "failed",
         /// A deployment is halted until it is resumed.
         Paused = "paused",
@@ -23,27 +23,27 @@ named_enum! {
         Lost = "lost",
         /// A lane has reached its state limit.
         Halted = "halted",
-        /// The system clock is not believed.
+        /// The system clock is not trusted.
         Clock = "clock",
-        /// No records are removed by age.
+        /// Time-based retention is suspended.
         Retention = "retention",
-        /// Nobody asks for the records of a queue.
+        /// No worker is polling a queue.
         NoWorker = "no worker",
         /// Records could not be handled.
         DeadLetters = "dead letters",
-        /// A lane waits, and continues by itself.
+        /// A lane is waiting, and will resume automatically.
         Waiting = "waiting",
     }
 }
 
-/// Something that an operator should know.
+/// A condition that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Its kind.
     pub kind: ProblemKind,
-    /// The deployment that has it; None if it is the broker's.
+    /// The affected deployment; None if the problem is broker-wide.
     pub deployment: Option<DeploymentName>,
-    /// What has happened, why, and what to do; without the name of the deployment. Details follow on lines of their own.
+    /// The cause and remedy, without the deployment's name. Details follow on separate lines.
     pub text: String,
 }
 
@@ -54,7 +54,7 @@ impl Problem {
 }
 
 impl BrokerStatus {
-    /// What needs an operator, the most urgent first.
+    /// The problems that need attention, most urgent first.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();

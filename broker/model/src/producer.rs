@@ -47,8 +47,8 @@ pub struct BatchKeys {
     pub keys: Vec<(u32, u128)>,
 }
 
-/// The sources of the records that a router writes, if those may turn out to be duplicates: the outputs of a
-/// duplicate are left out like the duplicate itself.
+/// The source records of a router's outputs, if they may turn out to be duplicates: the outputs of
+/// a duplicate are dropped with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputSources {
     /// The records of the batch.

@@ -1,4 +1,4 @@
-//! What workers ask of a queue, and what they get.
+//! Requests and responses between workers and queues.
 //!
 //! A worker *leases* records: no other worker has them until the lease ends. It answers for each with an
 //! [`Answer`], by the id of the lease. One [`QueuePoll`] can do both, so that a worker that takes one record
@@ -15,69 +15,69 @@ use serde::{Deserialize, Serialize};
 use crate::forms::serialize_as_text;
 use crate::{DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId};
 
-/// Answers for records that a worker has, and a request for more.
+/// A request that settles leased records and leases new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueuePoll {
     /// The queue.
     pub queue: DeploymentName,
-    /// The answers, at most [`ANSWERS_MAX`](Self::ANSWERS_MAX).
+    /// The leases to settle, at most [`ANSWERS_MAX`](Self::ANSWERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<(LeaseId, Answer)>,
     /// How many records it wants, up to [`RECORDS_MAX`](Self::RECORDS_MAX); 0 for none.
     pub max: u32,
-    /// The size of these records in bytes, up to [`BYTES_MAX`](Self::BYTES_MAX). A single record may have more.
+    /// Maximum total bytes, up to [`BYTES_MAX`](Self::BYTES_MAX). A single record may exceed it.
     pub bytes_max: u32,
     /// How long to wait for a record if there is none, in milliseconds, up to [`WAIT_MS_MAX`](Self::WAIT_MS_MAX).
     #[serde(default)]
     pub wait_ms: u64,
-    /// How long it has the records, in milliseconds; absent is the queue's default.
+    /// The lease duration, in milliseconds; None uses the queue's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_ms: Option<u64>,
 }
 
 impl QueuePoll {
-    /// Most answers in one request.
+    /// Maximum number of leases to settle in one request.
     pub const ANSWERS_MAX: usize = 1000;
-    /// Most records that a worker gets at once.
+    /// Maximum number of records leased per request.
     pub const RECORDS_MAX: u32 = 100;
-    /// The largest size of the records that a worker gets at once, in bytes.
+    /// Maximum total size of the records leased per request, in bytes.
     pub const BYTES_MAX: u32 = 1 << 20;
     /// Longest wait for a record, in milliseconds.
     pub const WAIT_MS_MAX: u64 = 30_000;
 
-    /// Asks for one record, without waiting.
+    /// Creates a request for one record, without waiting.
     pub fn new(queue: DeploymentName) -> Self {
         let (answers, bytes_max) = (Vec::new(), Self::BYTES_MAX);
         Self { queue, answers, max: 1, bytes_max, wait_ms: 0, lease_ms: None }
     }
 }
 
-/// A worker's answer for a record that it has.
+/// How a worker settles a leased record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
     /// It has handled the record.
     Ack,
-    /// It has failed, and the record is to be tried again.
+    /// Processing failed, and the record should be retried.
     Retry {
-        /// The delay in milliseconds; absent is the queue's backoff.
+        /// The delay in milliseconds; None uses the queue's backoff.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after_ms: Option<u64>,
-        /// The reason, which the dead letter has if this was the last attempt.
+        /// The reason, stored in the dead letter if this was the last attempt.
         #[serde(default)]
         reason: String,
     },
-    /// It has not tried the record, which any worker may have now. Costs no attempt.
+    /// Returns the record to the queue unprocessed. Does not count as an attempt.
     Release,
-    /// The record can't be processed: it becomes a dead letter.
+    /// The record cannot be processed: it becomes a dead letter.
     Reject {
         /// The reason.
         reason: String,
     },
-    /// It needs more time.
+    /// Extends the lease.
     Extend {
-        /// The new time from now, in milliseconds.
+        /// The new lease duration from now, in milliseconds.
         lease_ms: u64,
     },
 }
@@ -92,22 +92,22 @@ impl<E: fmt::Display> From<Result<(), E>> for Answer {
     }
 }
 
-/// What happened to an answer.
+/// The result of settling a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AnswerOutcome {
     /// It is durable.
     Done,
-    /// The lease has ended, and the answer has changed nothing: another worker may have the record.
+    /// The lease has expired, so nothing changed: another worker may have the record.
     LeaseLost,
-    /// It could not be stored, for this reason. The worker still has the record.
+    /// The change could not be stored, for this reason. The worker still holds the lease.
     Failed(String),
 }
 
 /// The reply to a [`QueuePoll`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueueReply {
-    /// What happened to each answer, in their order.
+    /// The result of settling each lease, in request order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outcomes: Vec<AnswerOutcome>,
     /// The records; absent if there are none.
@@ -115,16 +115,16 @@ pub struct QueueReply {
     pub records: Option<LeasedRecords>,
 }
 
-/// The records that a worker gets at once: all of one partition.
+/// Records that are leased together, all from one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasedRecords {
     /// Their topic.
     pub topic: String,
     /// Their partition.
     pub partition: u32,
-    /// When the lease ends.
+    /// When the lease expires.
     pub until_ts: Timestamp,
-    /// What belongs to each record, in the order of the batch.
+    /// The lease of each record, in batch order.
     pub leases: Vec<LeaseDescription>,
     /// An uncompressed record batch.
     #[serde(with = "crate::byte_string")]
@@ -133,10 +133,10 @@ pub struct LeasedRecords {
     pub crc: u32,
 }
 
-/// A record's lease, and where the record is.
+/// A record's lease and position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseDescription {
-    /// Answers name it.
+    /// Lease id, used to settle this record.
     pub id: LeaseId,
     /// 1 for the first attempt.
     pub attempt: u32,
@@ -146,17 +146,17 @@ pub struct LeaseDescription {
     pub append_ts: Timestamp,
 }
 
-/// The id of a record's lease. It names queue, partition, offset and attempt, and is authenticated, so that
-/// only who has received the record can answer for it. It is valid after a restart of the broker too.
+/// The id of a record's lease. It encodes queue, partition, offset and attempt, and is
+/// authenticated, so only the worker that received it can settle it. It survives broker restarts.
 ///
-/// Text: the fields in this order, big-endian, in base64 for URLs.
+/// Text: the fields in this order, big-endian, in URL-safe base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LeaseId {
     /// The queue and the partition.
     pub lane: LaneId,
     /// The record's offset.
     pub offset: Offset,
-    /// All that the worker got at once.
+    /// Identifies the records that were leased together.
     pub lease: u64,
     /// 1 for the first attempt.
     pub attempt: u32,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{Header, HeaderRole, Timestamp};
 
-/// What applications produce and modules handle.
+/// A record, as applications produce it and modules handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Record {
     /// Determines the partition. Compaction keeps the last record of each key.

@@ -1,4 +1,4 @@
-//! The form of a record in messages and in CBOR values: its key, value and headers as byte strings.
+//! Serializes a record in messages and CBOR values, with key, value and headers as byte strings.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

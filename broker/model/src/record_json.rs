@@ -1,4 +1,4 @@
-//! Records as JSON: what `consume -o json` prints, `produce --format record` reads, and HTTP has both ways.
+//! The JSON record format of `consume -o json`, `produce --format record` and the HTTP API.
 
 use std::collections::BTreeSet;
 

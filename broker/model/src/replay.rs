@@ -1,5 +1,4 @@
-//! Replays: what to replay, how far a replay is, and what it has found. Field names are those of
-//! the CLI's JSON.
+//! Replay requests, progress and results. Field names are those of the CLI's JSON.
 
 mod output;
 
@@ -33,7 +32,7 @@ impl ReplayId {
         Self(u64::from(shard.0) * Self::OF_SHARD + 1)
     }
 
-    /// The shard that it is in.
+    /// The shard that runs the replay.
     pub fn shard(self) -> ShardId {
         ShardId(u16::try_from(self.0 / Self::OF_SHARD).unwrap_or(u16::MAX))
     }
@@ -54,13 +53,13 @@ impl FromStr for ReplayId {
 }
 
 named_enum! {
-    /// What a replay does with the outputs of the module.
+    /// Where a replay writes the module's outputs.
     #[derive(Default)]
     ReplayMode {
         /// Reports what would change, and writes nothing.
         #[default]
         DryRun = "dry-run",
-        /// Writes to topics of its own.
+        /// Writes to separate shadow topics.
         Shadow = "shadow",
         /// Writes to the deployment's topics.
         Live = "live",
@@ -68,7 +67,7 @@ named_enum! {
 }
 parse_by_name!(ReplayMode, "mode", "dry-run, shadow or live");
 
-/// What the outcomes of a replay are compared with.
+/// The baseline that a replay's outcomes are compared with.
 ///
 /// Text: `recorded`, or the number of a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -76,7 +75,7 @@ pub enum ReplayBaseline {
     /// The first outcome that each record had.
     #[default]
     Recorded,
-    /// What another version of the deployment does with the same records.
+    /// The outcomes of another version of the deployment on the same records.
     Version(u32),
 }
 
@@ -103,7 +102,7 @@ impl FromStr for ReplayBaseline {
 
 serialize_as_text!(ReplayBaseline);
 
-/// What to replay.
+/// A request to start a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplayRequest {
@@ -123,13 +122,13 @@ pub struct ReplayRequest {
     /// The version that handles the records; None for the active one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
-    /// The version that this request would deploy handles the records. Not with `version`.
+    /// A candidate version to replay with, without deploying it. Conflicts with `version`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deploy: Option<Box<DeployRequest>>,
-    /// What happens to the outputs.
+    /// Where the outputs go.
     #[serde(default)]
     pub mode: ReplayMode,
-    /// What the outcomes are compared with.
+    /// The baseline for comparing outcomes.
     #[serde(default)]
     pub compare: ReplayBaseline,
     /// Maximum number of records per second; None for no limit.
@@ -138,7 +137,7 @@ pub struct ReplayRequest {
     /// Whether a live replay also handles records that are done or dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,
-    /// Whether to leave out all records without an open dead letter, as a live replay does.
+    /// Whether to skip all records without an open dead letter, as a live replay does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
 }
@@ -174,7 +173,7 @@ named_enum! {
         Paused = "paused",
         /// It has handled all records.
         Done = "done",
-        /// An operator has ended it.
+        /// An operator canceled it.
         Canceled = "canceled",
         /// It could not continue; the description has the reason.
         Failed = "failed",
@@ -188,21 +187,21 @@ impl ReplayState {
     }
 }
 
-/// A replay, and what it has found so far.
+/// A replay and its results so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayDescription {
     /// Its id.
     pub replay: ReplayId,
     /// The deployment.
     pub name: DeploymentName,
-    /// What happens to the outputs.
+    /// Where the outputs go.
     pub mode: ReplayMode,
     /// The version that handles the records.
     pub version: u32,
-    /// Whether that version was only tried, and is not deployed.
+    /// Whether that version is a candidate that is not deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_candidate: bool,
-    /// What the outcomes are compared with.
+    /// The baseline for comparing outcomes.
     pub compare: ReplayBaseline,
     /// Its status.
     pub state: ReplayState,
@@ -213,7 +212,7 @@ pub struct ReplayDescription {
     pub created_ts: Timestamp,
     /// How long it has run, in milliseconds.
     pub elapsed_ms: u64,
-    /// What it replays of each partition, and how far it is.
+    /// The range and progress of each partition.
     pub partitions: Vec<ReplayPartition>,
     /// The topics that a shadow replay writes to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -226,7 +225,7 @@ pub struct ReplayDescription {
     pub examples: Vec<ReplayDifference>,
 }
 
-/// What a replay does on one partition.
+/// A replay's range and progress on one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayPartition {
     /// The topic, or its id if it was deleted.
@@ -246,8 +245,8 @@ pub struct ReplayPartition {
 pub struct ReplayCounts {
     /// Records that were handled.
     pub records: u64,
-    /// Records that were left out, because they have no open dead letter, or because the deployment has yet to
-    /// handle them.
+    /// Records that were skipped because they have no open dead letter, or because the deployment
+    /// has not handled them yet.
     #[serde(default)]
     pub skipped: u64,
     /// Records whose outcome could not be compared, because none is recorded.
@@ -257,7 +256,7 @@ pub struct ReplayCounts {
     pub differences: u64,
     /// The outcomes.
     pub verdicts: ReplayVerdicts,
-    /// The differences by what has changed. At most [`ReplayCounts::CHANGES_MAX`].
+    /// The differences, grouped by kind of change. At most [`ReplayCounts::CHANGES_MAX`].
     #[serde(default)]
     pub changes: Vec<ReplayChange>,
 }
@@ -284,7 +283,7 @@ pub struct ReplayChange {
     pub before: ReplayVerdict,
     /// The outcome that they have now.
     pub after: ReplayVerdict,
-    /// What has changed in their outputs.
+    /// How their outputs changed.
     pub outputs: OutputsChange,
     /// Their number.
     pub records: u64,
@@ -320,7 +319,7 @@ named_enum! {
     OutputsChange {
         /// They are the same.
         Same = "same",
-        /// There are other ones.
+        /// The outputs differ.
         Changed = "changed",
         /// It had none, and now has some.
         New = "new",
@@ -330,7 +329,7 @@ named_enum! {
 }
 
 impl ReplayCounts {
-    /// The most kinds of changes that are listed.
+    /// Maximum number of kinds of changes that are listed.
     pub const CHANGES_MAX: usize = 100;
 
     /// Adds the counts of another partition.

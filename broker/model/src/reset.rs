@@ -19,7 +19,7 @@ pub struct ResetRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
     /// Whether to release the idempotency keys that the deployment has claimed, over all its lanes,
-    /// so it handles their records again.
+    /// so it reprocesses their records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forget_claims: bool,
     /// Whether to delete the module state of the lanes.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::forms::serialize_as_text;
 use crate::{CronName, Epoch, Error, Header, Record, ShardId, Timestamp, TopicName, record_form};
 
-/// The id of a delayed record. Never reused, but by the same idempotency key.
+/// The id of a delayed record. Never reused, except for the same idempotency key.
 ///
 /// Text: two hexadecimal numbers, such as `7-41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +19,7 @@ pub struct ScheduleId {
 }
 
 impl ScheduleId {
-    /// Where the shard begins.
+    /// The bit position of the shard.
     const SHARD_BIT: u32 = 48;
     /// Set in the id of a record with an idempotency key.
     const KEY: u64 = 1 << 47;
@@ -52,7 +52,7 @@ impl ScheduleId {
         ShardId(u16::try_from(self.high >> Self::SHARD_BIT).expect("it has 16 bits"))
     }
 
-    /// A number to spread records by.
+    /// A number for distributing records.
     pub fn number(self) -> u64 {
         self.low
     }
@@ -91,7 +91,7 @@ impl FromStr for ScheduleId {
 
 serialize_as_text!(ScheduleId);
 
-/// When to deliver a record. A time in the past is now.
+/// When to deliver a record. A time in the past means immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeliverAt {
     /// At this time.
@@ -106,7 +106,7 @@ impl DeliverAt {
     /// The header with which a module delays an output: milliseconds since 1970, or a time in RFC 3339.
     pub const HEADER: &'static str = "deliver-at";
 
-    /// The time that it means now.
+    /// Resolves the delivery time relative to `now`.
     ///
     /// # Errors
     /// [`Error::DelayTooLong`].
@@ -154,27 +154,27 @@ impl DeliverAt {
 pub struct ScheduleRequest {
     /// The topic that it will be produced to.
     pub topic: TopicName,
-    /// Its partition; absent is by its key.
+    /// The partition; None partitions by key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
-    /// The record. If it has an `idempotency-key` header, the same request delays it once.
+    /// The record. An `idempotency-key` header deduplicates repeated requests.
     #[serde(with = "record_form")]
     pub record: Record,
-    /// When.
+    /// When to deliver it.
     #[serde(flatten)]
     pub deliver: DeliverAt,
 }
 
-/// A record that waits for its time.
+/// A pending delayed record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleDescription {
     /// Its id.
     pub id: ScheduleId,
     /// The topic that it will be produced to.
     pub topic: TopicName,
-    /// When.
+    /// When it is due.
     pub deliver_ts: Timestamp,
-    /// Whether it was there already, when it was to be delayed.
+    /// Whether the request was a duplicate of an earlier one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub duplicate: bool,
 }
@@ -182,7 +182,7 @@ pub struct ScheduleDescription {
 /// A delayed record, as it will be produced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRecord {
-    /// When and where.
+    /// Its id, topic and due time.
     #[serde(flatten)]
     pub schedule: ScheduleDescription,
     /// The record.
@@ -193,13 +193,13 @@ pub struct DelayedRecord {
 /// The next delayed records.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SchedulesPage {
-    /// Those that are due first.
+    /// The records that are due first.
     pub schedules: Vec<ScheduleDescription>,
-    /// How many there are in all.
+    /// The total number of delayed records.
     pub total: u64,
 }
 
-/// A record that the broker produces again and again.
+/// A record that the broker produces on a recurring schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CronEntry {
@@ -207,7 +207,7 @@ pub struct CronEntry {
     pub name: CronName,
     /// The topic to produce to.
     pub topic: TopicName,
-    /// When, as a cron expression: minute, hour, day, month, weekday; perhaps with seconds before them.
+    /// The cron expression: optional second, minute, hour, day, month, weekday.
     pub expression: String,
     /// The time zone of the expression, as in `Europe/Vienna`.
     pub timezone: String,
@@ -225,7 +225,7 @@ pub struct CronDescription {
     /// The time of its last record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ts: Option<Timestamp>,
-    /// Its next times.
+    /// Its next run times.
     pub next: Vec<Timestamp>,
 }
 

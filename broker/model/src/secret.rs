@@ -1,6 +1,6 @@
-//! Secrets that the broker has to read again, such as the keys of signatures, and their stored form.
+//! Secrets that the broker must be able to read back, such as signing keys, and their stored form.
 //!
-//! Tokens are not among them: of those, a hash is enough.
+//! Tokens are not among them: only their hashes are stored.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::byte_string;
 
-/// A secret. Its debug form doesn't show it, so that no log has it.
+/// A secret. Its `Debug` output is redacted, to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(#[serde(with = "byte_string")] Bytes);
@@ -35,9 +35,9 @@ impl fmt::Debug for Secret {
 /// An encrypted secret. Internal topics store secrets only in this form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedSecret {
-    /// The id of the secrets key that opens it.
+    /// The id of the secrets key that decrypts it.
     pub key_id: String,
-    /// What that key has made of the secret. Only the engine knows its layout.
+    /// The ciphertext. Only the engine knows its layout.
     #[serde(with = "byte_string")]
     pub sealed: Bytes,
 }

@@ -1,6 +1,6 @@
 //! Free disk space, and which commits are accepted.
 //!
-//! | level | records, outputs, dead letters | cursors, retries, drops | what frees space |
+//! | level | records, outputs, dead letters | cursors, retries, drops | commits that free space |
 //! |---|---|---|---|
 //! | `Normal` | yes | yes | yes |
 //! | `Full` | no | yes | yes |
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::forms::named_enum;
 
-/// The purpose of a commit, which decides when a full disk refuses it.
+/// The purpose of a commit, which decides when a full disk rejects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum CommitClass {
     /// Adds records: from producers, or outputs and dead letters of modules.
@@ -29,7 +29,7 @@ named_enum! {
         /// Enough for everything.
         #[default]
         Normal = "normal",
-        /// New records are refused; existing ones are still processed.
+        /// New records are rejected; existing ones are still processed.
         Full = "full",
         /// Only commits that free space are accepted.
         Critical = "critical",

@@ -11,20 +11,20 @@ use crate::forms::{named_enum, parse_by_name};
 pub struct TopicPolicy {
     /// Removes records that were appended longer ago than this, in ms. None: no limit.
     pub retention_time_ms: Option<u64>,
-    /// The size that each partition keeps at least, in bytes of its batches. None: no limit.
+    /// The minimum size that each partition retains, in bytes of its batches. None: no limit.
     pub retention_bytes: Option<u64>,
     /// Whether to keep only the newest record of each key.
     pub compact: bool,
-    /// What happens when a partition reaches `retention_bytes`.
+    /// The policy for a partition that reaches `retention_bytes`.
     pub on_full: OnFull,
     /// Does not store a record if one with the same idempotency key was appended less than this
     /// long ago, in ms. None: no deduplication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedupe_window_ms: Option<u64>,
-    /// How long after their append records can be handled, in ms. None: without limit.
+    /// How long after their append records can be handled, in ms. None: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// What happens to a record that has expired before a consumer has handled it.
+    /// The policy for a record that expires before a consumer has handled it.
     #[serde(skip_serializing_if = "OnExpired::is_default")]
     pub on_expired: OnExpired,
     /// How a Kafka client configured compaction. It has no effect on the log.
@@ -48,7 +48,7 @@ pub enum KafkaCleanup {
 }
 
 named_enum! {
-    /// What happens to an expired record.
+    /// The policy for expired records.
     #[derive(Default)]
     OnExpired {
         /// It is dropped, and counted.
@@ -67,13 +67,13 @@ impl OnExpired {
 }
 
 named_enum! {
-    /// What happens when a partition is full.
+    /// The policy for full partitions.
     #[derive(Default)]
     OnFull {
         /// Remove the oldest records.
         #[default]
         DropOldest = "drop-oldest",
-        /// Reject new records until age or a larger limit makes room.
+        /// Reject new records until retention or a larger limit frees space.
         Reject = "reject",
     }
 }
@@ -162,7 +162,7 @@ impl TopicPolicy {
         changed.check()
     }
 
-    /// The change that sets all of it.
+    /// A change that sets every field to this policy's value.
     pub fn as_change(self) -> PolicyChange {
         let limit =
             |limit: Option<u64>| limit.map_or(RetentionLimit::Unlimited, RetentionLimit::Of);
@@ -224,7 +224,7 @@ macro_rules! optional {
         pub enum $name {
             /// None.
             $none,
-            /// This many.
+            /// This value.
             #[serde(untagged)]
             Of(u64),
         }

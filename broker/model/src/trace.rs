@@ -9,7 +9,7 @@ use crate::{DeploymentName, FailureReason, Offset, StartPosition, Timestamp, Top
 /// The attempts at a record, and the consumers that have yet to handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The records that it was made from, the nearest first.
+    /// The records that it was derived from, nearest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<TracedSource>,
     /// Each attempt of each consumer, by deployment, oldest first.
@@ -20,7 +20,7 @@ pub struct Trace {
     pub is_whole: bool,
 }
 
-/// The record that a module made another one from.
+/// A record from which a module derived another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedSource {
     /// The consumer.
@@ -35,7 +35,7 @@ pub struct TracedSource {
     pub offset: Offset,
 }
 
-/// Which decisions of a deployment to list.
+/// A query for the decisions of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DecisionQuery {
@@ -47,14 +47,14 @@ pub struct DecisionQuery {
     /// Only attempts that failed for this reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
-    /// When the first one was made: earliest, a time, or a duration ago.
+    /// The time of the first decision: earliest, a time, or a duration ago.
     pub from: StartPosition,
-    /// Where the page before has ended.
+    /// The continuation offset from the previous page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Offset>,
 }
 
-/// Some decisions of a deployment.
+/// A page of a deployment's decisions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DecisionsPage {
     /// In the order in which they were made.
@@ -125,7 +125,7 @@ named_enum! {
 /// A record that an attempt wrote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracedOutput {
-    /// Whether the record was delayed: then the rest is not known.
+    /// Whether the record was delayed, in which case its position is unknown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delayed: bool,
     /// Whether it is an HTTP request, which has no topic.

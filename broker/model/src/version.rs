@@ -15,10 +15,10 @@ pub struct VersionDescription {
     pub active: bool,
     /// When it was deployed.
     pub created_ts: Timestamp,
-    /// What its deployer has noted.
+    /// The note given at deploy time.
     pub note: Option<String>,
-    /// Number of records that it has given an outcome.
+    /// Number of records that it has settled.
     pub records: u64,
-    /// How its settings differ from those of the version before.
+    /// How its settings differ from those of the previous version.
     pub changed: Vec<SettingChange>,
 }

@@ -1,4 +1,4 @@
-//! How senders of webhooks sign what they send to a topic.
+//! Signature schemes of incoming webhooks.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
@@ -6,7 +6,7 @@ use crate::forms::named_enum;
 use crate::{Error, Secret};
 
 named_enum! {
-    /// Whose rules a signature follows.
+    /// A webhook signature scheme.
     WebhookScheme {
         /// GitHub: <https://docs.github.com/webhooks/using-webhooks/validating-webhook-deliveries>.
         GitHub = "github",
@@ -15,15 +15,15 @@ named_enum! {
     }
 }
 
-/// What a secret of Standard Webhooks begins with.
+/// The prefix of a Standard Webhooks secret.
 const STANDARD_PREFIX: &str = "whsec_";
-/// Shorter keys of Standard Webhooks are refused.
+/// Minimum length of a Standard Webhooks key.
 const STANDARD_KEY_BYTES_MIN: usize = 16;
-/// Longer secrets are a mistake.
+/// Maximum length of a secret.
 const SECRET_BYTES_MAX: usize = 1024;
 
 impl WebhookScheme {
-    /// The key for signatures that belongs to a secret, as the sender shows it.
+    /// Derives the signing key from a secret, given as the sender displays it.
     ///
     /// # Errors
     /// [`Error::WebhookSecret`].

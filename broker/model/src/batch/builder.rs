@@ -11,7 +11,7 @@ use crate::{Compression, Error, Header, Record, limits};
 /// Builds a batch record by record.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
-    /// Begins with room for the header, once there is a record.
+    /// Starts with space for the header, once there is a record.
     bytes: BytesMut,
     records: u32,
     pub(super) last_delta: u32,

@@ -94,7 +94,7 @@ impl PlainBatch {
         builder.seal()
     }
 
-    /// Removes the records at these ascending indices. The others move together, in a plain batch;
+    /// Removes the records at these ascending indices and renumbers the rest into a plain batch;
     /// None if none are left.
     #[must_use]
     pub fn without(&self, indices: impl IntoIterator<Item = u32>) -> Option<RecordBatch> {

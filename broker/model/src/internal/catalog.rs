@@ -28,40 +28,40 @@ pub struct TopicRecord {
     /// How long its records are kept. Topics from before policies existed have the default.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
-    /// Whether it is on its way to another shard, or from there.
+    /// Set while the topic is moving to or from another shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Moving>,
-    /// What identifies it to clients, if it comes from another shard.
+    /// The identity that clients see, if the topic was moved from another shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<u64>,
-    /// Who may produce to it with signed requests over HTTP.
+    /// Allows producing with signed webhook requests over HTTP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<WebhookRecord>,
 }
 
-/// How a sender of webhooks signs.
+/// The signature settings of a webhook sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookRecord {
-    /// Whose rules it follows.
+    /// The signature scheme.
     pub scheme: WebhookScheme,
-    /// Its secret.
+    /// The shared secret.
     pub secret: SealedSecret,
 }
 
-/// A topic that moves between the shards of a cluster, which both have it for a while.
+/// The state of a topic that is moving between shards. Both shards have it during the move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Moving {
-    /// It is being copied to this shard.
+    /// Being copied to this shard.
     To(ShardId),
-    /// The same, and it accepts no more records, so that the copy can be complete.
+    /// Being copied to this shard, and closed to new records so that the copy can complete.
     Sealed(ShardId),
-    /// It is being copied from this shard, and clients don't see it here yet.
+    /// Being copied from this shard, and not yet visible to clients here.
     From(ShardId),
 }
 
 impl TopicRecord {
-    /// Whether it is on its way here from another shard, so that clients don't see it yet.
+    /// Whether the topic is being moved here, and so is not yet visible to clients.
     pub fn is_arriving(&self) -> bool {
         matches!(self.moving, Some(Moving::From(_)))
     }
@@ -138,10 +138,10 @@ pub struct VersionRecord {
     pub settings: DeploymentSettings,
     /// When it was deployed.
     pub created_ts: Timestamp,
-    /// What its deployer has noted.
+    /// The note given at deploy time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Number of records that it had given an outcome when another version was activated.
+    /// Number of records that it had settled when another version was activated.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub records: u64,
 }

@@ -1,6 +1,6 @@
 //! `_claims`: claimed idempotency keys, one partition per deployment.
 //!
-//! Claims are never changed or deleted by a record: they end when the partition's start moves past
+//! Claims are never changed or deleted by a record: they expire when the partition's start moves past
 //! them. The time of a claim is that of its entry.
 
 use bytes::{Buf, BufMut, Bytes};

@@ -5,8 +5,8 @@
 //! only what changed. A redriven dead letter is parked again at its original offset, and read from
 //! the dead-letter topic.
 //!
-//! Other records without an outcome are *leased*: a worker outside the broker has them, until a time.
-//! All that a worker got at once are one internal record.
+//! Other records without an outcome are *leased* to a worker outside the broker, until a deadline.
+//! All records of one lease are stored in one internal record.
 
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ pub struct ParkedRecord {
     /// Its failed attempts. None if it only waits for an earlier record with its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<Box<FailedAttempts>>,
-    /// How often the process ended while the record was handled in isolation.
+    /// How often the process crashed while the record was handled in isolation.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub crashes: u32,
     /// Where to read the record if not from its source: the dead letter of a redriven record.
@@ -65,40 +65,40 @@ pub struct ParkedRecord {
 }
 
 impl ParkedRecord {
-    /// One that was not tried yet, with the hash of its key and its size.
+    /// Creates a record without attempts, from the hash of its key and its size.
     pub fn new(key: u64, bytes: u32) -> Self {
         Self { key, bytes, failed: None, crashes: 0, place: None }
     }
 
-    /// Whether there is more to know than its key and size.
+    /// Whether it has any state besides its key and size.
     fn has_history(&self) -> bool {
         self.failed.is_some() || self.crashes > 0 || self.place.is_some()
     }
 }
 
-/// What a worker got at once and has not settled yet. Never empty.
+/// The unsettled records that were leased to a worker together. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lease(pub Vec<LeasedRecord>);
 
-/// A record that a worker has.
+/// A record that is leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeasedRecord {
     /// Its offset in the source.
     pub offset: Offset,
-    /// When its lease ends.
+    /// When its lease expires.
     pub until: Timestamp,
-    /// The same as while it is parked.
+    /// Its delivery state, as for a parked record.
     pub record: ParkedRecord,
 }
 
-/// The layout of a [`Lease`]: most records have the same end and no history.
+/// The layout of a [`Lease`]: most records have the same deadline and no history.
 #[derive(Serialize, Deserialize)]
 struct LeaseLayout {
     until: Timestamp,
     from: Offset,
     /// Distance from `from`, hash of the key, size.
     records: Vec<(u64, u64, u32)>,
-    /// The others: distance, end, record.
+    /// The other records: distance, deadline, record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     others: Vec<(u64, Timestamp, ParkedRecord)>,
 }
@@ -167,7 +167,7 @@ pub struct FailedAttempts {
 /// A record of `_cursors`; None means that the key was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CursorsRecord {
-    /// A lane's cursor; None if the lane ended.
+    /// A lane's cursor; None if the lane was removed.
     Cursor(LaneId, Option<CursorRecord>),
     /// A parked record; None once it has an outcome.
     Parked(LaneId, Offset, Option<ParkedRecord>),

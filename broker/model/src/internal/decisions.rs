@@ -27,14 +27,14 @@ pub struct DecisionsRecord {
     /// The time that the module was given in all calls of the run. Old brokers did not store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Timestamp>,
-    /// A hash of the outputs of each record that was done with some, in the order of the decisions.
+    /// A hash of the outputs of each `done` record that has outputs, in the order of the decisions.
     /// Old brokers stored none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hashes: Vec<u32>,
-    /// The records that were handled again as redriven dead letters.
+    /// The records that were reprocessed as redriven dead letters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redriven: Vec<Offset>,
-    /// The replay that handled the records again; None for a lane.
+    /// The replay that reprocessed the records; None for a lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<u64>,
 }
@@ -50,8 +50,8 @@ pub struct DecisionRange {
     pub attempt: u32,
     /// The outcome.
     pub decision: Decision,
-    /// What each record wrote: indices into [`written`](DecisionsRecord::written) and numbers of
-    /// records.
+    /// The outputs of each record, as pairs of an index into [`written`](DecisionsRecord::written)
+    /// and a record count.
     pub outputs: Vec<(u32, u32)>,
 }
 
@@ -71,7 +71,7 @@ pub enum Decision {
     Duplicate,
     /// The record has passed through too many modules: the module was not called.
     TooManyHops,
-    /// Its time to live had passed: it was dropped, and the module was not called.
+    /// Its TTL had expired: it was dropped, and the module was not called.
     Expired,
 }
 
@@ -145,7 +145,7 @@ impl DecisionsRecord {
     }
 
     /// Adds the outcome of the next record, and the partitions that its outputs went to. `hash` is
-    /// that of its outputs, for a record that is done with some.
+    /// the hash of its outputs, for a `done` record that has any.
     pub fn push(
         &mut self,
         offset: Offset,

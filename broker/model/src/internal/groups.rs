@@ -1,4 +1,4 @@
-//! `_groups`: how far groups of subscribers are.
+//! `_groups`: the committed offsets of consumer groups.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ const COMMITTED: Kind = Kind(27, "group offset");
 pub struct CommittedRecord {
     /// The offset of the next record to process.
     pub offset: Offset,
-    /// What the member added, as Kafka's clients may.
+    /// Metadata from the member, which Kafka clients may set.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub metadata: String,
     /// When it was committed.
@@ -27,7 +27,7 @@ impl GroupsRecord {
     /// Encodes the record to append.
     pub fn encode(&self) -> Record {
         let Self(group, PartitionId { topic, index }, committed) = self;
-        // Names of groups may have slashes.
+        // Group names may contain slashes.
         COMMITTED.record(format!("offset/{}/{index}/{group}", topic.0), committed.as_ref())
     }
 

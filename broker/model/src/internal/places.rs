@@ -1,7 +1,7 @@
-//! Which shard of a cluster has a topic or deployment. **A name is in one shard.**
+//! The placement of topics and deployments in a cluster. **A name belongs to one shard.**
 //!
-//! The first shard gives names away. Another one that wants to create a topic says so in its [`ShardContents`], and
-//! waits until the first one has noted the place with that claim.
+//! The first shard allocates names. To create a topic, another shard publishes a claim in its
+//! [`ShardContents`], and waits until the first shard has recorded a placement with that claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -53,42 +53,42 @@ impl TryFrom<String> for PlacedName {
     }
 }
 
-/// A record of `_catalog` in the first shard: another shard has this name.
+/// A record of `_catalog` in the first shard that assigns a name to another shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceRecord {
     /// The id that groups know a topic by; it keeps it when it moves.
     pub id: TopicId,
     /// The shard.
     pub shard: ShardId,
-    /// The claim that the name was given away for.
+    /// The claim that the name was allocated for.
     pub claim: u64,
     /// How many partitions a topic has.
     pub partitions: u32,
 }
 
-/// A name that a shard wants to use for something new.
+/// A shard's request to allocate a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameClaim {
-    /// Differs each time.
+    /// Unique for each claim.
     pub claim: u64,
     /// How many partitions the topic will have.
     pub partitions: u32,
 }
 
-/// What the other shards must know of one.
+/// The metadata that a shard publishes to the other shards.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardContents {
     /// Its topics.
     pub topics: BTreeMap<TopicName, TopicRecord>,
     /// Its deployments.
     pub deployments: BTreeSet<DeploymentName>,
-    /// What it wants to create.
+    /// The names that it wants to allocate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<PlacedName, NameClaim>,
-    /// Topics that its clients want to use, and that the first shard shall create.
+    /// Missing topics that its clients requested, for the first shard to create.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<TopicName>,
-    /// The names that other shards have; only the first one knows.
+    /// The names allocated to other shards. First shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub places: BTreeMap<PlacedName, PlaceRecord>,
     /// The tokens, which only the first one creates.
@@ -97,7 +97,7 @@ pub struct ShardContents {
 }
 
 impl ShardContents {
-    /// Whether it has something with this name.
+    /// Whether the shard has a topic or deployment with this name.
     pub fn has(&self, name: &PlacedName) -> bool {
         match name {
             PlacedName::Topic(name) => self.topics.contains_key(name),

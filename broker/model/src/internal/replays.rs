@@ -1,7 +1,7 @@
-//! `_replays`: the replays, how far each is on each partition, and what it has found.
+//! `_replays`: replays, their progress on each partition, and their differences.
 //!
-//! A replay commits its progress together with its outputs. Each commit requires the revision that
-//! the one before has left, so no record has its outputs twice.
+//! A replay commits its progress together with its outputs. Each commit is conditional on the
+//! revision of the previous one, so outputs are never duplicated.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,17 +23,17 @@ pub struct ReplayRecord {
     pub deployment: DeploymentId,
     /// Its name.
     pub name: DeploymentName,
-    /// What happens to the outputs.
+    /// Where the outputs go.
     pub mode: ReplayMode,
-    /// What the outcomes are compared with.
+    /// The baseline for comparing outcomes.
     pub compare: ReplayBaseline,
     /// Maximum number of records per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<u64>,
-    /// Whether records that are done or dropped are handled again.
+    /// Whether records that are done or dropped are reprocessed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,
-    /// Whether records without an open dead letter are left out, though it isn't live.
+    /// Whether records without an open dead letter are skipped even if the replay is not live.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
     /// The version that handles the records.
@@ -41,7 +41,7 @@ pub struct ReplayRecord {
     /// The version that it is compared with, if it is not compared with recorded outcomes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<ReplayedVersion>,
-    /// What it replays of each partition.
+    /// The range to replay in each partition.
     pub ranges: Vec<ReplayRange>,
     /// When it was started.
     pub created_ts: Timestamp,
@@ -55,12 +55,12 @@ pub struct ReplayRecord {
     pub ended_ts: Option<Timestamp>,
 }
 
-/// A version of a deployment as a replay uses it. The deployment may forget it meanwhile.
+/// A copy of the version that a replay uses, since the deployment may remove it meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayedVersion {
     /// Its number; that of the next one if it was not deployed.
     pub number: u32,
-    /// Whether it was only tried.
+    /// Whether it is a candidate that was not deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_candidate: bool,
     /// The limits of its instances.
@@ -80,7 +80,7 @@ pub struct ReplayRange {
     pub to: Offset,
 }
 
-/// How far a replay is on a partition.
+/// A replay's progress on a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayProgressRecord {
     /// How often it was committed, from 1.
@@ -88,7 +88,7 @@ pub struct ReplayProgressRecord {
     /// The first offset that is still to be handled.
     pub next: Offset,
     /// Whether the module has set state or claimed keys, which are only in memory: a restart
-    /// handles the records before `next` again, without their outputs.
+    /// reprocesses the records before `next` and discards their outputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_state: bool,
     /// Counts of the records before `next`.
@@ -98,9 +98,9 @@ pub struct ReplayProgressRecord {
 /// A record of `_replays`; None means that the key was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplaysRecord {
-    /// A replay; None once it is forgotten.
+    /// A replay; None once it is deleted.
     Replay(ReplayId, Option<Box<ReplayRecord>>),
-    /// How far a replay is on a partition.
+    /// A replay's progress on a partition.
     Progress(ReplayId, PartitionId, Option<ReplayProgressRecord>),
     /// A record whose outcome differs.
     Difference(ReplayId, PartitionId, Offset, Option<Box<ReplayDifference>>),

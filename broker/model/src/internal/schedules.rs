@@ -1,4 +1,4 @@
-//! `_schedules`: records that wait for their time, and cron entries.
+//! `_schedules`: delayed records and cron entries.
 //!
 //! A delayed record keeps its headers and its create time. The value of its internal record has the rest,
 //! big-endian:
@@ -13,8 +13,8 @@
 //! | 4 | the length of its key |
 //! | … | its key and its value |
 //!
-//! When it is delivered, the same commit deletes it. If it had an idempotency key, a mark stays for a while.
-//! A snapshot has no delayed records, but only where the log has them.
+//! The commit that delivers a record also deletes it. If it had an idempotency key, a marker stays
+//! for a while. A snapshot holds only the offsets of delayed records, not the records.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -44,17 +44,17 @@ const PLACE_BYTES: usize = ScheduleId::BYTES + 8 * 3;
 /// When and where a delayed record is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScheduleRecord {
-    /// When.
+    /// When the record is due.
     pub due: Timestamp,
     /// The topic.
     pub topic: TopicId,
-    /// The partition; None is by the record's key.
+    /// The partition; None partitions by the record's key.
     pub partition: Option<u32>,
     /// How many modules it has passed through.
     pub hops: u8,
 }
 
-/// Where the log has a delayed record.
+/// The location of a delayed record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SchedulePlace {
     /// Its id.
@@ -67,7 +67,7 @@ pub struct SchedulePlace {
     pub offset: Offset,
 }
 
-/// A cron entry, and how far it is.
+/// A cron entry and its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CronRecord {
     /// The entry.
@@ -83,7 +83,7 @@ pub struct CronRecord {
 /// A record of `_schedules`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SchedulesRecord {
-    /// A record waits for its time.
+    /// A pending delayed record.
     Schedule(ScheduleId, ScheduleRecord),
     /// It was delivered at this time; its idempotency key is kept for a while.
     Delivered(ScheduleId, Timestamp),
@@ -132,7 +132,7 @@ impl ScheduleRecord {
         Ok((Self { due, topic, partition, hops }, flags, key_bytes))
     }
 
-    /// The delayed record in a record of `_schedules`.
+    /// Extracts the delayed record from a record of `_schedules`.
     ///
     /// # Errors
     /// [`Error::Layout`].
@@ -148,7 +148,7 @@ impl ScheduleRecord {
 }
 
 impl SchedulesRecord {
-    /// Encodes the record to append. That of a delayed record needs [`ScheduleRecord::encode`].
+    /// Encodes the record to append. For a delayed record, use [`ScheduleRecord::encode`].
     pub fn encode(&self) -> Record {
         let record = |key, value| Record { key: Some(key), value, ..Record::default() };
         match self {

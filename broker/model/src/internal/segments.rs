@@ -1,6 +1,6 @@
 //! `_segments`: changes to the log's files, and where partitions start.
 //!
-//! Journal files are found in their directory. This topic has what the directory can't show:
+//! Journal files are found in their directory. This topic records everything else:
 //! segments that replaced older files, files removed because none of their entries were needed,
 //! partition starts moved by retention, accepted losses in corrupt files, and corrections of the
 //! time.
@@ -45,7 +45,7 @@ pub struct RemovedRecord {
 /// An accepted loss at one position of a file: its offsets read as if compaction had removed them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedRecord {
-    /// How many bytes of the file can't be read.
+    /// How many bytes of the file cannot be read.
     pub bytes: u64,
     /// The lost offsets.
     pub lost: Vec<AcceptedRange>,
@@ -96,7 +96,7 @@ impl RemovedRecord {
         &self.ranges
     }
 
-    /// Adds a range, and merges it with those that it touches.
+    /// Adds a range, merging it with overlapping and adjacent ones.
     pub fn add(&mut self, mut range: CsnRange) {
         let meets = |it: &CsnRange| {
             it.first.0 <= range.last.0.saturating_add(1)

@@ -1,4 +1,4 @@
-//! `_tokens`: what the holders of tokens may do.
+//! `_tokens`: tokens and their rights.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,14 +13,14 @@ pub struct TokenRecord {
     /// Its SHA-256; None for the rights of clients without a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<[u8; 32]>,
-    /// What it allows.
+    /// The token's rights.
     pub rights: Rights,
     /// When it was created.
     pub created_ts: Timestamp,
-    /// When it ends, if ever.
+    /// When the token expires, if ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
-    /// For clients that sign their requests as those of AWS do.
+    /// The access key for AWS-style request signing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<AccessKeyRecord>,
 }
@@ -28,9 +28,9 @@ pub struct TokenRecord {
 /// A key that signs requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKeyRecord {
-    /// Its id, which requests name.
+    /// The access key id, sent with each request.
     pub id: String,
-    /// What signs them.
+    /// The secret access key.
     pub secret: SealedSecret,
 }
 

@@ -1,4 +1,4 @@
-//! The table of internal topics. A row makes a topic: its id, its name, and the view that the engine
+//! The table of internal topics. A row defines a topic: its id, its name, and the view that the engine
 //! folds its records into.
 
 /// Calls a macro with the table. Topics of `broker` have one partition and are compacted; those of
@@ -19,13 +19,13 @@ macro_rules! internal_topics {
                 4 PRODUCERS "_producers" producers: Producers,
                 /// `_letters`: which dead letters were redriven or purged.
                 7 DEAD_LETTERS "_letters" dead_letters: DeadLetterIndex,
-                /// `_replays`: the replays, their progress, and what they have found.
+                /// `_replays`: the replays, their progress, and their differences.
                 9 REPLAYS "_replays" replays: Replays,
-                /// `_groups`: the offsets that groups of subscribers have committed.
+                /// `_groups`: the offsets that consumer groups have committed.
                 10 GROUPS "_groups" groups: Groups,
-                /// `_tokens`: what the holders of tokens may do.
+                /// `_tokens`: tokens and their rights.
                 11 TOKENS "_tokens" tokens: Tokens,
-                /// `_schedules`: records that wait for their time, and cron entries.
+                /// `_schedules`: delayed records and cron entries.
                 14 SCHEDULES "_schedules" schedules: Schedules,
             }
             consumer {
@@ -35,7 +35,7 @@ macro_rules! internal_topics {
                 6 STATE "_state" state_of compacted: true,
                 /// `_decisions`: the outcome of each attempt at a record.
                 8 DECISIONS "_decisions" decisions_of compacted: false,
-                /// `_requests`: HTTP requests that a consumer's module has asked for.
+                /// `_requests`: HTTP requests from a consumer's module.
                 13 REQUESTS "_requests" requests_of compacted: false,
             }
             log {

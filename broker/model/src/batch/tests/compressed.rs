@@ -194,7 +194,7 @@ fn compaction_keeps_offsets_span_and_compression() {
     }
 }
 
-/// Flips each bit: the batch is refused, or its records are well-formed.
+/// Flips each bit: the batch is rejected, or its records are well-formed.
 #[test]
 fn no_flipped_bit_panics_or_returns_malformed_records() {
     for compression in BOTH {
