@@ -13,9 +13,9 @@ pub(crate) struct Client {
     connection: Connection,
     /// The permit for a slow request, held until the client has received its response.
     pub(crate) slow_request: Semaphore,
-    /// The same for requests with a large response.
+    /// Permits for requests with a large response, held likewise.
     pub(crate) large_responses: Semaphore,
-    /// The data that its subscriptions have read.
+    /// Data that the client's subscriptions have read but not yet sent.
     pub(crate) unsent: Unsent,
 }
 

@@ -1,4 +1,4 @@
-//! Serves one client, from its first packet to its last.
+//! Serves one client connection.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ async fn accept_client(
         Ok(Ok(client)) => client,
         Ok(Err(NotServed::Elsewhere(welcome, mut writer))) => {
             if writer.reply(&*welcome).await.is_ok() {
-                // The client disconnects when it has read it.
+                // The client disconnects after reading the redirect.
                 let read = async { tokio::join!(writer.finish(), connection.closed()) };
                 let _ = timeout(limits::GOODBYE_DEADLINE, read).await;
             }

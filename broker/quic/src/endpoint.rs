@@ -1,4 +1,4 @@
-//! The QUIC endpoint: accepts or refuses connections.
+//! The QUIC endpoint: accepts or rejects connections.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ fn decide(
             connections.spawn(served.instrument(span));
         }
         AdmissionDecision::Prove => {
-            // This can't fail: the address is not proven yet.
+            // Cannot fail: the address is not validated yet.
             if let Err(error) = incoming.retry() {
                 debug!(%peer, %error, "can't request a proof of the address");
             }

@@ -1,4 +1,4 @@
-//! The errors of streams.
+//! Stream errors.
 
 use logmill_wire::{Error as WireError, ErrorCode, Fault, FrameType};
 
@@ -6,7 +6,7 @@ use crate::stream::{FrameReader, FrameWriter, ReadEnd};
 
 /// Why a stream fails.
 pub(crate) enum StreamError {
-    /// The client must be told why.
+    /// An error to report to the client.
     Fault(Fault),
     /// The client has disconnected.
     Disconnected,

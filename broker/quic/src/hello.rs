@@ -1,5 +1,5 @@
-//! The first exchange: protocol version, token, and who owns the shard. **Until the hello is accepted,
-//! nothing else is read.**
+//! The hello exchange: protocol version, token and shard ownership. **Nothing else is read until
+//! the hello is accepted.**
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::error::StreamError;
 use crate::limits;
 use crate::stream::{FrameReader, FrameWriter};
 
-/// An authenticated client of a shard, and the stream on which it waits for the answer.
+/// An authenticated client of a shard, and the stream on which it waits for the welcome.
 pub(crate) struct Authenticated {
     pub(crate) client: String,
     pub(crate) caller: Caller,
@@ -24,7 +24,7 @@ pub(crate) struct Authenticated {
 
 /// Why a client isn't served.
 pub(crate) enum NotServed {
-    /// It has disconnected.
+    /// The client disconnected.
     Gone,
     /// Its hello is refused, on this stream.
     Refused(Fault, FrameWriter),
@@ -83,7 +83,7 @@ async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<C
     Ok(caller.pinned(shard))
 }
 
-/// The answer to an accepted hello.
+/// Builds the response to an accepted hello.
 pub(crate) fn welcome(caller: &Caller) -> Welcome {
     welcome_to(&caller.peer().service, (caller.home().id(), caller.home().epoch()), None)
 }

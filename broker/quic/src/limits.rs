@@ -8,11 +8,11 @@ pub(crate) use logmill_service::limits::*;
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the broker pings an idle client, so that subscribers of a quiet topic stay connected.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Interval between resets of connections from before the broker's start. A thousand clients are
-/// reset within a second. Each reset is smaller than the packet that caused it.
+/// Minimum interval between stateless resets of connections that predate a restart, so a thousand
+/// clients are reset within a second. Each reset is smaller than the packet that caused it.
 pub(crate) const RESET_INTERVAL: Duration = Duration::from_millis(1);
-/// Part of that for a client to confirm them, plus some round trips. A client that has vanished
-/// never does.
+/// How long a shutdown waits for a client to acknowledge its last responses, plus some round trips.
+/// A client that has vanished never does.
 pub(crate) const LAST_RESPONSES_WAIT: Duration = Duration::from_millis(100);
 /// Round trips that are added to [`LAST_RESPONSES_WAIT`].
 pub(crate) const LAST_RESPONSES_ROUND_TRIPS: u32 = 8;
@@ -22,33 +22,33 @@ pub(crate) const INCOMING_MAX: usize = 256;
 pub(crate) const INCOMING_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum buffered bytes of all connection attempts.
 pub(crate) const INCOMING_BYTES_TOTAL_MAX: u64 = 2 * 1024 * 1024;
-/// Maximum bytes in flight, each way, before the hello is accepted.
+/// Maximum bytes in flight in each direction before the hello is accepted.
 pub(crate) const HELLO_WINDOW_BYTES: u32 = 16 * 1024;
-/// Maximum streams before the hello is accepted: the one of the hello.
+/// Maximum streams before the hello is accepted: only the hello stream.
 pub(crate) const HELLO_STREAMS_MAX: u32 = 1;
 
-/// Maximum datagram on loopback, in bytes. Elsewhere the path's limit is discovered.
+/// Maximum datagram size on loopback, in bytes. Other paths use MTU discovery.
 pub(crate) const LOOPBACK_MTU: u16 = 4096;
 
 /// Maximum open streams of a client: requests, producers and subscriptions together.
 pub(crate) const STREAMS_MAX: u32 = 256;
-/// The value of [`STREAMS_MAX`] for quinn. It returns closed streams in eighths, so that a client
-/// would otherwise wait for the last ones.
+/// The stream limit passed to quinn for [`STREAMS_MAX`]. quinn returns stream credit in eighths, so
+/// without headroom a client would wait for the last streams.
 pub(crate) const STREAMS_CREDIT: u32 = STREAMS_MAX + STREAMS_MAX / 8 + HELLO_STREAMS_MAX;
 /// Maximum bytes in flight to the broker on one stream.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// Larger windows, while there is memory: the largest that fits is used.
+/// Window sizes to try: the largest that fits the memory budget is used.
 pub(crate) const WINDOW_BYTES: [u32; 3] = [4 * 1024 * 1024, 1024 * 1024, 256 * 1024];
 
-/// Maximum frames of a produce stream without an ack.
+/// Maximum unacknowledged frames on a produce stream.
 pub(crate) const PRODUCE_FRAMES_MAX: usize = 1024;
 /// Responses are buffered up to this many bytes.
 pub(crate) const RESPONSES_BYTES: usize = 16 * 1024;
 /// Maximum bytes of one read of a subscription, except a single larger batch.
 pub(crate) const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum requests with a large response that one client has at once.
+/// Maximum concurrent requests with a large response per client.
 pub(crate) const LARGE_RESPONSES_MAX: usize = 4;
-/// Larger responses count for [`RESPONSE_BYTES_MAX`].
+/// Larger responses count toward [`RESPONSE_BYTES_MAX`].
 pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
 /// Time limit of an upload.
 pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);

@@ -59,7 +59,7 @@ impl FrameReader {
         Ok(true)
     }
 
-    /// The next frame; None at the end of the stream. Safe to cancel.
+    /// The next frame; None at the end of the stream. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, ReadEnd> {
         if !self.has_frame().await? {
             return Ok(None);
@@ -72,8 +72,8 @@ impl FrameReader {
         }
     }
 
-    /// As [`next`](Self::next), for large frames: takes memory for one as its bytes arrive. It is too little for a
-    /// frame that arrived at once; the caller knows how large that is.
+    /// Like [`next`](Self::next), but reserves memory as the frame's bytes arrive. The permit is
+    /// too small for a frame that arrived all at once; the caller must grow it.
     pub(crate) async fn next_within(
         &mut self,
         budget: &MemoryBudget,
@@ -88,7 +88,7 @@ impl FrameReader {
             }
             let (bytes, missing) = self.decoder.incomplete();
             if memory.grow(bytes, missing).await {
-                // The client was not to blame.
+                // Waiting for memory does not count against the client's deadline.
                 self.deadline = None;
             }
             tokio::select! {
@@ -120,7 +120,7 @@ impl FrameReader {
         }
     }
 
-    /// The raw bytes after the last frame, in pieces as received; None at the end of the stream.
+    /// The raw bytes after the last frame, in chunks as received; None at the end of the stream.
     pub(crate) async fn raw(&mut self) -> Result<Option<Bytes>, ReadEnd> {
         if self.rest.is_empty() {
             let more = timeout(limits::FRAME_DEADLINE, self.fetch()).await;
@@ -131,9 +131,9 @@ impl FrameReader {
         Ok(Some(std::mem::take(&mut self.rest)))
     }
 
-    /// Tells the client that nothing more will be read, and why.
+    /// Stops reading and sends the error code to the client.
     pub(crate) fn stop(&mut self, code: ErrorCode) {
-        // An error: the stream has already ended.
+        // Fails if the stream is already closed.
         let _ = self.stream.stop(VarInt::from_u32(code.number().into()));
     }
 
@@ -169,8 +169,8 @@ impl FrameWriter {
         self.queue.bytes()
     }
 
-    /// Sends the queue, and waits while the client's window is full. Safe to cancel: sent data is
-    /// removed from the queue step by step.
+    /// Sends the queued frames, waiting while the client's window is full. Cancel safe: data is
+    /// removed from the queue as it is sent.
     pub(crate) async fn flush(&mut self) -> Result<(), WriteError> {
         let chunks = self.queue.chunks();
         self.stream.write_all_chunks(chunks).await?;
@@ -219,8 +219,8 @@ impl FrameWriter {
         }
     }
 
-    /// Ends the stream and waits until the client has received everything, has disconnected, or
-    /// takes too long.
+    /// Finishes the stream and waits until the client has received everything, disconnects or times
+    /// out.
     pub(crate) async fn finish(mut self) {
         if self.stream.finish().is_ok() {
             // Nothing is left to do in any of these cases.

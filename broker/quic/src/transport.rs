@@ -1,4 +1,4 @@
-//! QUIC's settings: tight limits until the hello is accepted, wider ones afterwards.
+//! QUIC settings: tight limits until the hello is accepted, wider ones afterwards.
 //!
 //! quinn's defaults suit a web server: 100 streams, unlimited windows, 65,536 waiting handshakes of
 //! 10 MiB each. Here everything is limited until a client is authenticated; then its windows come
@@ -19,8 +19,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits;
 
-/// Creates the endpoint on this socket, which is bound to `address`. With the `secret` of an
-/// earlier endpoint it can reset that one's connections when their clients send something.
+/// Creates an endpoint on `socket`, which is bound to `address`. Given the `secret` of a previous
+/// endpoint, it can send stateless resets for that endpoint's connections.
 pub fn endpoint(
     tls: rustls::ServerConfig,
     secret: &hmac::Tag,
@@ -37,9 +37,9 @@ pub fn endpoint(
     Endpoint::new(endpoint, Some(config), socket, Arc::new(TokioRuntime))
 }
 
-/// Packets of unknown connections are answered with a reset. Clients accept it if it is signed with
-/// the key from when they connected. Only connection ids that this broker can have issued are
-/// answered.
+/// Packets for unknown connections get a stateless reset, which clients accept if it is signed with
+/// the key in use when they connected. Only connection IDs that this broker could have issued get
+/// one.
 fn endpoint_config(secret: &hmac::Tag) -> EndpointConfig {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref());
     let ids = hmac::sign(&key, b"connection ids");
@@ -85,17 +85,17 @@ fn before_hello(is_loopback: bool) -> TransportConfig {
     transport
 }
 
-/// What a client's window limits: what it sends, what it is sent, and what its subscriptions have read for it.
+/// Number of buffers that a client's window bounds: receive, send and subscription read-ahead.
 const WINDOWS: usize = 3;
 
-/// The memory for windows beyond the minimum of each client.
+/// Memory budget for windows above each client's minimum.
 #[derive(Debug, Clone)]
 pub struct WindowBudget {
     spare: Arc<Semaphore>,
 }
 
 impl WindowBudget {
-    /// A budget of these bytes for this many clients.
+    /// Creates a budget of `bytes` for up to `connections_max` clients.
     pub fn new(bytes: usize, connections_max: usize) -> Self {
         let floor = connections_max.saturating_mul(WINDOWS * limits::WINDOW_BYTES_MIN as usize);
         let spare = bytes.saturating_sub(floor).min(Semaphore::MAX_PERMITS);
@@ -114,8 +114,8 @@ impl WindowBudget {
             .unwrap_or((limits::WINDOW_BYTES_MIN, None))
     }
 
-    /// Widens the limits of an authenticated client. Returns its window, and what to keep as long as the
-    /// connection.
+    /// Raises the limits of an authenticated client. Returns its window size and a permit to hold
+    /// for the lifetime of the connection.
     pub fn widen(&self, connection: &Connection) -> (u32, Option<OwnedSemaphorePermit>) {
         let (window, permit) = self.take();
         connection.set_receive_window(window.into());

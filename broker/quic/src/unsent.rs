@@ -1,14 +1,14 @@
-//! Limits what the subscriptions of one client have read and could not send yet.
+//! Limits the data that one client's subscriptions have read but not yet sent.
 //!
-//! A subscription that its client doesn't receive holds little, and the others go on: each reads less, the more is
-//! held. Records that don't fit are read again later.
+//! The more data is held, the less each subscription reads, so a stalled subscription holds little
+//! and the others continue. Records that do not fit are read again later.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::limits::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
 
-/// The memory of one client, in bytes.
+/// The read-ahead budget of one client, in bytes.
 #[derive(Debug)]
 pub(crate) struct Unsent {
     max: usize,
@@ -16,7 +16,7 @@ pub(crate) struct Unsent {
     freed: Notify,
 }
 
-/// What one subscription has read, until this is dropped.
+/// One subscription's reservation, released on drop.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<'a> {
     unsent: &'a Unsent,
@@ -34,7 +34,7 @@ impl Unsent {
         (self.max.saturating_sub(held) / 4).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 
-    /// Counts what a subscription has read; None if it is too much now.
+    /// Reserves `bytes`; None if they do not fit now.
     pub(crate) fn hold(&self, bytes: usize) -> Option<ReadAhead<'_>> {
         let mut held = self.held.lock();
         // The smallest chunks always fit, since there is a limited number of streams.
@@ -45,7 +45,7 @@ impl Unsent {
         Some(ReadAhead { unsent: self, bytes })
     }
 
-    /// As [`hold`](Self::hold), and waits until it fits.
+    /// Like [`hold`](Self::hold), but waits until the bytes fit.
     pub(crate) async fn reserve(&self, bytes: usize) -> ReadAhead<'_> {
         loop {
             let freed = self.freed.notified();

@@ -1,8 +1,8 @@
-//! Produce streams: receives batches and answers each, with many in flight.
+//! Produce streams: receives pipelined batches and responds to each.
 //!
-//! One task reads a batch, takes memory as it arrives, validates it and hands it to the engine, which fixes
-//! its order. A second task answers in the order of the stream, when each batch is durable. Without
-//! free memory nothing is read, so that the client waits in its own memory.
+//! One task reads a batch, reserving memory as it arrives, validates it and submits it to the
+//! engine, which fixes its order. A second task responds in stream order once each batch is
+//! durable. Reading stops when memory runs out, which applies backpressure to the client.
 
 use std::collections::HashSet;
 use std::pin::Pin;
@@ -63,7 +63,7 @@ async fn open(
     Ok((open, topic, ProduceOpened { partitions }))
 }
 
-/// Reads batches until the client ends the stream. Fails if the stream can't continue.
+/// Reads batches until the client ends the stream. Fails if the stream cannot continue.
 async fn receive(
     client: &Client,
     open: &ProduceOpen,
@@ -73,7 +73,7 @@ async fn receive(
 ) -> Result<(), StreamError> {
     loop {
         let next = async {
-            // An error: the answering task has ended.
+            // Fails if the responder task has exited.
             let slot = queue.reserve().await.map_err(|_| StreamError::Disconnected)?;
             Ok::<_, StreamError>((slot, next(client, reader).await?))
         };
@@ -245,7 +245,7 @@ async fn answer(
     Some(writer)
 }
 
-/// A deadline, since a client that doesn't receive answers would hold the memory of its batches.
+/// Flushes with a timeout, so a client that stops reading cannot pin the memory of its batches.
 async fn flush(writer: &mut FrameWriter) -> Option<()> {
     timeout(limits::REPLY_DEADLINE, writer.flush()).await.ok()?.ok()
 }

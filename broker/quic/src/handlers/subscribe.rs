@@ -50,8 +50,8 @@ async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, Credit), S
     Ok((subscription, Credit::new(credit)))
 }
 
-/// Adds up the returned credit, in bytes. Returns when the stream can't continue; if the client only
-/// closed its side, the rest of its credit is still used.
+/// Accumulates returned credit, in bytes. Returns when the stream cannot continue; if the client
+/// only closed its send side, its remaining credit is still used.
 async fn receive_credit(reader: &mut FrameReader, returned: watch::Sender<u64>) -> StreamError {
     loop {
         match reader.next().await {
@@ -98,7 +98,7 @@ async fn feed(
         let bytes = chunk.batches.iter().map(|stored| stored.batch.bytes().len()).sum();
         _held = reserved.take().or_else(|| unsent.hold(bytes));
         if _held.is_none() {
-            // Too much now: read it again later.
+            // Over the read-ahead limit: read it again later.
             drop(chunk);
             subscription.rewind(from);
             reserved = Some(unsent.reserve(bytes).await);

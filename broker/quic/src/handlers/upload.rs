@@ -71,7 +71,7 @@ async fn receive_upload(
     Ok(Response::Module(description))
 }
 
-/// The batches of data frames.
+/// Decodes the batches in a sequence of data frames.
 fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamError> {
     let (mut decoder, mut batches) = (Decoder::new(Accepts::DATA), Vec::new());
     while !frames.is_empty() {
@@ -101,7 +101,7 @@ fn bad(text: String) -> Fault {
     Fault::bad_request(text)
 }
 
-/// Reads exactly `length` bytes to the end of the stream. Takes the memory as they arrive.
+/// Reads exactly `length` bytes up to the end of the stream, reserving memory as they arrive.
 async fn receive(
     reader: &mut FrameReader,
     length: usize,
