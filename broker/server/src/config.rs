@@ -1,7 +1,7 @@
-//! The settings of an operator, and how they are checked.
+//! Server settings and their validation.
 //!
 //! Settings come from the defaults, a TOML file, environment variables (`LOGMILL_` and the key in
-//! capitals), and flags. Each source overrides the ones before.
+//! uppercase), and flags. Each source overrides the ones before.
 
 mod environment;
 
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Error, limits};
 use environment::Environment;
 
-/// All settings of the server, as in its TOML file. Relative paths start at the working directory.
+/// The server settings, as in the TOML file. Paths are relative to the working directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -35,31 +35,31 @@ pub struct Config {
     /// The QUIC address for clients. Default `127.0.0.1:7460`; port 0 chooses a free port. Beyond
     /// loopback, `tls_cert`, `tls_key` and `token_file` are required.
     pub listen: SocketAddr,
-    /// The HTTP address for records, and for health checks and metrics (`/healthz`, `/readyz`, `/metrics`). Default
-    /// `127.0.0.1:7461`; port 0 chooses a free port. Beyond loopback, all but the latter need TLS, with `tls_cert` and
-    /// `tls_key`, or `http_behind_proxy`.
+    /// The HTTP address for records, health checks and metrics (`/healthz`, `/readyz`, `/metrics`).
+    /// Default `127.0.0.1:7461`; port 0 chooses a free port. Beyond loopback, all other paths
+    /// require TLS (`tls_cert` and `tls_key`) or `http_behind_proxy`.
     pub http: SocketAddr,
-    /// What the console at the HTTP address allows: `full`, `read-only` or `off`. No default: people at other machines
-    /// can only look, unless this is set.
+    /// The console mode: `full`, `read-only` or `off`. If unset, remote users have read-only
+    /// access.
     pub console: Option<ConsoleMode>,
-    /// Whether a proxy with TLS is in front of the HTTP address. Default false. With true, requests need no TLS, and may
-    /// be for any host.
+    /// Whether a TLS-terminating proxy is in front of the HTTP address. Default false. If true,
+    /// requests need no TLS and may name any host.
     pub http_behind_proxy: bool,
-    /// The TCP address for Kafka's clients, or `off`. Default `127.0.0.1:7462`; port 0 chooses a free port. Beyond loopback, it
-    /// needs the same as `listen`.
+    /// The TCP address for Kafka clients, or `off`. Default `127.0.0.1:7462`; port 0 chooses a free
+    /// port. Beyond loopback, it has the same requirements as `listen`.
     pub kafka: KafkaAddress,
-    /// The `HOST:PORT` at which Kafka's clients reach the broker, if it isn't the one that they connect to at first.
+    /// The `HOST:PORT` advertised to Kafka clients, if it differs from their bootstrap address.
     pub kafka_advertise: Option<String>,
-    /// The host at which the clients and the other brokers of a cluster reach this one. Default: the address that
-    /// it listens on.
+    /// The host advertised to clients and to the other brokers of a cluster. Default: the listen
+    /// address.
     pub advertise: Option<String>,
-    /// The collector of traces: the URL of its OTLP endpoint over HTTP, such as `http://127.0.0.1:4318`. No default: there are
-    /// no traces.
+    /// The OTLP/HTTP endpoint of a trace collector, such as `http://127.0.0.1:4318`. If unset,
+    /// tracing is disabled.
     pub otlp: Option<String>,
-    /// Where the log of a cluster lies: `s3://BUCKET/PREFIX`, the same with `gs` or `az`, or `file:///DIRECTORY`. No
-    /// default: the log is in the data directory.
+    /// The object store for a cluster's log: `s3://BUCKET/PREFIX`, the same with `gs` or `az`, or
+    /// `file:///DIRECTORY`. If unset, the log is in the data directory.
     pub store: Option<String>,
-    /// A backup, or the data directory of a stopped broker, whose log goes to the `store` if there is none yet.
+    /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
     pub restore_from: Option<PathBuf>,
     /// Whether a deploy creates missing source, output and dead-letter topics. Default true; with
     /// false, such a deploy is rejected.
@@ -70,25 +70,25 @@ pub struct Config {
     /// The private key of the certificate (PEM), readable only by its owner, or also by its group
     /// if root owns it. No default.
     pub tls_key: Option<PathBuf>,
-    /// The file of accepted tokens: on each line the SHA-256 of one in hexadecimal, as
-    /// `printf %s "$TOKEN" | sha256sum` prints it. Text after the hash is ignored, and so are lines
-    /// that begin with `#`. No default: on loopback, the server creates a token.
+    /// The file of accepted tokens: one hexadecimal SHA-256 hash per line, as printed by `printf %s
+    /// "$TOKEN" | sha256sum`. Text after the hash and lines that begin with `#` are ignored. No
+    /// default: on loopback, the server creates a token.
     pub token_file: Option<PathBuf>,
-    /// The file with the key that encrypts secrets in the log: 64 hexadecimal digits, readable only by its owner, or
-    /// also by its group if root owns it. No default: a broker on its own creates one. All brokers of a cluster
-    /// need the same.
+    /// The key file for encrypting secrets in the log: 64 hexadecimal digits, readable only by its
+    /// owner, or also by its group if root owns it. No default: a standalone broker creates one.
+    /// All brokers of a cluster must use the same key.
     pub secrets_key: Option<PathBuf>,
     /// The maximum number of client connections, at most half of them from one address. Default
     /// 1024. Each uses up to 128 KiB of `network_memory`.
     pub connections_max: u32,
-    /// Memory for data in flight to and from clients. Default 512 MiB. Half of it is for batches
-    /// that wait to become durable, half for the transport's windows: with more of it, more clients
-    /// have large windows, which are fast over long distances.
+    /// Memory for data in flight to and from clients. Default 512 MiB. Half is for batches waiting
+    /// to become durable, half for flow-control windows. More memory gives more clients large
+    /// windows, which improves throughput over long distances.
     pub network_memory: ByteSize,
     /// How often retention removes records, in milliseconds. Default 1000.
     pub retention_interval_ms: u64,
-    /// For how many days replays know the state that modules had. Default 7. Until then, all values that a
-    /// module sets take disk space; older ones are reduced to the last.
+    /// Days of module state history kept for replays. Default 7. Within this period, every value
+    /// that a module sets takes disk space; older values are compacted to the latest.
     pub state_history_days: u32,
     /// The size of a journal file, between 1 MiB and 1 GiB. Default 128 MiB. The broker allocates at
     /// least three in advance. With larger files, new ones are needed less often; smaller ones are
@@ -96,19 +96,19 @@ pub struct Config {
     pub journal_file_bytes: ByteSize,
     /// Disk space to keep free, between 64 MiB and 1 TiB. Default 128 MiB. The cleaner needs it on a
     /// full disk, since it rewrites before it removes. With less than this plus a journal file, the
-    /// broker refuses records until there is space.
+    /// broker rejects records until there is space.
     pub reserve_bytes: ByteSize,
     /// The maximum size of a segment, which the cleaner creates from journal files; between 1 MiB
-    /// and 1 GiB. Default 512 MiB. Larger ones are fewer files, but need as much free disk space
-    /// while they are written.
+    /// and 1 GiB. Default 512 MiB. Larger segments mean fewer files, but need that much free disk
+    /// space while they are written.
     pub segment_bytes: ByteSize,
-    /// Bytes that the cleaner reads and writes per second while it keeps up; at least 1 MiB. Default
-    /// 64 MiB. It is faster when it is behind. Less leaves more of the disk to clients, but reclaims
-    /// space later.
+    /// The cleaner's I/O rate limit in bytes per second; at least 1 MiB. Default 64 MiB. The
+    /// cleaner exceeds it when it falls behind. A lower rate leaves more disk bandwidth for
+    /// clients, but reclaims space later.
     pub cleaner_bytes_per_second: ByteSize,
-    /// Bytes of full files to read per second in search of corruption; 0 turns it off, otherwise at
-    /// least 64 KiB. Default 8 MiB. After all files, the scrubber waits an hour. Less leaves more of
-    /// the disk to clients, but finds corruption later.
+    /// The rate at which the scrubber checks full files for corruption, in bytes per second; 0
+    /// disables it, otherwise at least 64 KiB. Default 8 MiB. It waits an hour after each pass. A
+    /// lower rate leaves more disk bandwidth for clients, but finds corruption later.
     pub scrub_bytes_per_second: ByteSize,
 }
 
@@ -181,13 +181,13 @@ impl Config {
     }
 }
 
-/// Where Kafka's clients connect.
+/// The listen address for Kafka clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum KafkaAddress {
-    /// They don't.
+    /// The Kafka listener is disabled.
     Off,
-    /// At this address.
+    /// Listens on this address.
     At(SocketAddr),
 }
 
@@ -224,7 +224,7 @@ impl From<KafkaAddress> for String {
     }
 }
 
-/// A checked [`Config`].
+/// A validated [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings(Config);
 
@@ -242,7 +242,7 @@ impl Settings {
     /// the fields of [`Config`]; None means that a flag is absent.
     ///
     /// # Errors
-    /// [`Error::Config`]; [`Error::File`] if the TOML file can't be read.
+    /// [`Error::Config`]; [`Error::File`] if the TOML file cannot be read.
     pub fn load(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -269,7 +269,7 @@ impl Settings {
         Self::check(config)
     }
 
-    /// Checks settings that did not come from files.
+    /// Validates settings that did not come from files.
     ///
     /// # Errors
     /// As [`Settings::load`].

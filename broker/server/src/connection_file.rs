@@ -10,20 +10,20 @@ use serde::Serialize;
 
 use crate::{Error, private_file};
 
-/// The content of the file. It can't be printed, since the token is a secret.
+/// The file's contents. Not printable, because the token is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct ConnectionFile {
     /// The QUIC address.
     pub address: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
-    /// The address for Kafka's clients, if there is one.
+    /// The address for Kafka clients, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka: Option<SocketAddr>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
-    /// A host name of the operator's certificate. Such a certificate is renewed, and only this file
-    /// then gets the new fingerprint: clients with a copy of the file verify the certificate's
+    /// A host name from the operator's certificate. When that certificate is renewed, only this
+    /// file gets the new fingerprint, so clients with a copy of the file verify the certificate
     /// authority and this name instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_name: Option<String>,
@@ -49,8 +49,8 @@ impl ConnectionFile {
 }
 
 impl ConnectionFile {
-    /// How the other brokers and their clients reach this one: at this host, or as programs on the same
-    /// machine do.
+    /// The address advertised to other brokers and their clients: `host`, or else the local
+    /// address.
     pub(crate) fn advertised(&self, host: Option<&str>) -> BrokerAddress {
         let at = |address: SocketAddr| match host {
             Some(host) => format!("{host}:{}", address.port()),
@@ -66,8 +66,7 @@ impl ConnectionFile {
     }
 }
 
-/// The address at which programs on this machine reach the server: one that listens on all
-/// addresses is on loopback too.
+/// The address for local programs: a server that listens on all addresses is reached on loopback.
 pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

@@ -27,7 +27,7 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Reads them, and creates what is missing unless the operator provides it.
+    /// Reads the credentials, creating any that are missing and not provided by the operator.
     pub(crate) fn read(settings: &Settings) -> Result<Self, Error> {
         let directory = settings.data.join(DIRECTORY);
         let (identity, server_name) = match settings.certificate() {
@@ -74,7 +74,7 @@ pub struct Reloader {
     pub(crate) endpoint: Endpoint,
     pub(crate) service: Arc<Service>,
     pub(crate) connection: ConnectionFile,
-    /// For clients over TCP.
+    /// The TLS configuration for TCP clients.
     pub(crate) tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
@@ -83,7 +83,7 @@ impl Reloader {
     /// tokens. Open connections continue, except those whose token was removed.
     ///
     /// # Errors
-    /// What is wrong with which file. Nothing has changed then.
+    /// If a file is missing or invalid. The current credentials then stay in use.
     pub fn reload(&self) -> Result<(), Error> {
         let credentials = Credentials::read(&self.settings)?;
         let ConnectionFile { address, http, kafka, data, .. } = self.connection.clone();

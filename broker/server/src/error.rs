@@ -1,4 +1,4 @@
-//! Why a server failed to start or to stop. Errors of a single client go to that client.
+//! Server startup and shutdown errors. Errors of a single client are sent to that client.
 
 use std::fmt::Display;
 use std::io;
@@ -8,10 +8,10 @@ use std::path::Path;
 /// Why a server failed to start or to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting is unknown, missing or bad. The text names it, its source, and what to do.
+    /// A setting is unknown, missing or invalid. The text names it, its source, and what to do.
     #[error("{0}")]
     Config(String),
-    /// A file or directory can't be used. The text names it, what is wrong, and what to do.
+    /// A file or directory cannot be used. The text names it, what is wrong, and what to do.
     #[error("{0}")]
     File(String),
     /// The certificate and key can't be used for TLS.
@@ -37,7 +37,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// A file could not be read or written: what was to be done with it, and why not.
+    /// A file operation failed; `verb` names the operation.
     pub(crate) fn file(verb: &str, path: &Path, cause: io::Error) -> Self {
         Self::File(format!("can't {verb} {}: {cause}", path.display()))
     }

@@ -1,7 +1,7 @@
 //! Sends HTTP requests for the engine.
 //!
-//! **A request reaches a private address only if it may**: this is checked on the address that the connection
-//! goes to, since names can lead anywhere, and to another place each time.
+//! **A request reaches a private address only with a grant.** The check applies to the resolved
+//! address, since a name can resolve to any address, and to a different one each time.
 
 mod address;
 
@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::limits::{CONNECT_TIME_MAX, IDLE_CONNECTION_TIME, IDLE_CONNECTIONS_MAX};
 use crate::private_file;
 
-/// Two clients, so that no request uses a connection that it may not open.
+/// Two connection pools, so a request never reuses a connection that it is not allowed to open.
 pub(crate) struct Requests {
     public: Client,
     private: Client,
@@ -28,7 +28,7 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn new() -> Self {
-        // An error: it has one already.
+        // Fails if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         Self { public: client(false), private: client(true) }
     }
@@ -79,7 +79,7 @@ impl HttpClient for Requests {
 
     fn check(&self, url: &reqwest::Url, allow_private: bool) -> Result<(), String> {
         let address = match url.host_str() {
-            // Other names are looked up for each request.
+            // Other names are resolved for each request.
             Some("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
             _ => address::of_url(url),
         };
@@ -141,7 +141,7 @@ fn failed(error: reqwest::Error) -> HttpError {
     HttpError::Failed(text)
 }
 
-/// Looks names up, and leaves out the addresses that a request may not reach.
+/// Resolves names and filters out addresses that a request may not reach.
 struct Resolver {
     allow_private: bool,
 }

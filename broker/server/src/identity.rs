@@ -85,7 +85,7 @@ impl TlsIdentity {
         leaf.valid_dns_names().next().map(|name| name.replace('*', "logmill"))
     }
 
-    /// A secret for this name, derived from the private key: the same after a restart. It reveals
+    /// Derives a secret for `name` from the private key. It is stable across restarts and reveals
     /// nothing about the key.
     pub(crate) fn secret_of(&self, name: &[u8]) -> hmac::Tag {
         hmac::sign(&self.secret, name)

@@ -18,9 +18,9 @@ pub(crate) const SCRUBBER_PACE: (ByteSize, ByteSize) = (ByteSize::kib(64), ByteS
 
 /// Time limit of a shutdown.
 pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);
-/// Part of the shutdown for finishing what runs.
+/// The part of the shutdown time limit for finishing running work.
 pub(crate) const SETTLE_DEADLINE: Duration = Duration::from_secs(7);
-/// Spans that wait for the collector of traces, and those in one request to it.
+/// Maximum spans queued for the trace collector, and maximum spans per request.
 pub(crate) const SPANS_MAX: usize = 8192;
 pub(crate) const SPANS_SENT_MAX: usize = 1024;
 /// Maximum size of token files, PEM files and the like, in bytes.
@@ -29,8 +29,8 @@ pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 1024 * 1024;
 const _: () = assert!(
     SETTLE_DEADLINE.as_secs() + 2 * GOODBYE_DEADLINE.as_secs() < SHUTDOWN_DEADLINE.as_secs()
 );
-/// How long it may take to reach a receiver of requests.
+/// Connect timeout of outgoing requests.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Idle connections that are kept to each receiver, and for how long.
+/// Maximum idle connections per host, and their idle timeout.
 pub(crate) const IDLE_CONNECTIONS_MAX: usize = 64;
 pub(crate) const IDLE_CONNECTION_TIME: Duration = Duration::from_secs(60);

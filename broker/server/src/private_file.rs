@@ -1,4 +1,4 @@
-//! Small files that only their owner may read, written as a whole or not at all.
+//! Small files that only their owner may read, written atomically.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -12,7 +12,7 @@ const DIRECTORY_MODE: u32 = 0o700;
 const OTHERS: u32 = 0o077;
 const GROUP_READS: u32 = 0o040;
 
-/// Rejects a path that exists and is no directory.
+/// Rejects a path that exists and is not a directory.
 pub(crate) fn check_directory(path: &Path) -> Result<(), Error> {
     match fs::symlink_metadata(path) {
         Ok(_) if !path.is_dir() => {
@@ -69,7 +69,7 @@ fn replace(path: &Path, temporary: &Path, content: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Stays within the file's space: a small file takes one page.
+/// Overwrites in place, which needs no new space: a small file fits in one page.
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path)?;
     file.write_all(content)?;
@@ -82,8 +82,8 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, Error> {
     read_unless(path, |_| OTHERS)
 }
 
-/// Like [`read`], for a file of the operator. If root owns it, its group may read it: so Kubernetes
-/// provides secrets to a broker that isn't root.
+/// Like [`read`], for an operator-provided file. If root owns it, its group may read it, which is
+/// how Kubernetes provides secrets to a non-root broker.
 pub(crate) fn read_provided(path: &Path) -> Result<Option<String>, Error> {
     read_unless(path, |metadata| if metadata.uid() == 0 { OTHERS & !GROUP_READS } else { OTHERS })
 }

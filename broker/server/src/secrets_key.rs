@@ -1,7 +1,7 @@
 //! The file with the key that encrypts secrets in the log.
 //!
-//! A broker on its own creates it. The brokers of a cluster share a log, so the operator gives all of them the
-//! same one.
+//! A standalone broker creates it. The brokers of a cluster share a log, so the operator must give
+//! them all the same key.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::{Error, Settings, private_file};
 /// The name of the created file.
 const FILE: &str = "secrets.key";
 
-/// The secrets key of a broker that starts.
+/// The secrets key, as loaded at startup.
 #[derive(Debug)]
 pub(crate) struct SecretsKeyFile {
-    /// None: a cluster without one.
+    /// None in a cluster without a key.
     pub(crate) key: Option<Arc<SecretsKey>>,
-    /// A new key, and the file that it has to be in.
+    /// A newly generated key and the path to store it at.
     new: Option<(PathBuf, String)>,
 }
 
 impl SecretsKeyFile {
-    /// Reads the key; creates one if there is none and the broker is on its own. Writes nothing.
+    /// Reads the key, or generates one for a standalone broker that has none. Writes nothing.
     pub(crate) fn read(settings: &Settings) -> Result<Self, Error> {
         let (path, found) = match &settings.secrets_key {
             Some(path) => {
@@ -55,7 +55,7 @@ impl SecretsKeyFile {
         Ok(Self { key: Some(Arc::new(SecretsKey::new(&key))), new })
     }
 
-    /// A key that is nowhere else.
+    /// Generates an ephemeral key.
     pub(crate) fn random() -> Result<Arc<SecretsKey>, Error> {
         let mut key = [0; SecretsKey::BYTES];
         getrandom::fill(&mut key).map_err(|cause| Error::create("session key", cause))?;

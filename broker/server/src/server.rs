@@ -33,7 +33,7 @@ pub(crate) const IDENTITY_FILE: &str = "identity.pem";
 pub(crate) const TOKEN_FILE: &str = "admin.token";
 pub(crate) const CONNECTION_FILE: &str = "connection.json";
 
-/// A server that starts or stops. Boxed, so that its callers don't compile the whole server again.
+/// A startup or shutdown future. Boxed, so that callers do not recompile the whole server.
 pub type ServerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
 /// A running server. Stop it with [`shutdown`](Self::shutdown); if it is only dropped, it accepts
@@ -70,7 +70,7 @@ pub fn create_data_directory(path: &Path) -> Result<(), Error> {
 /// `create_topics` overrides that of the options.
 ///
 /// # Errors
-/// Why it failed to start. Nothing runs then, and if the engine did not open, the data directory is
+/// If startup fails. Nothing is left running, and if the engine did not open, the data directory is
 /// unchanged.
 pub fn serve(settings: Settings, options: Options) -> ServerFuture<Server> {
     Box::pin(serve_own_log(settings, options))
@@ -108,7 +108,7 @@ async fn serve_own_log(settings: Settings, options: Options) -> Result<Server, E
 /// which broker owns their shard. The log of the options is not used.
 ///
 /// # Errors
-/// Why it failed to start. Nothing runs then.
+/// If startup fails. Nothing is left running.
 pub fn serve_cluster(
     settings: Settings,
     options: Options,
@@ -136,7 +136,7 @@ async fn serve_shards(
     Ok(server)
 }
 
-/// The addresses of a server that has not started. If one is in use, the data directory is not touched.
+/// The bound sockets, before startup. If an address is in use, the data directory is not touched.
 struct Bound {
     socket: UdpSocket,
     kafka: Option<(TcpListener, SocketAddr)>,
@@ -162,7 +162,7 @@ impl Bound {
         Ok(Self { socket, kafka, http_server, secrets, phase })
     }
 
-    /// The options of engines, with what the server's settings say.
+    /// Applies the server's settings to the engine options.
     fn options(&self, settings: &Settings, options: Options) -> Options {
         let secrets_key = self.secrets.key.clone();
         let http_client = Some(Arc::new(Requests::new()) as Arc<dyn HttpClient>);
@@ -172,7 +172,7 @@ impl Bound {
         Options { create_topics, secrets_key, http_client, tracer, ..options }
     }
 
-    /// Accepts clients from now on.
+    /// Starts accepting clients.
     async fn start(
         self,
         settings: Settings,
@@ -193,7 +193,7 @@ impl Bound {
         };
         let session_key = match secrets.key.clone() {
             Some(key) => key,
-            // Sessions end with the process then.
+            // Sessions then last only until the process exits.
             None => SecretsKeyFile::random()?,
         };
         http_server.start(Started {
@@ -241,7 +241,7 @@ struct Listening {
     address: SocketAddr,
     connection: ConnectionFile,
     service: Arc<Service>,
-    /// For clients over TCP.
+    /// The TLS configuration for TCP clients.
     tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
@@ -272,7 +272,7 @@ fn listen(
     let secret = credentials.identity.secret_of(&id.0);
     let tls_of_kafka = Arc::new(credentials.identity.to_tls(None)?);
     let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
-    // Written before clients connect: those from before this start read it again.
+    // Written before accepting connections: clients of the previous process read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)
         .map_err(|cause| Error::Listen { address, cause })?;
@@ -306,7 +306,7 @@ impl Server {
         &self.reloader.connection
     }
 
-    /// Reloads its certificate and tokens while it runs.
+    /// Returns a handle that reloads the certificate and tokens at runtime.
     #[must_use]
     pub fn reloader(&self) -> Arc<Reloader> {
         Arc::clone(&self.reloader)
@@ -315,14 +315,15 @@ impl Server {
     /// The server's engine.
     ///
     /// # Panics
-    /// If its shards come from a cluster: it has one for each then, and not always.
+    /// If the server is part of a cluster, where it has one engine per shard that it currently
+    /// owns.
     #[must_use]
     pub fn engine(&self) -> &Engine {
         self.engine.as_ref().expect("a broker of its own has one engine")
     }
 
-    /// Serves until `stop` resolves, then shuts down; or until the journal fails, which ends the
-    /// process.
+    /// Serves until `stop` resolves and then shuts down, or until the journal fails, which is
+    /// fatal.
     ///
     /// # Errors
     /// [`Error::Journal`] when the journal has failed: the process must exit; else as
@@ -344,8 +345,8 @@ impl Server {
         Err(Error::Journal(failure))
     }
 
-    /// Stops accepting work, finishes what runs, seals the journal, answers requests in flight, and
-    /// closes all connections with a reason. Takes at most ten seconds.
+    /// Stops accepting work, finishes running work, seals the journal, responds to in-flight
+    /// requests, and closes all connections with a reason. Takes at most ten seconds.
     ///
     /// # Errors
     /// [`Error::Unsettled`] when the engine did not stop in time; [`Error::Engine`] when the
@@ -357,7 +358,7 @@ impl Server {
     async fn stop(mut self) -> Result<(), Error> {
         info!("shutting down");
         if let Some(ClusterShards { serving, stop }) = self.shards.take() {
-            // Clients are served until another broker can do it.
+            // Keep serving clients until another broker has taken over.
             stop.send_replace(true);
             if timeout(limits::SETTLE_DEADLINE, serving).await.is_err() {
                 warn!("the handoff of the shards timed out");
@@ -379,7 +380,7 @@ impl Server {
         }
     }
 
-    /// Waits for the last answers to be sent, then closes all connections.
+    /// Waits for the last responses to be sent, then closes all connections.
     async fn close_connections(self) {
         self.phase.send_replace(Phase::Settled);
         let mut accepting = self.accepting;

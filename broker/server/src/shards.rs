@@ -1,4 +1,4 @@
-//! Opens and closes the shards that this broker gets from its cluster.
+//! Opens and closes the shards that the cluster assigns to this broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::limits;
 /// How long to wait after a shard could not be opened.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(3);
 
-/// Serves shards until it is told to stop; then hands them over to other brokers.
+/// Serves shards until stopped, then hands them off to other brokers.
 pub(crate) struct Shards {
     pub(crate) service: Arc<Service>,
     pub(crate) cluster: Arc<dyn Cluster>,
-    /// For each shard, with its own log and directory.
+    /// Template for each shard's options; the log and directory differ per shard.
     pub(crate) options: Options,
 }
 
@@ -62,7 +62,7 @@ impl Shards {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Tells the next owners what this broker was doing when it crashed, if it did.
+    /// Reports the records that this broker was processing when it last crashed to the next owners.
     async fn report_crashes(&self) {
         for shard in (0..SHARDS_MAX).map(ShardId) {
             let Options { log, data_dir, .. } = self.options_of(shard);
@@ -121,7 +121,7 @@ impl Shards {
         }
     }
 
-    /// Opens a shard and serves it, until it is closed or its log fails. Then another broker can have it.
+    /// Opens a shard and serves it until it is closed or its log fails, then releases it.
     async fn serve(&self, shard: ShardId, mut close: watch::Receiver<bool>) {
         let opened = Engine::open(self.options_of(shard)).await;
         self.service.set_failure(shard, opened.as_ref().err().map(ToString::to_string));

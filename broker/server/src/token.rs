@@ -7,7 +7,7 @@ use logmill_service::{TokenHash, hash_token, random_token};
 
 use crate::{Error, limits, private_file};
 
-/// Tells the operator how to create a line of the token file.
+/// Hint on how to create a line of the token file.
 const LINE_COMMAND: &str = "`printf %s \"$TOKEN\" | sha256sum` prints the line of a token";
 
 /// The hashes of the accepted tokens.
@@ -43,14 +43,14 @@ impl TokenSet {
             else {
                 continue;
             };
-            // A digest of a module is written in the same way.
+            // Module digests use the same format.
             let ModuleDigest(listed) = word.parse().map_err(|_| {
                 let what = format!(
                     "is not a token file: line {number} has no SHA-256 of 64 hexadecimal digits; {LINE_COMMAND}"
                 );
                 Error::content(path, what)
             })?;
-            // What `sha256sum` prints if $TOKEN is not set.
+            // `sha256sum` prints this hash if $TOKEN is unset.
             if listed == hash_token("") {
                 let what = format!(
                     "has an empty token on line {number}, which would admit everybody; {LINE_COMMAND}"

@@ -1,6 +1,7 @@
-//! Sends spans to a collector of OpenTelemetry, as JSON over HTTP (OTLP, <https://opentelemetry.io/docs/specs/otlp/>).
+//! Exports spans to an OpenTelemetry collector as JSON over HTTP (OTLP,
+//! <https://opentelemetry.io/docs/specs/otlp/>).
 //!
-//! Spans are for people who look into a problem, so nothing waits for them: what the collector can't take is dropped, and counted.
+//! Export never blocks: spans that the collector cannot accept are dropped and counted.
 
 use std::time::Duration;
 

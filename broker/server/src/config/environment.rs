@@ -20,7 +20,7 @@ pub(super) const NOT_SETTINGS: [&str; 8] = [
 const BENCH_PREFIX: &str = "LOGMILL_BENCH_";
 
 /// Environment variables as settings. Figment's own provider reads the process's variables, which a
-/// test can't set.
+/// test cannot set.
 pub(super) struct Environment(Dict);
 
 impl Environment {
@@ -48,7 +48,7 @@ impl Provider for Environment {
     }
 }
 
-/// Whether Kubernetes set a variable to tell containers where a service is. A service named
+/// Whether Kubernetes set a variable for service discovery (a service link). A service named
 /// `logmill-http` has `LOGMILL_HTTP_SERVICE_HOST`, `LOGMILL_HTTP_SERVICE_PORT` (also followed by
 /// the name of a port), `LOGMILL_HTTP_PORT` with a URL, and `LOGMILL_HTTP_PORT_7461_TCP`, also
 /// followed by `_PROTO`, `_PORT` and `_ADDR`.

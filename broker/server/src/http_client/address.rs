@@ -1,4 +1,4 @@
-//! Which addresses are in the public Internet, by the registries of special addresses (RFC 6890 and later).
+//! Classifies addresses as public or private, per the special-purpose registries (RFC 6890).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +10,7 @@ pub(super) fn of_url(url: &Url) -> Option<IpAddr> {
 }
 
 /// # Errors
-/// If the address isn't public, and what to do.
+/// If the address is not public.
 pub(super) fn check(address: IpAddr) -> Result<(), String> {
     let is_public = match address {
         IpAddr::V4(address) => is_public_v4(address),
@@ -50,7 +50,7 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
         [0x2002, high, low, ..] => embedded(high, low),
         // Protocols such as Teredo, and documentation.
         [0x2001, 0..=0x01ff, ..] | [0x2001, 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] => false,
-        // All others in use are here.
+        // All other allocated addresses are in 2000::/3.
         [first, ..] => (0x2000..=0x3fff).contains(&first),
     }
 }

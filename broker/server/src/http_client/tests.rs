@@ -1,4 +1,4 @@
-//! Tests with receivers that are slow, endless or rude.
+//! Tests with endpoints that are slow, never finish or disconnect early.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -59,7 +59,7 @@ async fn no_answer_takes_more_than_its_time_or_size() {
         (b"HTTP/1.1 200 OK\r\n", false, Err(HttpError::TimedOut)),
         // A body that never ends.
         (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n12345678901234", false, Ok((200, true))),
-        // One that breaks off, or stops. The status has arrived.
+        // A body that is cut off or stalls after the status has arrived.
         (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", true, Ok((200, true))),
         (b"HTTP/1.1 200 OK\r\ncontent-length: 99999\r\n\r\n123", false, Ok((200, true))),
         (b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1/\r\n\r\n", true, Ok((302, false))),

@@ -63,7 +63,7 @@ async fn a_compressed_batch_is_served_as_it_was_sent() {
     }
 }
 
-/// Each refusal answers its own frame, nothing of it is stored, and the stream continues.
+/// Each rejection applies to its own frame, none of which is stored, and the stream continues.
 #[tokio::test]
 async fn a_bad_compressed_batch_is_refused_and_the_stream_continues() {
     let site = Site::new();

@@ -1,4 +1,4 @@
-//! Requests and their answers.
+//! Control requests and responses.
 
 use bytes::Bytes;
 use logmill_model::{

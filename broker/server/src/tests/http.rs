@@ -1,4 +1,4 @@
-//! The HTTP address: TLS next to plain text, tokens, and clients that take places or time.
+//! The HTTP listener: TLS alongside plain text, tokens, and clients that use up slots or time.
 
 use std::sync::Arc;
 
@@ -106,7 +106,8 @@ async fn a_long_poll_ends_with_the_record_or_with_the_broker() {
         "GET /topics/t/records?from=latest&wait=60s HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\r\n"
     );
     let (mut reader, mut writer) = (plain(&server).await, plain(&server).await);
-    // Each answer is to the poll before, so the next one has begun when the record is produced or later.
+    // Each response is to the previous poll, so the next poll starts no earlier than the record is
+    // produced.
     let produced = async {
         loop {
             ask(&mut writer, &post("t", &token, "v")).await;
@@ -123,6 +124,6 @@ async fn a_long_poll_ends_with_the_record_or_with_the_broker() {
     );
     reader.write_all(poll.as_bytes()).await.unwrap();
     soon(server.shutdown()).await.unwrap();
-    // An error: it was disconnected before it was read.
+    // Fails if the connection was closed before the request was read.
     let _ = soon(reader.read_to_end(&mut Vec::new())).await;
 }

@@ -52,7 +52,7 @@ async fn the_connection_file_is_private_and_complete() {
     assert!(http(server.http_address(), "/readyz").await.starts_with("HTTP/1.1 200"));
 }
 
-/// Requests in flight are answered, then all clients get the reason.
+/// In-flight requests complete, then all clients get the close reason.
 #[tokio::test]
 async fn a_shutdown_answers_requests_in_flight_and_closes_connections() {
     let site = Site::new();

@@ -70,7 +70,7 @@ async fn an_ack_waits_for_the_sync() {
     assert_eq!(ack(&mut stream).await.base_offset, Offset(0));
 }
 
-/// Each refusal answers its own frame, and later frames are accepted.
+/// Each rejection applies to its own frame, and later frames are accepted.
 #[tokio::test]
 async fn a_bad_batch_is_refused_and_the_stream_continues() {
     let site = Site::new();
@@ -121,7 +121,7 @@ async fn a_bad_batch_is_refused_and_the_stream_continues() {
     assert_eq!(ack.csn, before.next());
 }
 
-/// The checksum of bytes that are no valid batch.
+/// The checksum of bytes that are not a valid batch.
 pub(super) fn crc_of(bytes: &[u8]) -> u32 {
     match RecordBatch::check(bytes.to_vec().into(), 0) {
         Err(logmill_model::Error::Checksum { actual, .. }) => actual,
@@ -193,7 +193,7 @@ async fn a_client_that_vanishes_within_a_frame_affects_only_its_connection() {
     assert_eq!((next.base_offset, next.csn), (Offset(1), acked.csn.next()));
 }
 
-/// If the disk doesn't sync, the client's writes stall; nothing is refused or lost.
+/// If the disk doesn't sync, the client's writes stall; nothing is rejected or lost.
 #[tokio::test]
 async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     const BATCH: usize = 1_000_000;
@@ -238,7 +238,7 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     assert_eq!(topic.partitions[0].end, Offset(sent + 1));
 }
 
-/// When a sync fails, what is in flight is unknown, and nothing is acked afterwards.
+/// After a failed sync, in-flight batches have an unknown outcome and nothing more is acked.
 #[tokio::test]
 async fn a_failed_sync_leaves_what_was_in_flight_unknown() {
     let site = Site::new();

@@ -197,7 +197,7 @@ async fn a_subscription_can_not_resume_on_a_replaced_topic() {
     assert_eq!(stream.fault().await.code, ErrorCode::TopicReplaced);
 }
 
-/// A subscriber that reads nothing blocks nobody, and ends with the shutdown.
+/// A stalled subscriber blocks no other client, and is closed at shutdown.
 #[tokio::test]
 async fn a_reader_that_reads_nothing_blocks_nobody() {
     let site = Site::new();

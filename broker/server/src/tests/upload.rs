@@ -1,4 +1,4 @@
-//! Upload streams: bad modules are refused.
+//! Upload streams: bad modules are rejected.
 
 use logmill_wire::{Response, StreamKind, Upload};
 
