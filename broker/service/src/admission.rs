@@ -1,4 +1,4 @@
-//! Limits connections: how many at once, and how many from one address.
+//! Limits concurrent connections, in total and per address.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -24,9 +24,9 @@ pub struct Admission {
 pub enum AdmissionDecision {
     /// Allow the handshake.
     Handshake(HandshakePermit),
-    /// Make the client prove that it receives at its address, then decide again.
+    /// Require address validation (a QUIC Retry), then decide again.
     Prove,
-    /// Refuse it: the named limit is reached.
+    /// Reject the connection because the named limit is reached.
     Refuse(&'static str),
 }
 
@@ -45,7 +45,7 @@ pub struct ConnectionPermit {
     _address: AddressPermit,
 }
 
-/// Counts one connection of an address while it lives.
+/// Counts one connection of an address until dropped.
 #[derive(Debug)]
 struct AddressPermit {
     address: IpAddr,
@@ -70,7 +70,8 @@ impl Admission {
         Some(ConnectionPermit { _connection: connection, _address: address })
     }
 
-    /// Decides about a connection attempt. `proven` says whether the client has proven its address.
+    /// Decides on a connection attempt. `proven` is whether the client's address has been
+    /// validated.
     pub fn decide(&self, address: IpAddr, proven: bool) -> AdmissionDecision {
         let address = host(address);
         if self.handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY && !proven {
@@ -94,7 +95,7 @@ impl Admission {
     }
 }
 
-/// What counts as one address: with IPv6, a host has all that begin with the same 64 bits.
+/// Normalizes an address to its host, which for IPv6 is the /64 prefix.
 pub fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -105,11 +106,11 @@ pub fn host(address: IpAddr) -> IpAddr {
 /// The handshakes in progress, the oldest first.
 pub type Handshakes = Arc<Mutex<VecDeque<Arc<Pending>>>>;
 
-/// A client that has not said hello.
+/// A client that has not sent its hello.
 #[derive(Debug)]
 pub struct Pending {
     address: IpAddr,
-    /// It could have sent something, and has not.
+    /// Whether the client could have sent data but has not.
     is_silent: AtomicBool,
     end: Notify,
 }
@@ -122,8 +123,8 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// If there are too many, one of the address with the most has to end: of those that could say hello, or else of
-    /// all, the oldest. Clients that mean it take some round trips.
+    /// Starts a handshake. At the limit, evicts one from the address with the most: the oldest
+    /// silent one, or else the oldest. Legitimate clients finish within a few round trips.
     pub fn begin(all: &Handshakes, address: IpAddr, max: usize) -> Self {
         let mut queue = all.lock();
         if queue.len() >= max {
@@ -163,12 +164,12 @@ impl Drop for Handshake {
 }
 
 impl HandshakePermit {
-    /// Resolves when the handshake has to end, because there are too many.
+    /// Resolves when the handshake is evicted because there are too many.
     pub fn displaced(&self) -> impl Future<Output = ()> + use<> {
         self.handshake.displaced()
     }
 
-    /// Notes that the client could say hello now.
+    /// Marks the client as able to send its hello.
     pub fn connected(&self) {
         self.handshake.set_silent(true);
     }
@@ -269,7 +270,7 @@ mod tests {
         }
         let mut context = Context::from_waker(Waker::noop());
         assert!(first.as_mut().poll(&mut context).is_pending());
-        // A newcomer takes the place of the oldest one; of the oldest that is silent, if there is one.
+        // A newcomer evicts the oldest silent handshake, or else the oldest.
         let newcomer = handshake(&admission, address(2));
         assert!(first.as_mut().poll(&mut context).is_ready());
         assert!(second.as_mut().poll(&mut context).is_pending());

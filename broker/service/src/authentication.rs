@@ -41,15 +41,15 @@ pub fn random_token() -> Result<String> {
 pub struct Peer {
     /// The service that it is connected to.
     pub service: Arc<Service>,
-    /// Its protocol.
+    /// The client's protocol.
     pub protocol: Protocol,
-    /// Its remote address.
+    /// The remote address.
     pub address: SocketAddr,
-    /// The memory for its requests.
+    /// The memory budget for requests.
     pub requests: MemoryBudget,
-    /// The memory for responses that it has not received.
+    /// The memory budget for unsent responses.
     pub responses: MemoryBudget,
-    /// The memory for the modules that it uploads.
+    /// The memory budget for module uploads.
     pub uploads: MemoryBudget,
     /// The memory for a body whose signature is not verified yet.
     pub unverified: MemoryBudget,
@@ -197,7 +197,7 @@ impl Credential {
     /// Fails if the token was revoked or altered, or has expired.
     pub(crate) fn verify(&self, home: &Shard) -> Result<()> {
         match self {
-            // Its copy of the tokens is no longer updated.
+            // A stopping shard's copy of the tokens is no longer updated.
             Self::Token(_) if home.is_stopping() => Err(Fault::shutting_down()),
             Self::Token(token) if !home.engine.is_valid(token) => Err(revoked()),
             // A connection outlives the broker that issued its operator token.

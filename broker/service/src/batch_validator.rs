@@ -16,7 +16,7 @@ use crate::limits;
 /// Validates the batches of all clients.
 #[derive(Debug)]
 pub(crate) struct BatchValidator {
-    /// A permit for each decompressed byte. Who holds permits never waits.
+    /// One permit per decompressed byte. Permit holders never block.
     memory: Arc<Semaphore>,
 }
 
@@ -27,7 +27,7 @@ impl Default for BatchValidator {
 }
 
 impl BatchValidator {
-    /// Checks checksum, layout, and what a client may send.
+    /// Checks the checksum, the layout and the limits on produced records.
     pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<RecordBatch, Fault> {
         let batch = RecordBatch::check(bytes, crc)?;
         let checked = match batch.plain() {

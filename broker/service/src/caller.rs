@@ -97,7 +97,7 @@ impl Caller {
         Self { is_read_only: true, ..self }
     }
 
-    /// Its connection.
+    /// The caller's connection.
     pub fn peer(&self) -> &Peer {
         &self.identity.peer
     }
@@ -107,7 +107,7 @@ impl Caller {
         &self.identity.home
     }
 
-    /// Its name and rights.
+    /// The caller's name and rights.
     pub fn principal(&self) -> &Principal {
         &self.identity.principal
     }

@@ -6,11 +6,11 @@ use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX};
 
 /// Time for the handshake and the hello.
 pub const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a client of Kafka's waits for a new owner of the log.
+/// How long a Kafka client waits for a new owner of the log.
 pub const OWNER_WAIT: Duration = Duration::from_secs(10);
 /// How long a shard waits for a token that another one may have created.
 pub const TOKEN_WAIT: Duration = Duration::from_millis(2500);
-/// How long a failure to open a shard is reported. It is tried more often.
+/// How long a failure to open a shard is reported. Longer than the retry interval.
 pub const FAILURE_SHOWN: Duration = Duration::from_secs(15);
 /// Time for a frame or request, from its header to its last byte.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(30);
@@ -22,9 +22,9 @@ pub const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// that the connection is closed.
 pub const CLOSE_DEADLINE: Duration = Duration::from_millis(100);
 
-/// Maximum handshakes at once.
+/// Maximum concurrent handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
-/// Handshakes at once from which on clients must prove their address.
+/// The number of concurrent handshakes from which address validation is required.
 pub const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// Minimum window of each client, each way, in bytes.
 pub const WINDOW_BYTES_MIN: u32 = 64 * 1024;
@@ -35,13 +35,13 @@ pub const DECOMPRESSED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Batches of up to this decompressed size are validated on the reading task, since that takes
 /// microseconds.
 pub const DECOMPRESS_INLINE_BYTES_MAX: usize = 32 * 1024;
-/// Minimum of the same, while other subscriptions of the client are blocked.
+/// Minimum size of a read, even while other subscriptions of the client are blocked.
 pub const CHUNK_BYTES_MIN: usize = 16 * 1024;
 /// Maximum bytes of modules that are being received, of all clients.
 pub const UPLOAD_BYTES_MAX: usize = 2 * MODULE_BYTES_MAX;
 /// Maximum modules that are compiled at once. Each takes a few times its size.
 pub const COMPILING_MAX: usize = 2;
-/// Maximum requests at once that take long.
+/// Maximum concurrent slow requests.
 pub const SLOW_REQUESTS_MAX: usize = 2;
 /// The niceness of their threads.
 pub const SLOW_REQUEST_NICENESS: i32 = 10;
@@ -53,12 +53,12 @@ pub const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of a Kafka request before authentication, and of the console's sign-in form.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 * 1024;
-/// Maximum HTTP connections at once that have no accepted request yet: those of monitors, and all that a client opens before
-/// its first request.
+/// Maximum HTTP connections without an accepted request: those of health checks, and those that a
+/// client opens ahead of its first request.
 pub const HTTP_VISITORS_MAX: usize = 512;
-/// Maximum bytes of a response with records, and one record more.
+/// Maximum size of a response with records. It may be exceeded by one record.
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum bytes of a request to the API of SQS. Escapes in JSON may need three times the bytes of a message.
+/// Maximum size of an SQS request. JSON escapes may triple the size of a message.
 pub const SQS_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How often histograms are aggregated, so that they don't grow if nobody reads the metrics.
 pub const METRICS_UPKEEP: Duration = Duration::from_secs(5);

@@ -1,12 +1,12 @@
-//! Limits the memory for what clients send and for answers that they have not received.
+//! Limits the memory for incoming requests and unsent responses.
 //!
-//! It is taken when bytes arrive, not when they are promised. A client may take more as long as it has less than
-//! what is free, so there is always something left for one more: the dynamic thresholds of Choudhury and Hahne
-//! (1998). The clients of one address together always leave a fifth to others. A client that gets nothing
-//! isn't read, and waits in its own memory.
+//! Memory is charged when bytes arrive, not when they are announced. A client may grow while it
+//! holds less than the free memory, so some always remains for another client: the dynamic
+//! thresholds of Choudhury and Hahne (1998). The clients of one address always leave a fifth to
+//! others. A client that gets no memory is not read from, so its data waits in its own buffers.
 //!
-//! Incomplete frames could still hold everything. So one frame at a time may grow beyond the budget: that with the
-//! fewest missing bytes. And while others wait, the frame of the slowest sender is given up.
+//! Incomplete frames could still hold all memory. So one frame at a time, the one with the fewest
+//! missing bytes, may exceed the budget. While others wait, the slowest sender's frame is evicted.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -22,21 +22,21 @@ use tokio::time::{Instant, timeout_at};
 /// How long others wait before a frame is given up, and how long that has been arriving at least.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The clients of one address may have this many times what is free.
+/// The clients of one address may hold this multiple of the free memory.
 const ADDRESS_WEIGHT: usize = 4;
 
 /// The memory of all clients.
 #[derive(Debug, Clone)]
 pub(crate) struct Memory(Arc<Shared>);
 
-/// The memory of one client, within that of all.
+/// One client's quota of the shared memory.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     memory: Memory,
     client: ClientId,
 }
 
-/// The number of a client, and its address.
+/// A client's serial number and address.
 type ClientId = (u64, IpAddr);
 
 /// Memory that is freed when this is dropped.
@@ -44,7 +44,7 @@ type ClientId = (u64, IpAddr);
 pub struct MemoryPermit {
     budget: MemoryBudget,
     bytes: usize,
-    /// The frame's number, while it is incomplete or waits.
+    /// The frame's ID, while it is incomplete or waiting.
     frame: Option<u64>,
     has_reserve: bool,
     given_up: Arc<Notify>,
@@ -56,17 +56,17 @@ struct Shared {
     freed: Notify,
 }
 
-/// Who has how much.
+/// The memory accounts of all clients.
 #[derive(Debug)]
 struct Ledger {
     total: usize,
     used: usize,
     client_max: usize,
-    /// In bytes, by client.
+    /// Bytes held, by client.
     held: HashMap<u64, usize>,
-    /// The same, by address.
+    /// Bytes held, by address.
     by_address: HashMap<IpAddr, usize>,
-    /// Incomplete frames, and those that wait.
+    /// Incomplete and waiting frames.
     frames: BTreeMap<u64, Incoming>,
     /// Whether a frame has grown beyond the budget.
     is_reserve_taken: bool,
@@ -77,14 +77,14 @@ struct Ledger {
 struct Incoming {
     missing: usize,
     waits: bool,
-    /// Since when its sender has been free to send, and how much has arrived since.
+    /// When the sender last became free to send, and the bytes that have arrived since.
     since: Instant,
     arrived: usize,
     give_up: Arc<Notify>,
 }
 
 impl Memory {
-    /// This many bytes, and as many at most for one client.
+    /// Creates a pool of `total` bytes, with at most `client_max` per client.
     pub(crate) fn new(total: usize, client_max: usize) -> Self {
         let ledger = Ledger {
             total,
@@ -117,7 +117,7 @@ impl MemoryBudget {
         permit.given_up().await;
     }
 
-    /// A permit for nothing yet.
+    /// Creates an empty permit.
     pub fn permit(&self) -> MemoryPermit {
         MemoryPermit {
             budget: self.clone(),
@@ -130,8 +130,8 @@ impl MemoryBudget {
 }
 
 impl MemoryPermit {
-    /// Takes memory for what has arrived of a frame, now this many bytes, of which `missing` are still to come.
-    /// Waits until it is free; returns whether it had to.
+    /// Grows the permit to the `bytes` that have arrived of a frame, with `missing` bytes still to
+    /// come. Waits for free memory, and returns whether it had to wait.
     pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
         let mut has_waited = false;
         // Not restarted when memory is freed: under load, some always is.
@@ -153,7 +153,7 @@ impl MemoryPermit {
         has_waited
     }
 
-    /// As [`grow`](Self::grow), without waiting; returns whether it was free.
+    /// Like [`grow`](Self::grow), but does not wait. Returns whether it succeeded.
     pub fn try_grow(&mut self, bytes: usize, missing: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let client = self.budget.client;
@@ -178,7 +178,7 @@ impl MemoryPermit {
         true
     }
 
-    /// Frees what is more than this.
+    /// Shrinks the permit to at most `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
         let less = self.bytes.saturating_sub(bytes);
         if less > 0 {
@@ -222,9 +222,10 @@ impl Ledger {
         let held = self.held.get(&client).copied().unwrap_or(0);
         let address_held = self.by_address.get(&address).copied().unwrap_or(0);
         let free = self.total.saturating_sub(self.used);
-        // What the address could take until it has four times of what is free then.
+        // The amount that the address can take before it holds four times the remaining free
+        // memory.
         let free = (ADDRESS_WEIGHT * free).saturating_sub(address_held) / (ADDRESS_WEIGHT + 1);
-        // What is larger than the budget goes alone.
+        // An oversized request is admitted only when no memory is in use.
         if held + bytes > self.client_max.min(free) && self.used > 0 {
             return false;
         }
@@ -257,7 +258,7 @@ impl Ledger {
         incoming.arrived += more;
     }
 
-    /// Lets a frame that waits grow beyond the budget, if none is nearer to its end.
+    /// Lets a waiting frame exceed the budget, if no other is closer to completion.
     fn take_reserve(&mut self, frame: u64) -> bool {
         let waiting = self.frames.iter().filter(|(_, it)| it.waits);
         let next = waiting.min_by_key(|(_, it)| it.missing).map(|(frame, _)| *frame);
@@ -315,7 +316,7 @@ mod tests {
             let mut share = 0;
             loop {
                 let mut permit = budget.permit();
-                // Incomplete frames: those may not take the reserve either.
+                // Bypass the permit, which could take the reserve.
                 if !memory.ledger().take(budget.client, 10 * KIB) {
                     break;
                 }

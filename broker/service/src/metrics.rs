@@ -1,5 +1,5 @@
 //! The broker's metrics, named after the steps of a record: *received* from a producer, *acked*
-//! when durable (or *refused*), and *sent* to subscribers. Engine and log record theirs in the same
+//! when durable (or *rejected*), and *sent* to subscribers. Engine and log record theirs in the same
 //! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,7 +190,7 @@ pub async fn keep_up() {
     }
 }
 
-/// Says whether the broker is in service.
+/// Sets the readiness gauge.
 pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
 }
@@ -215,7 +215,7 @@ pub fn poll(service: &Service) {
         .set(engines.iter().map(Engine::open_dead_letters).sum::<u64>() as f64);
     gauge!(CLEANER_BACKLOG).set(cleaners.iter().map(|it| it.backlog_bytes).sum::<u64>() as f64);
     for engine in engines {
-        // The store of a cluster doesn't say.
+        // Unknown for a cluster's object store.
         if let Some(free) = engine.disk_free_bytes() {
             gauge!(DISK_FREE_BYTES).set(free as f64);
         }
@@ -223,7 +223,7 @@ pub fn poll(service: &Service) {
     }
 }
 
-/// Increments a gauge while it lives.
+/// Increments a gauge until dropped.
 pub struct Open {
     gauge: metrics::Gauge,
 }
@@ -259,12 +259,12 @@ impl Drop for Open {
     }
 }
 
-/// Counts a refused connection attempt.
+/// Counts a rejected connection attempt.
 pub fn connection_refused(reason: &'static str) {
     counter!(CONNECTIONS_REFUSED, "reason" => reason).increment(1);
 }
 
-/// The metrics of each batch, looked up once: that takes longer than counting.
+/// Per-batch metric handles, cached because a lookup costs more than an update.
 struct BatchMetrics {
     received_frames: Counter,
     received_bytes: Counter,
@@ -339,7 +339,7 @@ pub async fn render_group_lags(service: &Service) -> String {
     );
     let Some(coordinator) = service.shard(ShardId::FIRST) else { return text };
     for name in coordinator.engine.group_names() {
-        // An error: it was deleted meanwhile.
+        // Fails if the group was deleted concurrently.
         let Ok(group) = coordinator.engine.group(&name).await else { continue };
         let mut lags = BTreeMap::<_, u64>::new();
         for partition in group.partitions.into_iter().filter(|partition| partition.shard.is_none())

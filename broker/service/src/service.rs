@@ -130,13 +130,13 @@ impl Service {
     pub async fn coordinator_left(&self, id: u32) {
         let Some(cluster) = &self.cluster else { return };
         let owns = |broker: &BrokerView| broker.id == id && broker.shards.contains(&ShardId::FIRST);
-        // An error: this broker stops.
+        // Fails only during shutdown.
         let _ = cluster.brokers().wait_for(|brokers| !brokers.iter().any(owns)).await;
     }
 
     /// Waits until the process accepts no new clients.
     pub async fn ending(&self) {
-        // An error: the server was dropped, which ends this too.
+        // Fails if the server was dropped, which also counts as stopping.
         let _ = self.phase.clone().wait_for(|now| *now >= Phase::Stopping).await;
     }
 
@@ -157,12 +157,12 @@ impl Service {
         shards.values().find(|shard| shard.engine.topic_id(topic).is_ok()).cloned()
     }
 
-    /// The first shard that is served here; if there is none, the first one of all.
+    /// The first local shard, or the cluster's first shard if there is none.
     fn first_shard(&self) -> ShardId {
         self.shards.borrow().keys().next().copied().unwrap_or_default()
     }
 
-    /// Waits until a shard is served here, or by a broker that is known; None if that takes too long.
+    /// Waits until a shard has a known owner. Returns `None` on timeout.
     async fn owner(&self, shard: ShardId) -> Option<Owner> {
         let deadline = Instant::now() + limits::OWNER_WAIT;
         let mut here = self.shards.subscribe();
@@ -196,13 +196,13 @@ impl Service {
         brokers.map(|brokers| brokers.borrow().clone()).unwrap_or_default()
     }
 
-    /// The shards of the cluster that have anything.
+    /// The cluster's non-empty shards.
     pub fn known_shards(&self) -> BTreeSet<ShardId> {
         let contents = self.cluster.as_ref().map(|cluster| cluster.contents());
         contents.map(|all| all.borrow().keys().copied().collect()).unwrap_or_default()
     }
 
-    /// Begins to serve a shard, or ends that.
+    /// Starts serving a shard, or stops for `None`.
     pub fn set_shard(&self, shard: ShardId, broker: Option<Arc<Shard>>) {
         self.shards.send_modify(|shards| match broker {
             Some(broker) => drop(shards.insert(shard, broker)),
@@ -219,7 +219,7 @@ impl Service {
         }
     }
 
-    /// Why a shard could not be opened here a moment ago. Since then, another broker may have tried.
+    /// Returns a recent local failure to open a shard. Another broker may have tried since.
     pub fn failure(&self, shard: Option<ShardId>) -> Option<String> {
         let failures = self.failures.lock();
         let mut found = failures.iter().filter(|(failed, (at, _))| {
@@ -256,7 +256,7 @@ impl Service {
         Ok(ClusterDescription { cluster: cluster.id().to_string(), brokers })
     }
 
-    /// Ok with the level of the disk if clients can work, else the reason.
+    /// Returns the disk level if the broker is ready, or the reason why it is not.
     pub fn ready(&self) -> Result<DiskLevel, String> {
         let engines = self.engines();
         engines.iter().try_for_each(Engine::ready)?;

@@ -8,11 +8,11 @@ use tokio::sync::watch;
 /// The stage of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// It accepts work.
+    /// Accepting work.
     Serving,
-    /// It accepts no more work, and finishes what runs.
+    /// Rejecting new work and draining in-flight work.
     Stopping,
-    /// Nothing runs any more: the last responses are sent.
+    /// All work has completed, and the last responses are being sent.
     Settled,
 }
 
@@ -28,7 +28,7 @@ impl Shard {
         Self { engine, phase }
     }
 
-    /// Its number.
+    /// The shard's ID.
     pub fn id(&self) -> ShardId {
         self.engine.shard()
     }
@@ -63,7 +63,7 @@ impl Shard {
     }
 
     async fn reaches(&self, phase: Phase) {
-        // An error: the server was dropped, which ends this too.
+        // Fails if the server was dropped, which counts as reaching every phase.
         let _ = self.phase.clone().wait_for(|now| *now >= phase).await;
     }
 

@@ -1,4 +1,4 @@
-//! Takes records of a partition for a response: as many as it may have.
+//! Reads records of a partition until a response is full.
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, Record, RecordBatch, Timestamp};
@@ -11,7 +11,7 @@ use crate::memory::MemoryPermit;
 /// The progress of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Scan {
-    /// The offset after the last record that was looked at.
+    /// The offset after the last scanned record.
     pub next: Offset,
     /// The first existing offset.
     pub start: Offset,
@@ -47,7 +47,7 @@ impl Scan {
         reader.wait(reader.caller().ready_to_read()).await?;
         loop {
             let left = HTTP_RESPONSE_BYTES_MAX.saturating_sub(self.bytes);
-            // Few records need no large read.
+            // Keep the read small if few records are needed.
             let few = self.records_max.saturating_sub(self.records).saturating_mul(1024);
             let bytes = left.min(few.max(CHUNK_BYTES_MIN));
             memory.grow(self.bytes + bytes, 0).await;
@@ -72,7 +72,7 @@ impl Scan {
         }
     }
 
-    /// The same for one batch, of which the offset of delta 0 is known, and when it was appended.
+    /// Passes the records of one batch to `take`. `base` is the offset of delta 0.
     fn take(
         &mut self,
         (base, append_ts): (Offset, Timestamp),
