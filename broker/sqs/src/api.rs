@@ -1,4 +1,4 @@
-//! The operations, by name.
+//! Dispatches operations by name.
 
 use std::sync::Arc;
 
@@ -14,22 +14,23 @@ use crate::requests::{moves, queues, receive, send, settle, tags};
 use crate::settings::{ACCOUNT, Queue, name_of};
 use crate::{Error, Kind};
 
-/// The most values in a request; a full batch has about 500. A decoded value can take a hundred times
+/// The maximum number of values in a request; a full batch has about 500. A decoded value can take a hundred times
 /// its encoded size.
 const VALUES_MAX: usize = 4096;
 
 /// The sender of a request.
 #[derive(Clone)]
 pub struct Client {
-    /// Its identity.
+    /// The authenticated identity.
     pub caller: Caller,
-    /// Where it reaches this API, such as `http://127.0.0.1:7461/sqs`.
+    /// The API's URL as the client sees it, such as `http://127.0.0.1:7461/sqs`.
     pub url: String,
-    /// The region that it believes to talk to.
+    /// The region that the client is configured for.
     pub region: String,
 }
 
-/// Answers requests. It has the move tasks and recent receive attempts; everything else is in the engine.
+/// Handles SQS requests. It holds move tasks and recent receive attempts; all other state is in the
+/// engine.
 #[derive(Default)]
 pub struct Api {
     moves: Arc<Moves>,
@@ -39,7 +40,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Answers a request: `operation` is such as `SendMessage`, and both bodies are JSON.
+    /// Handles an operation such as `SendMessage`. The request and response bodies are JSON.
     ///
     /// # Errors
     /// What the client gets instead.
@@ -120,13 +121,13 @@ pub(crate) fn json(answer: &impl Serialize) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(answer).map_err(|error| Error::new(Kind::Internal, error.to_string()))
 }
 
-/// An answer without content.
+/// Encodes an empty response.
 fn done(done: Result<(), Error>) -> Result<Vec<u8>, Error> {
     done.map(|()| b"{}".to_vec())
 }
 
 impl Client {
-    /// The queue with this address, if the client has the right on all its topics.
+    /// Returns the queue at this URL or ARN, if the client has `right` on all its topics.
     pub(crate) fn queue(&self, address: &str, right: Right) -> Result<(Handle, Queue), Error> {
         if address.is_empty() {
             return Err(Error::new(Kind::NoParameter, "the request needs a QueueUrl"));
@@ -134,7 +135,7 @@ impl Client {
         self.find(name_of(address)?, Some(right))
     }
 
-    /// The queue with this name, if the client has the right on it, or any right for None.
+    /// Returns the queue with this name, if the client has `right` on it, or any right for `None`.
     pub(crate) fn find(
         &self,
         name: DeploymentName,

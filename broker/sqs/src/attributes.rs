@@ -1,7 +1,7 @@
-//! The attributes of messages, which are headers of records.
+//! Message attributes, stored as record headers.
 //!
-//! An attribute of the type `String` is a header with its name and value, so modules and other clients see what they expect.
-//! Another type is in a second header, `sqs-type-NAME`.
+//! A `String` attribute is a plain header, so modules and other clients see what they expect. Any
+//! other data type is stored in a second header, `sqs-type-NAME`.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 use crate::{Error, Kind};
 
 const TYPE: &str = "sqs-type-";
-/// The header with the id of a message that was delayed. Others have one that is computed.
+/// The header that stores a delayed message's ID. Other message IDs are computed.
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
-/// The header with the context of a trace.
+/// The trace context header.
 pub(crate) const TRACE: &str = "sqs-trace";
-/// The only attribute that clients send for the service itself.
+/// The only system attribute that clients can send.
 pub(crate) const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
-/// Most attributes of a message.
+/// Maximum attributes per message.
 const COUNT_MAX: usize = 10;
-/// Longest name, and longest data type.
+/// Maximum length of a name or data type.
 const NAME_BYTES_MAX: usize = 256;
 const TEXT: &str = "String";
 const BINARY: &str = "Binary";
@@ -34,7 +34,7 @@ pub(crate) struct Attribute {
     pub(crate) value: Bytes,
 }
 
-/// The same in JSON.
+/// The JSON form of an attribute.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AttributeJson {
@@ -90,7 +90,7 @@ impl Attribute {
     }
 }
 
-/// Checks the attributes of a message that a client sends.
+/// Validates the attributes of an incoming message.
 pub(crate) fn parse(
     attributes: BTreeMap<String, AttributeJson>,
 ) -> Result<BTreeMap<String, Attribute>, Error> {
@@ -118,14 +118,14 @@ fn is_name(name: &str) -> bool {
         && !["aws.", "amazon."].iter().any(|it| lower.starts_with(it))
 }
 
-/// Whether a header is none of the sender's.
+/// Whether a header is broker metadata rather than a sender's attribute.
 fn is_hidden(header: &Header) -> bool {
     let is_metadata =
         header.role == HeaderRole::Native && header.name.starts_with(Header::SQS_PREFIX);
     is_metadata || header.is_reserved() || header.is_control(Idempotency::HEADER)
 }
 
-/// The headers of a record that has these attributes.
+/// Converts attributes to record headers.
 pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header> {
     let mut headers = Vec::new();
     for (name, Attribute { data_type, value }) in attributes {
@@ -168,7 +168,7 @@ mod tests {
         }
     }
 
-    /// The sum was computed by another implementation.
+    /// The checksum was computed by another implementation.
     #[test]
     fn attributes_survive_as_headers_with_their_sum() {
         let sent = BTreeMap::from([

@@ -1,6 +1,6 @@
-//! The MD5 sums with which SDKs check that a message has arrived as it was sent.
+//! The MD5 checksums that SDKs use to verify message integrity.
 //!
-//! Those of attributes are taken over all of them, sorted by name. Each number is big-endian:
+//! The attribute checksum covers all attributes, sorted by name. Numbers are big-endian:
 //!
 //! | bytes | |
 //! |---:|---|

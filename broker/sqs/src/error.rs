@@ -1,21 +1,21 @@
-//! Errors as the SDKs of AWS know them.
+//! Errors in the format that AWS SDKs expect.
 
 use std::fmt::Display;
 
 use logmill_service::{Fault, metrics};
 use serde_json::json;
 
-/// Defines the kinds of errors: the name that JSON has, the code of the older protocol, and the HTTP status.
+/// Defines the error kinds: JSON type name, query protocol code and HTTP status.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal, $code:literal, $status:literal;)*) => {
-        /// What kind of error it is. SDKs have an exception for most.
+        /// The kind of an error. SDKs map most kinds to an exception.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Kind {
             $($(#[$doc])* $kind,)*
         }
 
         impl Kind {
-            /// Its name in JSON, its code in the older protocol, and its HTTP status.
+            /// Returns the JSON type name, query protocol code and HTTP status.
             fn describe(self) -> (&'static str, &'static str, u16) {
                 match self {
                     $(Self::$kind => ($name, $code, $status),)*
@@ -28,67 +28,67 @@ macro_rules! kinds {
 kinds! {
     /// There is no such queue.
     NoQueue = "QueueDoesNotExist", "AWS.SimpleQueueService.NonExistentQueue", 400;
-    /// There is one, with other attributes.
+    /// The queue exists with different attributes.
     QueueExists = "QueueNameExists", "QueueAlreadyExists", 400;
-    /// It is no receipt handle.
+    /// The receipt handle is invalid.
     BadHandle = "ReceiptHandleIsInvalid", "ReceiptHandleIsInvalid", 400;
-    /// The client does not have the message any more.
+    /// The message is no longer leased to the client.
     NotInFlight = "MessageNotInflight", "AWS.SimpleQueueService.MessageNotInflight", 400;
     /// A message has characters that are not allowed.
     BadContents = "InvalidMessageContents", "InvalidMessageContents", 400;
     /// Two entries of a batch have the same id.
     SameIds = "BatchEntryIdsNotDistinct", "AWS.SimpleQueueService.BatchEntryIdsNotDistinct", 400;
-    /// The messages of a batch are too large together.
+    /// The total size of a batch is too large.
     LongBatch = "BatchRequestTooLong", "AWS.SimpleQueueService.BatchRequestTooLong", 400;
-    /// A batch has no entry.
+    /// A batch is empty.
     EmptyBatch = "EmptyBatchRequest", "AWS.SimpleQueueService.EmptyBatchRequest", 400;
-    /// The id of a batch's entry is not allowed.
+    /// A batch entry ID is invalid.
     BadId = "InvalidBatchEntryId", "AWS.SimpleQueueService.InvalidBatchEntryId", 400;
     /// A batch has too many entries.
     ManyEntries = "TooManyEntriesInBatchRequest", "AWS.SimpleQueueService.TooManyEntriesInBatchRequest", 400;
     /// There is no such attribute.
     BadAttributeName = "InvalidAttributeName", "InvalidAttributeName", 400;
-    /// An attribute can't have this value.
+    /// An attribute value is invalid.
     BadAttribute = "InvalidAttributeValue", "InvalidAttributeValue", 400;
     /// There is no such task.
     NoTask = "ResourceNotFoundException", "ResourceNotFoundException", 404;
-    /// This broker does not do that.
+    /// The operation is not supported.
     Unsupported = "UnsupportedOperation", "AWS.SimpleQueueService.UnsupportedOperation", 400;
-    /// A parameter has a bad value.
+    /// A parameter value is invalid.
     BadParameter = "InvalidParameterValueException", "InvalidParameterValue", 400;
     /// A parameter is missing.
     NoParameter = "MissingRequiredParameterException", "MissingParameter", 400;
-    /// The body is not the JSON that the operation needs.
+    /// The request body is malformed.
     BadJson = "SerializationException", "MalformedInput", 400;
     /// There is no such operation.
     NoOperation = "UnknownOperationException", "InvalidAction", 404;
     /// The client lacks a right.
     Denied = "AccessDeniedException", "AccessDenied", 403;
-    /// A quota does not allow it.
+    /// A quota is exceeded.
     OverLimit = "OverLimit", "OverLimit", 403;
     /// The access key is unknown or was revoked.
     NoKey = "InvalidClientTokenId", "InvalidClientTokenId", 403;
-    /// The signature is not that of the request.
+    /// The signature does not match the request.
     BadSignature = "SignatureDoesNotMatch", "SignatureDoesNotMatch", 403;
-    /// The clocks of both machines differ too much.
+    /// The clock skew between client and broker is too large.
     Expired = "RequestExpired", "RequestExpired", 403;
     /// The client may try again.
     Unavailable = "ServiceUnavailable", "ServiceUnavailable", 503;
-    /// The broker has failed.
+    /// An internal broker error.
     Internal = "InternalFailure", "InternalFailure", 500;
 }
 
-/// Why a request, or an entry of a batch, has failed.
+/// The error of a request or batch entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// What clients decide by.
+    /// The machine-readable kind.
     pub kind: Kind,
-    /// What people read.
+    /// The human-readable message.
     pub text: String,
 }
 
 impl Error {
-    /// An error with this text.
+    /// Creates an error.
     #[must_use]
     pub fn new(kind: Kind, text: impl Into<String>) -> Self {
         Self { kind, text: text.into() }
@@ -98,13 +98,13 @@ impl Error {
         Self::new(Kind::BadParameter, format!("bad {name} {value}: {todo}"))
     }
 
-    /// Its HTTP status.
+    /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> u16 {
         self.kind.describe().2
     }
 
-    /// Its code, which entries of batches have.
+    /// Returns the error code, as used in batch results.
     pub(crate) fn code(&self) -> &'static str {
         self.kind.describe().1
     }
@@ -121,7 +121,7 @@ impl Error {
         format!("{};{side}", self.code())
     }
 
-    /// The body of the answer.
+    /// Returns the response body.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
         let name = format!("com.amazonaws.sqs#{}", self.kind.describe().0);

@@ -1,15 +1,15 @@
-//! The API of Amazon SQS on the service layer, so that the SDKs of AWS use its queues.
+//! The Amazon SQS API on top of the service layer, so that AWS SDKs can use Logmill queues.
 //!
-//! | to | see |
+//! | Concern | File |
 //! |---|---|
-//! | find the operations | `api.rs` |
-//! | check who has signed a request | `signature.rs` |
-//! | turn messages into records, and back | `messages.rs`, `attributes.rs`, `checksum.rs` |
-//! | know the settings of queues | `settings.rs` |
-//! | answer requests | `requests/`, a file for each kind |
-//! | tell clients why something failed | `error.rs` |
+//! | operations | `api.rs` |
+//! | request signatures | `signature.rs` |
+//! | conversion between messages and records | `messages.rs`, `attributes.rs`, `checksum.rs` |
+//! | queue settings | `settings.rs` |
+//! | request handlers | `requests/`, one file per area |
+//! | errors | `error.rs` |
 //!
-//! This crate knows no sockets: [`Api`] gets the JSON of requests and returns that of answers.
+//! This crate uses no sockets: [`Api`] maps JSON requests to JSON responses.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Messages: the JSON that clients send and get, and the records that they are in the log.
+//! Converts between SQS messages and log records.
 //!
 //! | a message | its record |
 //! |---|---|
@@ -22,15 +22,15 @@ use crate::checksum;
 use crate::settings::{Queue, arn};
 use crate::{Error, Kind};
 
-/// Longest group and deduplication id.
+/// Maximum length of a group ID or deduplication ID.
 const ID_BYTES_MAX: usize = 128;
 
-/// A message to send, on its own or in a batch.
+/// A message to send, alone or in a batch.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NewMessage {
     pub(crate) queue_url: String,
-    /// In a batch.
+    /// The batch entry ID.
     pub(crate) id: String,
     pub(crate) message_body: String,
     pub(crate) delay_seconds: Option<i64>,
@@ -40,7 +40,7 @@ pub(crate) struct NewMessage {
     message_group_id: Option<String>,
 }
 
-/// What the sender of a message learns.
+/// The result of sending a message.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Sent {
@@ -58,7 +58,7 @@ pub(crate) struct Sent {
 }
 
 impl NewMessage {
-    /// Checks the message, and returns its record with the first part of the answer.
+    /// Validates the message, and returns its record and a partial response.
     pub(crate) fn into_record(
         self,
         queue: &Queue,
@@ -91,7 +91,7 @@ impl NewMessage {
         Ok((record, sent))
     }
 
-    /// Its group, and its idempotency key.
+    /// Returns the group ID and the idempotency key.
     fn ids(&self, queue: &Queue) -> Result<(Option<String>, Option<String>), Error> {
         let (group, id) = (self.message_group_id.clone(), self.message_deduplication_id.clone());
         for (name, id) in [("MessageGroupId", &group), ("MessageDeduplicationId", &id)] {
@@ -143,7 +143,7 @@ fn system_attributes(
     }
 }
 
-/// What XML 1.0 allows is allowed.
+/// Allows the characters of XML 1.0.
 fn check_body(body: &str) -> Result<(), Error> {
     if body.is_empty() {
         return Err(Error::new(Kind::NoParameter, "a message needs a MessageBody"));
@@ -164,8 +164,8 @@ fn is_allowed(it: char) -> bool {
     (' '..'\u{fffe}').contains(&it) || matches!(it, '\t' | '\n' | '\r') || it >= '\u{10000}'
 }
 
-/// Computes the ids of messages from the position and append time of their records. The time tells
-/// apart records that get the same offset before and after a restore.
+/// Derives message IDs from a record's position and append time. The time distinguishes records
+/// that get the same offset before and after a restore.
 #[derive(Clone, Copy)]
 pub(crate) struct MessageIds {
     /// Records up to this time keep an id without their append time.
@@ -190,7 +190,7 @@ impl MessageIds {
     }
 }
 
-/// Formats the first 16 bytes as a UUID of version 8, which has no rules for its content.
+/// Formats the first 16 bytes as a version 8 (custom) UUID.
 pub(crate) fn as_uuid(bytes: &[u8]) -> String {
     let mut digits = hex::encode(&bytes[..16]);
     digits.replace_range(12..13, "8");
@@ -204,7 +204,7 @@ pub(crate) fn sequence_number(offset: Offset) -> String {
     format!("{:020}", offset.0)
 }
 
-/// What a client wants to know of the messages that it gets.
+/// The attributes that a client requests with its messages.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Wanted {
@@ -230,7 +230,7 @@ impl Wanted {
     }
 }
 
-/// A message that a client gets.
+/// A received message.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Message {
@@ -247,7 +247,7 @@ pub(crate) struct Message {
     message_attributes: BTreeMap<String, AttributeJson>,
 }
 
-/// Where a record was received, and when.
+/// The context of a receive.
 pub(crate) struct Received<'a> {
     pub(crate) queue: &'a Queue,
     pub(crate) region: &'a str,
@@ -257,7 +257,7 @@ pub(crate) struct Received<'a> {
 }
 
 impl Received<'_> {
-    /// The message of a record. `identity` is that of a topic.
+    /// Converts a record to a message. `identity` maps a topic name to its ID.
     pub(crate) fn message(
         &self,
         topic: &str,

@@ -1,4 +1,4 @@
-//! The handlers of requests.
+//! Request handlers.
 
 mod batch;
 mod delay;
@@ -18,7 +18,7 @@ use serde::Deserialize;
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct OfQueue {
     pub(crate) queue_url: String,
-    /// Of some requests only.
+    /// Only some operations use the following fields.
     attributes: BTreeMap<String, String>,
     attribute_names: Vec<String>,
     tags: BTreeMap<String, String>,

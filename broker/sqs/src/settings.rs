@@ -1,6 +1,7 @@
-//! Queues as SQS knows them: their names, addresses and attributes.
+//! SQS queue names, URLs and attributes.
 //!
-//! Attributes that the settings of a deployment have no place for are entries of its configuration, with the prefix `sqs.`.
+//! Attributes without a matching deployment setting are stored in the deployment's configuration,
+//! prefixed with `sqs.`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,13 +11,13 @@ use serde::Deserialize;
 
 use crate::{Error, Kind};
 
-/// Amazon's accounts have numbers. A broker has one account.
+/// The AWS account ID. A broker has a single account.
 pub(crate) const ACCOUNT: &str = "000000000000";
-/// How the names of FIFO queues end.
+/// The name suffix of FIFO queues.
 const FIFO: &str = ".fifo";
 /// How long a FIFO queue remembers deduplication ids.
 const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
-/// Most receives before a message is a dead letter, if there is no redrive policy: what the engine allows.
+/// Maximum receives before dead-lettering without a redrive policy. This is the engine's limit.
 const ATTEMPTS_MAX: u32 = 10_000;
 const PREFIX: &str = "sqs.";
 const TAG: &str = "tag.";
@@ -27,7 +28,7 @@ pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
 
-/// The attributes that are numbers: their range, and their default.
+/// Numeric attributes, with their range and default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     ("DelaySeconds", 0..=900, 0),
     ("MaximumMessageSize", 1024..=1_048_576, 1_048_576),
@@ -36,14 +37,14 @@ const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     (VISIBILITY, 0..=43_200, 30),
     ("KmsDataKeyReusePeriodSeconds", 60..=86_400, 300),
 ];
-/// The attributes with a few possible values. The first is the default.
+/// Enumerated attributes. The first value is the default.
 const CHOICES: [(&str, &[&str]); 3] = [
     ("ContentBasedDeduplication", &["false", "true"]),
     ("DeduplicationScope", &["queue", "messageGroup"]),
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 
-/// The attributes and tags of a queue that were set.
+/// The explicitly set attributes and tags of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Attributes(BTreeMap<String, String>);
 
@@ -55,7 +56,7 @@ pub(crate) struct Queue {
     pub(crate) attributes: Attributes,
 }
 
-/// When a message becomes a dead letter, and of which queue.
+/// When a message is dead-lettered, and to which queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RedrivePolicy {
     pub(crate) target: String,
@@ -72,7 +73,7 @@ impl Queue {
         is_fifo(&self.name)
     }
 
-    /// The topic that it sends messages to.
+    /// Returns the topic that stores the queue's messages.
     pub(crate) fn topic(&self) -> Result<&TopicName, Error> {
         let missing = || Error::new(Kind::Internal, format!("queue {} has no topic", self.name));
         self.settings.on.first().ok_or_else(missing)
@@ -83,7 +84,7 @@ pub(crate) fn is_fifo(name: &DeploymentName) -> bool {
     name.as_str().ends_with(FIFO)
 }
 
-/// The name of a queue in AWS.
+/// Returns the ARN of a queue.
 pub(crate) fn arn(region: &str, queue: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT}:{queue}")
 }
@@ -112,7 +113,7 @@ impl Attributes {
         attributes
     }
 
-    /// Notes that the topic was created with the queue, and is deleted with it.
+    /// Marks the topic as created with the queue, so that it is deleted with it.
     pub(crate) fn own_topic(&mut self) {
         self.0.insert(OWN_TOPIC.to_owned(), "true".to_owned());
     }
@@ -121,12 +122,12 @@ impl Attributes {
         self.0.contains_key(OWN_TOPIC)
     }
 
-    /// As entries of a deployment's configuration.
+    /// Converts the attributes to deployment configuration entries.
     pub(crate) fn to_config(&self) -> Vec<(String, String)> {
         self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
     }
 
-    /// How long a client has a message. The engine's least is a second.
+    /// Returns the lease duration. The engine's minimum is one second.
     pub(crate) fn lease_ms(&self) -> u64 {
         self.number(VISIBILITY).max(1) * 1000
     }
@@ -145,7 +146,7 @@ impl Attributes {
         self.text(name) == Some("true")
     }
 
-    /// Sets an attribute of this queue, if it may have that value.
+    /// Validates and sets an attribute.
     pub(crate) fn set(
         &mut self,
         queue: &DeploymentName,
@@ -204,7 +205,7 @@ impl Attributes {
         Ok(())
     }
 
-    /// What a client sees of them.
+    /// Returns the client-visible attributes, including defaults.
     pub(crate) fn shown(&self, queue: &DeploymentName) -> BTreeMap<String, String> {
         let numbers = NUMBERS.iter().filter(|(name, ..)| !name.starts_with("Kms"));
         let mut shown: BTreeMap<String, String> =
@@ -257,7 +258,7 @@ impl Attributes {
         })
     }
 
-    /// How long the topic of the queue keeps messages.
+    /// Returns the retention and deduplication policy of the queue's topic.
     pub(crate) fn policy(&self, queue: &DeploymentName) -> TopicPolicy {
         let kept = self.number(RETENTION) * 1000;
         match is_fifo(queue) {
@@ -270,7 +271,7 @@ impl Attributes {
         }
     }
 
-    /// How often a message is received before it is a dead letter.
+    /// Returns the number of receives before a message is dead-lettered.
     pub(crate) fn attempts_max(&self) -> u32 {
         self.redrive_policy().map_or(ATTEMPTS_MAX, |it| it.receives_max)
     }

@@ -1,8 +1,9 @@
-//! Checks the signatures of requests: version 4 of AWS, in the header `Authorization`. Pure: the secret, the request and the
-//! time are arguments.
+//! Verifies AWS Signature Version 4 in the `Authorization` header. Pure: the secret, the request
+//! and the time are arguments.
 //!
-//! A client signs the method, the path, the query, some headers and the body's hash, with a key that it derives from its
-//! secret. So the secret itself is never sent. The headers that decide what a request does must be among those.
+//! The client signs the method, path, query, some headers and the body hash with a key derived from
+//! its secret, so the secret is never sent. Headers that affect the request's meaning must be
+//! signed.
 
 use std::borrow::Cow;
 
@@ -18,7 +19,7 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const TIME: &str = "x-amz-date";
 /// These must be signed if a request has them.
 const SIGNED: [&str; 3] = ["host", TIME, "x-amz-target"];
-/// How far the clocks of both machines may differ.
+/// The allowed clock skew.
 const TOLERANCE_MS: u64 = 15 * 60 * 1000;
 /// What stays as it is in a query.
 const KEPT: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -27,21 +28,21 @@ const KEPT_IN_PATH: AsciiSet = KEPT.remove(b'/');
 /// The signature of a request. Nothing in it is true before it was [checked](Self::check).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signature {
-    /// The id of the key that has signed.
+    /// The access key ID.
     pub access_key: String,
-    /// The region that the client believes to talk to.
+    /// The region that the client is configured for.
     pub region: String,
     /// Day, region, service and a constant.
     scope: String,
     headers: Vec<String>,
     signature: Vec<u8>,
-    /// As it was sent.
+    /// The raw `X-Amz-Date` value.
     time: String,
 }
 
 impl Signature {
-    /// Reads the signature of a request; None if it has none of this kind. A request that is too old, or from the future, is
-    /// refused.
+    /// Parses the signature, or returns `None` if the request has no such signature. Rejects
+    /// requests outside the allowed clock skew.
     ///
     /// # Errors
     /// [`Kind::BadSignature`], [`Kind::Expired`].
@@ -106,7 +107,7 @@ impl Signature {
         })
     }
 
-    /// The request in the form that is signed.
+    /// Builds the canonical request.
     fn canonical(&self, head: &Parts, body: &[u8]) -> String {
         let path = match head.uri.path() {
             "" => "/",
@@ -209,7 +210,7 @@ mod tests {
         signature.check(&Secret::new(SECRET), head, body.as_bytes())
     }
 
-    /// The first four are of AWS's own test suite; botocore has signed the last one.
+    /// The first four are from the AWS test suite; botocore signed the last.
     #[test]
     fn the_published_examples_are_accepted_and_nothing_else() {
         let form = [("content-type", "application/x-www-form-urlencoded")];

@@ -19,7 +19,7 @@ pub(crate) struct Batch<T> {
     pub(crate) entries: Vec<T>,
 }
 
-/// The results.
+/// The per-entry results of a batch.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Results<T> {
@@ -27,7 +27,7 @@ pub(crate) struct Results<T> {
     pub(crate) failed: Vec<Failed>,
 }
 
-/// An entry that has failed.
+/// A failed entry.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Failed {
@@ -55,7 +55,7 @@ impl<T> Results<T> {
     }
 }
 
-/// Checks the ids of a batch's entries.
+/// Validates the entry IDs of a batch.
 pub(crate) fn check<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
     let ids: Vec<&str> = ids.into_iter().collect();
     let is_id = |id: &str| {

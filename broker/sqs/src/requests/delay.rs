@@ -1,4 +1,4 @@
-//! Messages that are delivered later.
+//! Delayed messages.
 
 use logmill_model::{DeliverAt, Header, Record, ScheduleRequest};
 use logmill_service::ops;
@@ -10,7 +10,7 @@ use crate::messages::{Sent, as_uuid};
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
-/// Sends a message after so many seconds.
+/// Schedules a message for delivery after `seconds`.
 pub(super) async fn delay(
     client: &Client,
     queue: &Queue,
@@ -18,7 +18,7 @@ pub(super) async fn delay(
     seconds: u64,
 ) -> Result<Sent, Error> {
     let topic = queue.topic()?.clone();
-    // Its position is not known yet.
+    // The ID is random, because the position is not known yet.
     let mut random = [0; 16];
     SystemRandom::new().fill(&mut random).map_err(|_| {
         Error::new(Kind::Unavailable, "this machine has no random numbers; try again")

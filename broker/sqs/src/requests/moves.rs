@@ -1,7 +1,8 @@
-//! Message move tasks: they send dead letters back to the queues that they came from, or to another one.
+//! Message move tasks, which send dead letters back to their source queues or to another queue.
 //!
-//! A task leases the messages of the dead-letter queue like any client. It redrives each, which happens once however often it
-//! is tried, and deletes it here. The tasks are in memory: one that the broker's end has stopped is started again.
+//! A task leases messages from the dead-letter queue like any client, redrives each one (which is
+//! idempotent), and deletes it. Tasks are held in memory, so a client must start them again after a
+//! broker restart.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use crate::messages::as_uuid;
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
-/// How many ended tasks are remembered.
+/// The number of finished tasks to retain.
 const TASKS_MAX: usize = 100;
 const LISTED_MAX: usize = 10;
 const RATE_MAX: u64 = 500;
@@ -35,11 +36,11 @@ struct Task {
     target_arn: Option<String>,
     per_second: Option<u64>,
     started: Timestamp,
-    /// How many there were at the start.
+    /// The number of messages at the start.
     total: u64,
     moved: AtomicU64,
     is_canceled: AtomicBool,
-    /// None while it runs; an error is why it has stopped.
+    /// `None` while the task runs. An error is the failure reason.
     end: Mutex<Option<Result<(), String>>>,
 }
 
@@ -223,7 +224,7 @@ impl Task {
         }
     }
 
-    /// Moves messages until the queue has none.
+    /// Moves messages until the queue is empty.
     async fn run(&self, source: &Handle, target: Option<TopicWriter>) -> Result<(), Error> {
         let max = self.per_second.unwrap_or(RATE_MAX).min(u64::from(QueuePoll::RECORDS_MAX));
         while !self.is_canceled.load(Ordering::Relaxed) {
@@ -282,7 +283,8 @@ async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
 async fn send(writer: &TopicWriter, polled: &Polled) -> Result<(), Error> {
     let original = |record| {
         let mut record = DeadLetter::original(record);
-        // The other queue may have had the message before it failed: it is no duplicate.
+        // The target may have seen the message before it failed, and must not drop it as a
+        // duplicate.
         record.headers.retain(|header| {
             !header.is_control(Idempotency::HEADER) && header.check_produced().is_ok()
         });

@@ -1,6 +1,6 @@
-//! Creates, lists, changes, empties and deletes queues.
+//! Creates, lists, updates, purges and deletes queues.
 //!
-//! A queue is a deployment without a module on a topic of the same name. Queues of `logmill queue create` are served too.
+//! A queue is a deployment without a module on a topic of the same name. Queues from `logmill queue create` are served too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::settings::{Attributes, Queue, REDRIVE, RETENTION, arn, is_fifo, name_
 use crate::{Error, Kind};
 
 const LISTED_MAX: usize = 1000;
-/// The attributes that can only be read.
+/// Read-only attributes.
 const READ_ONLY: [&str; 6] = [
     "ApproximateNumberOfMessages",
     "ApproximateNumberOfMessagesNotVisible",
@@ -42,7 +42,7 @@ pub(crate) struct Address {
     queue_url: String,
 }
 
-/// Creates a queue. One that exists stays as it is, if it has these attributes.
+/// Creates a queue. Succeeds without changes if the queue exists with these attributes.
 pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: asked, tags } = request;
     let name = parse_name(&queue_name)?;
@@ -71,7 +71,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         .await
     {
         Ok(_) => attributes.own_topic(),
-        // Its records are the first messages.
+        // The topic's records become the first messages.
         Err(fault) if fault.code == ErrorCode::TopicExists => {
             let policy = client.caller.topic(&topic)?.policy;
             if asked.contains_key(RETENTION) {
@@ -159,7 +159,7 @@ fn request_of(
     })
 }
 
-/// The topic of the queue that gets the dead letters of another.
+/// Returns the topic of the dead-letter queue `target`.
 fn dead_letter_topic(
     client: &Client,
     source: &DeploymentName,
@@ -185,8 +185,8 @@ fn dead_letter_topic(
     Ok(queue.topic()?.clone())
 }
 
-/// Applies the attributes of an existing queue. Settings from `logmill queue create` stay, unless the
-/// request `sets_redrive` policy.
+/// Applies the attributes of an existing queue. Settings from `logmill queue create` are kept,
+/// except for the redrive policy if `sets_redrive` is true.
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
     let mut request = request_of(client, &queue.name, &queue.attributes)?;
     (request.backoff, request.order) = (None, None);
@@ -211,7 +211,7 @@ pub(crate) async fn set_attributes(client: &Client, request: OfQueue) -> Result<
     if sets_retention && !queue.attributes.has_own_topic() {
         check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
     }
-    // First, since it may be refused.
+    // Deploy first, because it may be rejected.
     deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
     if sets_retention {
         let retention_time_ms = policy.as_change().retention_time_ms;
@@ -274,7 +274,7 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// The names of a page, and the last of them if there are more.
+    /// Returns a page of queue URLs, and the next token if there are more.
     fn page(
         &self,
         client: &Client,
@@ -311,7 +311,7 @@ pub(crate) fn list(client: &Client, request: List) -> Result<Listed, Error> {
     Ok(Listed { queue_urls, next_token })
 }
 
-/// The same, as AWS names it here.
+/// Like `Listed`, with the field names that AWS uses for this operation.
 #[derive(Debug, Serialize)]
 pub(crate) struct Sources {
     #[serde(rename = "queueUrls")]
@@ -320,7 +320,7 @@ pub(crate) struct Sources {
     next_token: Option<String>,
 }
 
-/// The queues whose dead letters a queue gets.
+/// Lists the queues that use this one as their dead-letter queue.
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;

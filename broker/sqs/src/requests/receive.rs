@@ -97,7 +97,7 @@ pub(crate) async fn receive(
     Ok(response)
 }
 
-/// A number in its range.
+/// Validates that a parameter is in range.
 pub(super) fn number(name: &str, value: i64, min: i64, max: i64) -> Result<u64, Error> {
     let is_allowed = (min..=max).contains(&value);
     let bad = || Error::parameter(name, value, &format!("use {min} to {max}"));

@@ -9,7 +9,7 @@ use crate::messages::{MessageIds, NewMessage, Sent, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
-/// The messages of a batch may have as much as one.
+/// The total size limit of a batch, which equals that of a single message.
 const BATCH_BYTES_MAX: usize = 1_048_576;
 
 pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Error> {
@@ -72,7 +72,7 @@ fn delay_of(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     }
 }
 
-/// Appends messages in one commit, and completes the answers.
+/// Appends messages in one commit, and completes their responses.
 async fn produce(
     client: &Client,
     handle: &Handle,

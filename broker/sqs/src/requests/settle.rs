@@ -1,4 +1,4 @@
-//! `DeleteMessage`, `ChangeMessageVisibility` and their batches: a client's answers for messages that it has.
+//! `DeleteMessage`, `ChangeMessageVisibility` and their batch forms, which settle or extend leases.
 
 use logmill_model::{Answer, AnswerOutcome, LeaseId, Right};
 use logmill_service::Queue as Handle;
@@ -14,13 +14,13 @@ use crate::{Error, Kind};
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct OfMessage {
     queue_url: String,
-    /// In a batch.
+    /// The batch entry ID.
     id: String,
     receipt_handle: String,
     visibility_timeout: Option<i64>,
 }
 
-/// An entry that has succeeded.
+/// A successful entry.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Settled {

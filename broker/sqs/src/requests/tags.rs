@@ -1,4 +1,4 @@
-//! Tags of queues, which Terraform and the like set.
+//! Queue tags, which tools such as Terraform set.
 
 use std::collections::BTreeMap;
 
