@@ -9,8 +9,8 @@ const MEMORIES_MAX: usize = 100;
 /// The size of a table entry, in bytes.
 const TABLE_ENTRY_BYTES: u64 = 16;
 
-/// The memory that an instance uses of its limit. A refused growth is recorded: the guest only sees
-/// that it failed, and usually traps soon after for an unrelated reason.
+/// Tracks an instance's memory use against its limit. Denied growth is recorded, because the guest
+/// only sees a failed allocation and usually traps soon after with an unrelated error.
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: u64,
@@ -27,7 +27,7 @@ impl Budget {
         self.refused = None;
     }
 
-    /// What the instance uses of its limit.
+    /// Current memory use.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,4 +1,4 @@
-//! Caches compiled code on disk, so that a restart needn't compile again.
+//! On-disk cache of compiled code, which avoids recompiling after a restart.
 //!
 //! A file is named by the digest of its module and by a hash of the compiler: its version, its
 //! settings and the processor's features. Layout, little-endian:
@@ -7,10 +7,10 @@
 //! |---|---|
 //! | 0..8 | `LMCODE01` |
 //! | 8..40 | SHA-256 of the rest |
-//! | 40.. | what wasmtime serialized |
+//! | 40.. | the serialized component |
 //!
-//! The cache can be lost: missing, torn or outdated files are compiled again. So nothing is synced,
-//! and after the start no error of the directory stops the broker.
+//! The cache is disposable: missing, torn or outdated files are recompiled. Nothing is synced, and
+//! I/O errors after startup never stop the broker.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -54,7 +54,7 @@ impl Cache {
         Ok(cache)
     }
 
-    /// The code of a module; None if it is missing or damaged.
+    /// Loads a module's code. Returns `None` if it is missing or corrupt.
     pub(crate) fn load(&self, digest: ModuleDigest) -> Option<Serialized> {
         let path = self.path(digest);
         match read_verified(&path) {
@@ -116,7 +116,7 @@ fn compiler_hash(engine: &Engine) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// None if the file is not what was written.
+/// Returns `None` if the file fails verification.
 fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     let mut file = File::open(path)?;
     let mut bytes = Vec::new();

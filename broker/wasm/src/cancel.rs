@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Cancels all calls of the instances that have it. A running call ends within about a millisecond.
-/// Clones share one flag, which is never reset.
+/// Cancels all calls of the instances that hold it. A running call stops within about a
+/// millisecond. Clones share one flag, which is never reset.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
 
 impl CancelFlag {
-    /// Cancels the calls, now and from now on.
+    /// Cancels current and future calls.
     pub fn cancel(&self) {
         self.0.store(true, Ordering::Release);
     }

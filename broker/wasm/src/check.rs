@@ -18,7 +18,7 @@ pub(crate) struct Exports {
 /// Checks everything but the code and the types of the exports, which the compiler checks.
 ///
 /// # Errors
-/// One variant for each reason: see [`Error`].
+/// See [`Error`] for the reasons.
 pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
     if bytes.len() > MODULE_BYTES_MAX {
         return Err(Error::TooLarge { bytes: bytes.len() as u64 });
@@ -52,7 +52,7 @@ fn check_state(surface: &Surface, worlds: &[World]) -> Result<(), Error> {
     }
 }
 
-/// The worlds of the exports.
+/// The worlds that the component exports.
 fn worlds(surface: &Surface) -> Result<Vec<World>, Error> {
     let mut other_version = None;
     let mut worlds = Vec::new();

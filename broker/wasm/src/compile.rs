@@ -36,7 +36,7 @@ const TRIAL_LIMITS: Limits = Limits {
     log_bytes: 0,
 };
 
-/// Compiles one component at a time, to limit the memory.
+/// Compiles one component at a time, to bound memory use.
 #[derive(Debug)]
 pub(crate) struct Compiler {
     cache: Option<Cache>,
@@ -97,8 +97,8 @@ impl Compiler {
     }
 }
 
-/// Compiles a component on a thread of low priority with a large stack. A panic of the compiler is
-/// an error of the component.
+/// Compiles a component on a low-priority thread with a large stack. A compiler panic is reported
+/// as an invalid component.
 pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error> {
     let compiled = thread::scope(|scope| {
         let thread = thread::Builder::new()

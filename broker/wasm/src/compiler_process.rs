@@ -1,9 +1,9 @@
 //! Compiles modules in a separate process with limits on memory and time.
 //!
-//! A few kilobytes of WebAssembly can take a compiler hours or all memory (a thousand nested loops
-//! over a thousand variables do), and wasmtime can't be stopped. So the broker starts its own
-//! program again, writes the component to its stdin and reads the result from its stdout: a byte
-//! for the kind, then the code or an error text.
+//! A few kilobytes of WebAssembly (say, a thousand nested loops over a thousand variables) can take
+//! hours or all memory to compile, and wasmtime cannot be interrupted. The broker therefore
+//! re-executes itself, writes the component to stdin and reads a status byte, then code or an
+//! error, from stdout.
 
 use std::ffi::OsString;
 use std::fs;
@@ -118,14 +118,14 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Starts this program again, even if its file was replaced in the meantime.
+/// Re-executes this program, even if its file has since been replaced.
 fn start() -> io::Result<Child> {
     let program = if cfg!(target_os = "linux") {
         PathBuf::from("/proc/self/exe")
     } else {
         std::env::current_exe()?
     };
-    // Without the environment, which the compiler doesn't need.
+    // The compiler needs no environment variables.
     Command::new(program)
         .arg(ARGUMENT)
         .env_clear()

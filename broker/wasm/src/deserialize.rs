@@ -1,4 +1,4 @@
-//! Loads compiled code. This is unsafe, since the processor executes whatever the bytes say.
+//! Loads compiled code. This is unsafe because the bytes are executed as machine code.
 
 use wasmtime::Engine;
 use wasmtime::component::Component;
@@ -25,7 +25,7 @@ impl Serialized {
 /// Loads a component.
 ///
 /// # Errors
-/// When the code was compiled by another wasmtime or with other settings.
+/// If the code was compiled by another wasmtime version or with other settings.
 #[expect(unsafe_code, reason = "machine code can only be trusted, not checked")]
 pub(crate) fn component(engine: &Engine, code: &Serialized) -> wasmtime::Result<Component> {
     // SAFETY: `deserialize` needs unchanged output of `Engine::precompile_component`. `Serialized`

@@ -1,4 +1,4 @@
-//! Why a module or the runtime can't be used.
+//! Module validation and runtime errors.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use logmill_model::limits::MODULE_BYTES_MAX;
 
 use crate::granted::{EXPORTS, IMPORTS};
 
-/// Why bytes were refused as a module, or why the runtime can't be used. Nothing was changed.
+/// A rejected module or an unusable runtime. No state was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The bytes are not WebAssembly.
@@ -14,7 +14,7 @@ pub enum Error {
         "not a WebAssembly file: {looks_like}; give the .wasm that `logmill module build` printed"
     )]
     NotWasm {
-        /// What they look like instead.
+        /// A description of the actual content.
         looks_like: String,
     },
     /// A core module, which has no interfaces.
@@ -27,7 +27,7 @@ pub enum Error {
         "the component exports {exported}, but none of {EXPORTS}; build it against a world of that WIT package"
     )]
     NoKnownExport {
-        /// Its exports, for people.
+        /// Its exports, formatted for display.
         exported: String,
     },
     /// An export of this WIT package in an unknown version.
@@ -44,7 +44,7 @@ pub enum Error {
         /// The import.
         import: String,
     },
-    /// The component has an import that only consumers get, but is not only a consumer.
+    /// The component has a consumer-only import, but also exports another world.
     #[error(
         "the component imports {import}, which only consumers are granted, and exports a {world}; make the {world} a component of its own that doesn't import it"
     )]
@@ -67,7 +67,7 @@ pub enum Error {
         "the component is too complex to compile: {what}; split the module or remove what it doesn't need"
     )]
     TooComplex {
-        /// What exceeds a limit.
+        /// The limit that was exceeded.
         what: String,
     },
     /// Invalid WebAssembly.
@@ -86,7 +86,7 @@ pub enum Error {
     Cache {
         /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
 }

@@ -11,7 +11,7 @@ use crate::StateLimitExceeded;
 use crate::from_guest::reason;
 use crate::host::Host;
 
-/// Maximum functions of the guest's stack in the detail.
+/// Maximum number of guest stack frames in the detail.
 const FRAMES_SHOWN: usize = 3;
 /// Maximum length of a function's name, in bytes.
 const FRAME_BYTES_MAX: usize = 100;
@@ -22,7 +22,7 @@ pub struct Failure {
     /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,
     /// `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
     pub reason: FailureReason,
-    /// What happened, for people; at most 1 KiB.
+    /// A human-readable description of at most 1 KiB.
     pub detail: String,
     /// Whether the instance is lost: after a trap or at a limit, but not after an `err`. Each
     /// further call on it fails as a trap.
@@ -38,8 +38,8 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 impl Failure {
-    /// The module returned an error. If it was refused memory before, that is the cause, and the
-    /// instance is lost, since its memory stays full.
+    /// The module returned an error. If it was denied memory earlier, that is reported as the cause
+    /// and the instance is lost, since its memory stays full.
     pub(crate) fn returned(text: String, host: &Host) -> Self {
         match host.budget.refusal() {
             Some(refusal) => Self::lost(FailureReason::Memory, format!("{refusal}; {text}")),
@@ -79,7 +79,7 @@ impl Failure {
         Self::lost(FailureReason::Trap, format!("{what}{frames}{warnings}"))
     }
 
-    /// It waits for something that never happens.
+    /// The guest is blocked on an event that can never occur.
     pub(crate) fn waits_forever() -> Self {
         Self::lost(FailureReason::Deadline, "waits for something that never happens".to_owned())
     }

@@ -1,9 +1,9 @@
-//! Records in a file that a fatal signal ended the process, so that the next start can distinguish
+//! Records in a file that a fatal signal killed the process, so that the next start can distinguish
 //! a crash from a `kill -9`.
 //!
 //! The handler writes a byte to an open file, and passes the signal to the previous handler: that
 //! of std, which reports a stack overflow, or the default action. Exit status and core dump stay
-//! the same. It is installed before wasmtime's handler, which forwards signals that are no trap of
+//! the same. It is installed before wasmtime's handler, which forwards signals that are not traps of
 //! a guest.
 #![expect(unsafe_code, reason = "std has no safe way to handle these signals")]
 

@@ -21,7 +21,7 @@ pub(crate) fn level(level: log::Level) -> LogLevel {
     }
 }
 
-/// A reason, cut to what a dead letter stores.
+/// Truncates a reason to the size that a dead letter stores.
 pub(crate) fn reason(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(DETAIL_BYTES_MAX));
     text
@@ -102,7 +102,7 @@ pub(crate) fn request(request: http::Request) -> HttpOutput {
     HttpOutput { method, url, headers: headers.collect(), body: body.into(), reply_to }
 }
 
-/// The size of an output, about that of its record.
+/// The approximate encoded size of an output.
 pub(crate) fn bytes_of(output: &Output) -> u64 {
     let headers = output.headers.iter().map(|it| it.name.len() + it.value.len());
     let value = output.value.as_ref().map_or(0, |it| it.len());

@@ -10,7 +10,7 @@ const PACKAGE: &str = "logmill:module";
 /// The exports of a module, one or more of them. Later 0.1 versions of the package add imports.
 pub(crate) const EXPORTS: &str =
     "logmill:module/consumer@0.1.0, logmill:module/router@0.1.0, logmill:module/filter@0.1.0";
-/// The allowed imports, for people.
+/// The allowed imports, formatted for error messages.
 pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random}@0.1, for consumers also {state, idempotency, http}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
 
 /// The interfaces of our own package.

@@ -181,8 +181,7 @@ impl idempotency::Host for Host {
         match state.claim(&key)? {
             Claim::First => Ok(idempotency::Claim::First),
             Claim::Seen(source) => Ok(idempotency::Claim::Seen(to_guest::position(source))),
-            // A guest never waits for another: it would hold its worker, and perhaps what the other
-            // one needs.
+            // A guest never waits for another: it would block its worker and could deadlock.
             Claim::Busy => Err(Interrupt::Busy.into()),
         }
     }

@@ -1,9 +1,9 @@
 //! Reads a component's sections once, without compiling it: its exports and imports, and whether
 //! compiling it would take too much work.
 //!
-//! In this format, a short file can stand for a lot of work: components may instantiate one another
-//! so that each level doubles the last, and a function may declare fifty thousand locals in four
-//! bytes. wasmtime limits neither, so they are counted here first.
+//! A small file can expand to a lot of work: nested instantiation can double the size at each
+//! level, and a function can declare 50,000 locals in four bytes. wasmtime limits neither, so they
+//! are counted here first.
 
 use wasmparser::{
     ComponentAlias, ComponentExternalKind, ComponentInstance, ComponentOuterAliasKind,
@@ -41,7 +41,7 @@ pub(crate) struct Import {
 /// Reads the surface of `bytes`, which begin like WebAssembly.
 ///
 /// # Errors
-/// [`Error::CoreModule`], [`Error::Invalid`] if the sections are cut off, [`Error::TooComplex`].
+/// [`Error::CoreModule`], [`Error::Invalid`] if the sections are truncated, [`Error::TooComplex`].
 pub(crate) fn inspect(bytes: &[u8]) -> Result<Surface, Error> {
     let mut walk = Walk::default();
     for payload in Parser::new(0).parse_all(bytes) {

@@ -23,13 +23,13 @@ const HANDLES_MAX: usize = 10_000;
 /// How an instance uses its module.
 #[derive(Debug, Clone, Copy)]
 pub struct InstanceOptions<'a> {
-    /// What it is used as.
+    /// The world to instantiate.
     pub world: World,
     /// Its limits.
     pub limits: Limits,
     /// Passed to `init`.
     pub config: &'a [(String, String)],
-    /// Cancels its calls, also `init`.
+    /// Cancels its calls, including `init`.
     pub cancel: &'a CancelFlag,
 }
 
@@ -129,7 +129,7 @@ impl Instance {
         }
     }
 
-    /// Whether a failure has lost the instance: every further call fails.
+    /// Whether the instance was discarded after a failure. All further calls then fail.
     pub fn is_lost(&self) -> bool {
         self.running.is_none()
     }
@@ -198,7 +198,7 @@ impl Instance {
         Ok(matches?)
     }
 
-    /// Calls the guest through `ask`, which returns None if this world has no such function.
+    /// Calls the guest through `invoke`, which returns None if this world has no such function.
     fn call<R>(
         &mut self,
         message: &Message,
@@ -232,8 +232,8 @@ impl Instance {
     }
 }
 
-/// A store with these limits. Each tick of the epoch, about a millisecond, checks whether the call
-/// may go on, and lets others go first.
+/// Creates a store with these limits. Each epoch tick, about once a millisecond, checks the
+/// deadline and cancellation, and may yield to other work.
 pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) -> Store<Host> {
     let mut store = Store::new(&shared.engine, Host::new(limits, cancel));
     store.limiter(|host| &mut host.budget);

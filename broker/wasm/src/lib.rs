@@ -1,10 +1,10 @@
 //! Compiles, checks, instantiates, calls and limits the users' WebAssembly components.
 //!
-//! A [`Module`] is a component that a [`Runtime`] checked and compiled; an [`Instance`] of it handles
-//! records one call at a time. **Modules are hostile**: time, memory, output and log of each call are
-//! limited, and a trap loses the guest's instance, never the broker. **This crate knows nothing of the
-//! log**, retries or dead letters: it returns a [`Failure`], and the engine decides what follows. It is
-//! synchronous; the caller provides the threads.
+//! A [`Module`] is a component that a [`Runtime`] has checked and compiled; an [`Instance`] of it
+//! handles one record per call. **Modules are untrusted**: each call's time, memory, output and log
+//! are limited, and a trap only discards the instance. **This crate is independent of the log**,
+//! retries and dead letters: it returns a [`Failure`] for the engine to handle. It is synchronous;
+//! the caller provides the threads.
 #![deny(unsafe_code)]
 
 mod error;

@@ -13,7 +13,7 @@ pub struct Limits {
     pub init_deadline_ms: u64,
     /// Output of a call, in bytes: keys, values, headers, names and reasons.
     pub output_bytes: u64,
-    /// Log of a call, in bytes; the rest is dropped, and a line says so.
+    /// Log output of a call, in bytes. The excess is dropped with a warning.
     pub log_bytes: u64,
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use logmill_model::LogLevel;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Bytes that a line counts besides its text, so that empty lines are limited too.
+/// Per-line overhead counted against the limit, so that empty lines are limited too.
 const LINE_OVERHEAD_BYTES: u64 = 16;
 /// Maximum warnings that are added to a trap: most languages explain an error in two or three
 /// lines.
@@ -44,7 +44,7 @@ impl Printed {
 }
 
 /// The lines of an instance, shared with its print streams. Only the instance's thread locks them,
-/// so nobody waits.
+/// so the lock is uncontended.
 #[derive(Debug, Clone)]
 pub(crate) struct SharedLines(Arc<Mutex<Lines>>);
 

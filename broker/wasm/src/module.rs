@@ -17,7 +17,7 @@ pub struct Module {
     shared: Arc<Shared>,
 }
 
-/// What clones of a module share.
+/// The compiled code shared by clones of a module.
 pub(crate) struct Code {
     pub description: ModuleDescription,
     pub pre: InstancePre<Host>,
@@ -41,7 +41,7 @@ impl Module {
         Arc::strong_count(&self.code) > 1
     }
 
-    /// What it is, and how it was compiled.
+    /// The module's digest, worlds, imports and compile time.
     pub fn description(&self) -> &ModuleDescription {
         &self.code.description
     }

@@ -17,7 +17,7 @@ pub enum Seed {
         /// Identifies the call.
         nonce: [u64; 4],
     },
-    /// SplitMix64, which **anyone can predict**. For replays of records that older brokers handled.
+    /// SplitMix64, which is **predictable**. For replays of records that older brokers handled.
     Insecure(u64),
 }
 

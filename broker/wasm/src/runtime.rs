@@ -49,14 +49,14 @@ pub struct Runtime {
     shared: Arc<Shared>,
 }
 
-/// What the runtime, its modules and their instances share.
+/// State shared by the runtime, its modules and their instances.
 pub(crate) struct Shared {
     pub engine: Engine,
     pub ticker: Ticker,
     pub compiler: Compiler,
-    /// The imports of our own package, for guests that need no more.
+    /// Linker with only Logmill's imports.
     pub plain: Linker<Host>,
-    /// The same and WASI.
+    /// Linker with Logmill's imports and WASI.
     pub with_wasi: Linker<Host>,
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
 }
@@ -97,7 +97,7 @@ impl Runtime {
     /// priority, so that running modules are not disturbed.
     ///
     /// # Errors
-    /// One variant for each reason: see [`Error`].
+    /// See [`Error`] for the reasons.
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
         let code = self.shared.compiler.compile(&self.shared, bytes)?;
         Ok(Module::new(code, Arc::clone(&self.shared)))

@@ -43,8 +43,8 @@ pub enum Claim {
     First,
     /// The record at this position has claimed the key.
     Seen(RecordSource),
-    /// A record in flight has claimed the key, or the owner is unknown for now: the call ends at
-    /// once and must be repeated later.
+    /// A record in flight has claimed the key, or its owner is not yet known. The call is aborted
+    /// and must be retried later.
     Busy,
 }
 
@@ -52,7 +52,7 @@ pub enum Claim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("exceeded its limit of {bytes_max} bytes of {what}")]
 pub struct StateLimitExceeded {
-    /// What is limited, for people.
+    /// The limited resource, for error messages.
     pub what: &'static str,
     /// The limit.
     pub bytes_max: u64,

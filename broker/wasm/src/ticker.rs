@@ -23,8 +23,8 @@ pub(crate) struct Ticker {
 #[derive(Debug)]
 struct Shared {
     running: AtomicUsize,
-    /// Set by the thread before its last look at `running`, and read by callers after raising
-    /// `running`: one of the two sees the other.
+    /// Set by the thread before its final check of `running`, and read by callers after
+    /// incrementing `running`, so that at least one side sees the other.
     asleep: AtomicBool,
     stopped: AtomicBool,
 }

@@ -1,11 +1,10 @@
-//! WASI 0.2 for guests whose language needs it, without access to anything.
+//! A sandboxed WASI 0.2 for guests whose language runtime requires it.
 //!
-//! There are no files, arguments, variables, addresses or names. Stdin is empty, and printed text
-//! goes to the module's log. The clocks show the time of the call and random numbers depend on its
-//! seed, so that a replay gets the same. **Nothing here blocks the thread**: waiting on a clock
-//! advances only the guest's time, and fails beyond the deadline. wasmtime-wasi implements the
-//! rest; whatever would block, wait, read the system clock or start an executor is implemented in
-//! the files below.
+//! There are no files, arguments, environment variables, sockets or DNS. Stdin is empty, and
+//! printed text goes to the module's log. Clocks and random numbers derive from the call's time and
+//! seed, so replays are deterministic. **Nothing here blocks the thread**: waiting on a clock
+//! advances only the guest's time, and fails past the deadline. The submodules override everything
+//! in wasmtime-wasi that would block, read the system clock or start an executor.
 
 mod clocks;
 mod network;
@@ -70,8 +69,8 @@ impl WasiView for Host {
     }
 }
 
-/// Links all interfaces: those of wasmtime-wasi, which find nothing or need a handle that no guest
-/// has, and in place of some of them those that this directory implements.
+/// Links wasmtime-wasi's interfaces, which expose nothing or need a handle that no guest has, then
+/// overrides some with the implementations in this module.
 pub(crate) fn add_to_linker(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     type Own = HasSelf<Host>;
     wasmtime_wasi::p2::add_to_linker_sync(linker)?;

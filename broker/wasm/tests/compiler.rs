@@ -1,5 +1,5 @@
-//! A module that takes too long or too much memory to compile ends the compiler's process, not the
-//! broker. This program is started again as that process, so it runs its tests itself.
+//! A module that takes too much time or memory to compile kills the compiler process, not the
+//! broker. This binary is re-executed as that process, so it uses its own test harness.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "components/support.rs"]

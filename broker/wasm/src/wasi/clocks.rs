@@ -70,7 +70,7 @@ impl Pollable for Wait {
     }
 }
 
-/// The output of `future`, if it is ready now: everything here is ready at once or never.
+/// Polls `future` once. Futures here are either ready immediately or never.
 pub(super) fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),

@@ -1,4 +1,4 @@
-//! Network functions for which wasmtime-wasi would start an executor, only to refuse them.
+//! Network functions that wasmtime-wasi would start an executor for, only to deny them.
 
 use wasmtime::Result;
 use wasmtime::component::Resource;

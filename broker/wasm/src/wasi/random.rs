@@ -1,4 +1,4 @@
-//! WASI's random numbers: those of the call.
+//! WASI's random numbers, derived from the call's seed.
 
 use wasmtime::Result;
 use wasmtime_wasi::p2::bindings::random::{insecure, insecure_seed, random};

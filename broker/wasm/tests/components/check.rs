@@ -1,4 +1,4 @@
-//! Bytes that are no usable component are refused, each for its own reason.
+//! Unusable components are rejected, each with a specific error.
 
 use crate::runtime;
 use crate::support::{component, consumer, consumer_text, limits, start};

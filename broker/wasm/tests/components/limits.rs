@@ -59,7 +59,7 @@ fn a_deadline_measures_work_and_not_waiting_for_a_core() {
     assert!(began.elapsed() >= Duration::from_millis(200), "{:?}", began.elapsed());
 }
 
-/// Runs a guest that loops, cancels it meanwhile, and checks that it ends long before its deadline.
+/// Cancels a looping guest and checks that it stops long before its deadline.
 fn canceled<T>(cancel: &CancelFlag, run: impl FnOnce() -> T) -> T {
     let began = Instant::now();
     let ended = std::thread::scope(|scope| {

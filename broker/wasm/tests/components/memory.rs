@@ -28,7 +28,7 @@ fn guest(body: &str) -> Guest {
     start(&compiled(&bytes), World::Consumer, limits()).unwrap()
 }
 
-/// Returns fixed answers and records the requests.
+/// Returns fixed responses and records the requests.
 struct Fake {
     value: Option<&'static str>,
     claim: Claim,
