@@ -8,9 +8,9 @@ use crate::{Error, limits};
 
 /// A message of the protocol.
 pub trait Message: Serialize + DeserializeOwned {
-    /// Its name in errors.
+    /// The message name, for errors.
     const NAME: &'static str;
-    /// Largest size, in bytes.
+    /// Maximum size, in bytes.
     const BYTES_MAX: usize;
 
     /// Encodes the message.
@@ -30,7 +30,7 @@ pub trait Message: Serialize + DeserializeOwned {
         decode(bytes)
     }
 
-    /// Refuses a message that is too long.
+    /// Rejects a message that is too long.
     ///
     /// # Errors
     /// [`Error::MessageTooLong`].
@@ -92,7 +92,7 @@ fn malformed(message: &'static str, what: String) -> Error {
 }
 
 /// Walks over one item without recursion, because serde would recurse as deep and reserve as much
-/// as the sender claims. Refuses what messages never have: deep nesting, wrong counts, tags,
+/// as the sender claims. Rejects what no message contains: deep nesting, wrong counts, tags,
 /// chunked strings, trailing bytes.
 fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
     let mut rest = bytes;

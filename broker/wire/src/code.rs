@@ -24,7 +24,7 @@ macro_rules! codes {
                 }
             }
 
-            /// Its number.
+            /// The code's number on the wire.
             pub fn number(self) -> u16 {
                 match self {
                     $(Self::$name => $number,)*
@@ -32,7 +32,7 @@ macro_rules! codes {
                 }
             }
 
-            /// Its name in documents and messages.
+            /// The code's name in documentation and messages.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
@@ -66,7 +66,7 @@ macro_rules! codes {
 codes! {
     /// The token is invalid.
     Unauthenticated = 1 "unauthenticated" no_retry no_effect;
-    /// The request breaks the protocol, or is impossible.
+    /// The request violates the protocol or is invalid.
     BadRequest = 2 "bad request" no_retry no_effect;
     /// The broker does not support the client's version.
     UnsupportedVersion = 3 "unsupported version" no_retry no_effect;
@@ -76,11 +76,11 @@ codes! {
     ShuttingDown = 5 "shutting down" retry no_effect;
     /// An internal error.
     Internal = 6 "internal" no_retry unknown;
-    /// The outcome is unknown; only reading back can tell.
+    /// The outcome is unknown; only reading back can determine it.
     Unknown = 7 "unknown" no_retry unknown;
     /// The disk is full.
     DiskFull = 8 "disk full" retry no_effect;
-    /// The requested records are damaged on disk.
+    /// The requested records are corrupt on disk.
     Corrupt = 9 "corrupt" no_retry no_effect;
     /// Invalid name for a topic or deployment.
     BadName = 10 "bad name" no_retry no_effect;
@@ -137,9 +137,9 @@ codes! {
     SequenceGap = 43 "sequence gap" no_retry no_effect;
     /// A batch was already appended, but its position is no longer known.
     Duplicate = 44 "duplicate" no_retry no_effect;
-    /// The token has no right to this.
+    /// The token does not permit this operation.
     Forbidden = 45 "forbidden" no_retry no_effect;
-    /// A member of a group has lost its partitions: it asks for its assignment, then continues.
+    /// A group member has lost its partitions and must poll for its assignment before it continues.
     NotMember = 46 "not a member" no_retry no_effect;
     /// The group does not exist.
     UnknownGroup = 47 "unknown group" no_retry no_effect;

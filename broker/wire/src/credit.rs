@@ -16,7 +16,7 @@ impl Credit {
         Self { window: window.min(crate::limits::CREDIT_BYTES_MAX), outstanding: 0 }
     }
 
-    /// The remaining credit, in bytes; 0 if only a credit frame can help.
+    /// The remaining credit, in bytes; 0 until the client returns credit.
     pub fn available(&self) -> u64 {
         self.window.saturating_sub(self.outstanding)
     }

@@ -8,7 +8,7 @@ use crate::{Error, Frame, FrameType};
 /// How much memory a body may reserve before its bytes arrive: the length is unverified.
 const STEP_BYTES: usize = 8 * 1024;
 
-/// The frame types that a stream accepts. Others are refused by their header, so a client can't
+/// The frame types that a stream accepts. Others are rejected at their header, so a client cannot
 /// make a broker buffer frames that only a broker may send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepts(u64);
@@ -60,7 +60,7 @@ pub enum Decoded {
     Malformed(Error),
 }
 
-/// Decodes the frames of one direction of a stream, from pieces of any size.
+/// Decodes the frames of one direction of a stream, from chunks of any size.
 ///
 /// Any input has a result. A frame allocates at most its checked length, and only as its bytes
 /// arrive. Each frame has its own allocation, so keeping a small batch never keeps a large buffer.
@@ -110,7 +110,7 @@ impl Decoder {
         self.header_bytes == 0
     }
 
-    /// The memory that the current frame takes, and how much of it is missing, in bytes.
+    /// Returns the bytes allocated for the current frame and the bytes still missing.
     pub fn incomplete(&self) -> (usize, usize) {
         let length = self.expected.map_or(0, |(_, length)| length);
         (self.body.capacity(), length - self.body.len())

@@ -1,10 +1,10 @@
-//! Errors in bytes from the other end.
+//! Errors in bytes received from the peer.
 
 use logmill_model::Error as ModelError;
 
 use crate::{ErrorCode, Fault, FrameType};
 
-/// Why bytes are not a valid frame or message. The receiver answers `bad request` and closes the
+/// Why bytes are not a valid frame or message. The receiver returns `bad request` and closes the
 /// stream, because the start of the next frame is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

@@ -26,7 +26,7 @@ pub enum Frame {
     Reply(Bytes),
     /// A part of such a message. The next part follows, and the last one is a reply.
     Page(Bytes),
-    /// The broker refuses a request, or ends the stream.
+    /// The broker rejects a request, or ends the stream.
     Fault(Fault),
     /// A client sends a batch.
     Produce(Produce),
@@ -46,7 +46,7 @@ pub enum Frame {
 /// batch u32, then the batch as stored on disk. Batch and checksum are not checked here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Produce {
-    /// Chosen by the client, from 1; repeated in the answer.
+    /// Request ID chosen by the client, starting at 1; echoed in the response.
     pub request: u64,
     /// The partition.
     pub partition: u32,
@@ -63,12 +63,12 @@ impl Produce {
     }
 }
 
-/// A refusal. Body, 16 bytes and the text: request u64, code u16, flags u8 (bit 0: a retry may
+/// An error. Body, 16 bytes and the text: request u64, code u16, flags u8 (bit 0: a retry may
 /// succeed, bit 1: no side effects), 0 u8, index u32 of the record (0xffffffff: none), then UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The refused produce frame; the stream continues. 0: the stream ends here, and all frames
-    /// that the broker accepted are answered.
+    /// The request ID of the rejected produce frame; the stream continues. 0 means that the stream
+    /// ends here, and every frame that the broker accepted has had its response.
     pub request: u64,
     /// The error.
     pub code: ErrorCode,
@@ -78,7 +78,7 @@ pub struct Fault {
     pub no_side_effects: bool,
     /// The record in the batch that caused it, if any. For [`ErrorCode::OtherShard`], the shard.
     pub index: Option<u32>,
-    /// Text for people: what failed, why, and what to do.
+    /// Human-readable text: what failed, why, and what to do.
     pub text: String,
 }
 
@@ -107,7 +107,7 @@ impl Fault {
         Self::new(ErrorCode::ShuttingDown, "the broker is shutting down; connect again later")
     }
 
-    /// Makes this fault the answer to a produce frame.
+    /// Makes this fault the response to a produce frame.
     #[must_use]
     pub fn of_request(self, request: u64) -> Self {
         Self { request, ..self }
@@ -147,7 +147,7 @@ pub struct Progress {
 }
 
 impl Frame {
-    /// Its type.
+    /// The frame's type.
     pub fn frame_type(&self) -> FrameType {
         match self {
             Self::Open(StreamKind::Hello, _) => FrameType::Hello,

@@ -4,15 +4,15 @@ use bytes::{Bytes, BytesMut};
 
 use crate::{Error, Frame};
 
-/// Payloads up to this size are copied behind their header, in bytes. To fill a packet, QUIC walks over all
-/// chunks that are not acknowledged yet, so many small ones cost more than the copy.
+/// Payloads up to this many bytes are copied after their header. To fill a packet, QUIC scans all
+/// unacknowledged chunks, so many small chunks cost more than the copy.
 const COPIED_PAYLOAD_MAX: usize = 4096;
 
 /// Encoded frames in order. Large payloads are not copied.
 #[derive(Debug, Default)]
 pub struct FrameBuffer {
     chunks: Vec<Bytes>,
-    /// What follows them.
+    /// The bytes that follow `chunks`.
     last: BytesMut,
 }
 

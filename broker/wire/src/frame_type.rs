@@ -43,7 +43,7 @@ pub enum StreamKind {
     Hello,
     /// One request, one reply.
     Control,
-    /// Batches, and an answer to each.
+    /// Batches, and a response to each.
     Produce,
     /// Batches of one partition, limited by credit.
     Subscribe,
@@ -70,14 +70,14 @@ macro_rules! frame_types {
                 }
             }
 
-            /// Its number on the wire.
+            /// The type's number on the wire.
             pub const fn number(self) -> u8 {
                 match self {
                     $(Self::$name => $number,)*
                 }
             }
 
-            /// Largest body, in bytes.
+            /// Maximum body size, in bytes.
             pub const fn body_bytes_max(self) -> usize {
                 match self {
                     $(Self::$name => $max,)*
@@ -106,9 +106,9 @@ frame_types! {
     SubscribeOpen = 4, "subscribe open", limits::OPEN_BYTES_MAX;
     /// Opens an upload stream: an [`Upload`](crate::Upload); the module's bytes follow the frame.
     Upload = 5, "upload", limits::OPEN_BYTES_MAX;
-    /// The broker's answer to the first frame of a stream, or to an upload.
+    /// The broker's response to the first frame of a stream, or to an upload.
     Reply = 16, "reply", limits::REPLY_BYTES_MAX;
-    /// The broker's refusal: a [`Fault`](crate::Fault).
+    /// An error response: a [`Fault`](crate::Fault).
     Fault = 17, "fault", FAULT_HEAD_BYTES + limits::FAULT_TEXT_BYTES_MAX;
     /// A part of a reply that exceeds one frame; the next part follows.
     Page = 18, "page", limits::REPLY_BYTES_MAX;
@@ -116,7 +116,7 @@ frame_types! {
     Produce = 32, "produce", PRODUCE_HEAD_BYTES + BATCH_BYTES_MAX;
     /// A batch is durable: an [`Ack`](crate::Ack).
     Ack = 33, "ack", ACK_BYTES + DUPLICATE_RECORD_BYTES * BATCH_RECORDS_MAX;
-    /// Batches to append, all or none: an [`Append`](crate::Append).
+    /// Batches to append atomically: an [`Append`](crate::Append).
     Append = 34, "append", limits::APPEND_BODY_BYTES_MAX;
     /// Credit that a subscriber returns.
     Credit = 48, "credit", CREDIT_BYTES;

@@ -11,14 +11,14 @@ pub struct Hello {
     /// The client's name for the broker's log, at most
     /// [`CLIENT_NAME_BYTES_MAX`](crate::limits::CLIENT_NAME_BYTES_MAX) bytes.
     pub client: String,
-    /// Its token.
+    /// The client's token.
     pub token: String,
     /// The shard that the connection is for.
     #[serde(default, skip_serializing_if = "is_first")]
     pub shard: ShardId,
 }
 
-/// Whether it is the one that clients begin with.
+/// Whether this is the shard that clients connect to first.
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
 fn is_first(shard: &ShardId) -> bool {
     shard.0 == 0
@@ -43,23 +43,23 @@ pub struct Welcome {
     pub server: String,
     /// The broker's shard.
     pub shard: ShardId,
-    /// The number of the broker's start.
+    /// The broker's epoch, which increases with each start.
     pub epoch: Epoch,
     /// The limits for this client.
     pub limits: Limits,
-    /// The broker that owns the shard, if it is another one: the client connects there, and this
-    /// connection ends.
+    /// The shard's owner, if it is another broker: the client connects there, and this connection
+    /// is closed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<BrokerName>,
     /// The other shards of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
-    /// The other brokers of the cluster, for when this one is gone.
+    /// The other brokers of the cluster, for failover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<BrokerName>,
 }
 
-/// How to reach a broker, and to recognize it.
+/// A broker's address and certificate fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerName {
     /// `HOST:PORT`.
@@ -71,11 +71,11 @@ pub struct BrokerName {
 /// The broker's limits for one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Largest encoded record, in bytes.
+    /// Maximum encoded record size, in bytes.
     pub record_bytes_max: u64,
-    /// Largest record batch, in bytes.
+    /// Maximum record batch size, in bytes.
     pub batch_bytes_max: u64,
-    /// Largest module, in bytes.
+    /// Maximum module size, in bytes.
     pub module_bytes_max: u64,
     /// Maximum number of open streams.
     pub streams_max: u32,

@@ -1,8 +1,8 @@
-//! The protocol between a broker and its clients, as values: bytes in, values out.
+//! The wire protocol between a broker and its clients: encoding and decoding, without I/O.
 //!
-//! The document is `PROTOCOL.md` next to this crate; tests check its examples and tables. **This
-//! crate opens no socket, task or clock, and never allocates from an unchecked length**: the sender
-//! may be hostile.
+//! The specification is this crate's `PROTOCOL.md`; tests check its examples and tables. **This
+//! crate uses no sockets, tasks or clocks, and never allocates from an unchecked length**: the
+//! sender may be hostile.
 //!
 //! Read [`Frame`] first (everything sent on a stream), then [`Decoder`] (how bytes become frames),
 //! then the messages in frames: [`Hello`], [`Request`], [`ProduceOpen`], [`SubscribeOpen`],
@@ -40,7 +40,7 @@ pub use open::{ProduceOpen, ProduceOpened, SubscribeOpen, SubscribeOpened, Uploa
 pub use operation::{Control, Effect, Operation, Sharded};
 pub use ops::{Request, Response};
 
-/// The application protocol that both ends name in the TLS handshake.
+/// The ALPN protocol ID for the TLS handshake.
 pub const ALPN: &[u8] = b"logmill/1";
-/// The version that this crate speaks, told in the [`Hello`].
+/// The protocol version that this crate implements, sent in the [`Hello`].
 pub const VERSION: u32 = 1;

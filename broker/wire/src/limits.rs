@@ -5,41 +5,41 @@ use logmill_model::{ENVELOPE_BYTES, limits as model};
 
 use crate::frame_type::{APPEND_BATCH_HEAD_BYTES, APPEND_HEAD_BYTES};
 
-/// Longest [`Hello`](crate::Hello), in bytes: the most that an unauthenticated client can send.
+/// Maximum size of a [`Hello`](crate::Hello), in bytes: all that an unauthenticated client can send.
 pub const HELLO_BYTES_MAX: usize = 4 * 1024;
-/// Longest opening of a produce, subscribe or upload stream, in bytes.
+/// Maximum size of the opening of a produce, subscribe or upload stream, in bytes.
 pub const OPEN_BYTES_MAX: usize = 4 * 1024;
-/// Longest control [`Request`](crate::Request), in bytes.
+/// Maximum size of a control [`Request`](crate::Request), in bytes.
 pub const REQUEST_BYTES_MAX: usize = 256 * 1024;
-/// Longest reply frame, and longest page of a [`Response`](crate::Response), in bytes.
+/// Maximum size of a reply frame or of a page of a [`Response`](crate::Response), in bytes.
 pub const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Longest [`Response`](crate::Response) with all its pages, in bytes: it can list millions of
+/// Maximum total size of a [`Response`](crate::Response), in bytes: it can list millions of
 /// partitions.
 pub const RESPONSE_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// Longest text of a [`Fault`](crate::Fault), in bytes; longer ones are truncated.
+/// Maximum text length of a [`Fault`](crate::Fault), in bytes; longer ones are truncated.
 pub const FAULT_TEXT_BYTES_MAX: usize = 4 * 1024;
-/// Deepest nesting of arrays and maps in a message.
+/// Maximum nesting depth of arrays and maps in a message.
 pub const NESTING_MAX: usize = 16;
-/// Longest client name in a [`Hello`](crate::Hello), in bytes.
+/// Maximum client name length in a [`Hello`](crate::Hello), in bytes.
 pub const CLIENT_NAME_BYTES_MAX: usize = 200;
-/// Longest wait of a request for log lines, in milliseconds.
+/// Maximum wait of a request for log lines, in milliseconds.
 pub const LOG_WAIT_MS_MAX: u64 = 30_000;
-/// Largest upload of copied batches, in bytes.
+/// Maximum upload size of copied batches, in bytes.
 pub const COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Most log lines in one reply.
+/// Maximum log lines in one reply.
 pub const LOG_LINES_MAX: u32 = 1000;
-/// Most keys of module state in one reply.
+/// Maximum keys of module state in one reply.
 pub const STATE_ENTRIES_MAX: u32 = 1000;
-/// Largest credit of a subscription, in bytes; larger ones are reduced to it.
+/// Maximum credit of a subscription, in bytes; larger ones are reduced to it.
 pub const CREDIT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Most batches in one append frame; their total size is limited like that of one batch.
+/// Maximum batches in one append frame; their total size is limited like that of one batch.
 pub const APPEND_BATCHES_MAX: usize = 1024;
 
-/// Longest body of an append frame, in bytes.
+/// Maximum body size of an append frame, in bytes.
 pub(crate) const APPEND_BODY_BYTES_MAX: usize =
     APPEND_HEAD_BYTES + APPEND_BATCHES_MAX * APPEND_BATCH_HEAD_BYTES + BATCH_BYTES_MAX;
-/// Longest body of a data frame, in bytes.
+/// Maximum body size of a data frame, in bytes.
 pub(crate) const DATA_BODY_BYTES_MAX: usize = ENVELOPE_BYTES + BATCH_BYTES_MAX;
 
 const _: () = assert!(DATA_BODY_BYTES_MAX < REPLY_BYTES_MAX);

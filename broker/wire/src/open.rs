@@ -35,13 +35,13 @@ pub struct SubscribeOpen {
     pub partition: u32,
     /// The start position.
     pub from: StartPosition,
-    /// What selects the records to send.
+    /// Selects the records to send.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<RecordFilter>,
     /// Initial credit in bytes of data frames' bodies: see [`Credit`](crate::Credit).
     pub credit: u64,
-    /// To resume a subscription: the id of the topic read so far. The broker refuses a topic with
-    /// another id.
+    /// To resume a subscription: the ID of the topic read so far. The broker rejects a topic with
+    /// another ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
 }
@@ -53,7 +53,7 @@ pub struct SubscribeOpened {
     pub start: Offset,
     /// The partition's durable end.
     pub end: Offset,
-    /// Unique to the topic, over all names, times and brokers.
+    /// The topic's ID, unique across names, time and brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
 }

@@ -6,7 +6,7 @@ use crate::{Request, Response};
 
 /// A request with a typed response.
 pub trait Operation: Clone + Send + Sync + 'static {
-    /// Its name on the wire, in metrics and in the audit log, such as `topic.delete`.
+    /// The name on the wire, in metrics and in the audit log, such as `topic.delete`.
     const NAME: &'static str;
     /// The result if it succeeds.
     type Response: Send + 'static;
@@ -17,11 +17,11 @@ pub trait Operation: Clone + Send + Sync + 'static {
 /// The kind of change that an operation makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// None.
+    /// No change.
     Read,
     /// An application's change that is safe to retry.
     Idempotent,
-    /// An application's change that is not.
+    /// An application's change that is not safe to retry.
     Write,
     /// An administrative change. It is audited, and not safe to retry.
     Admin,
@@ -34,7 +34,7 @@ impl<O: Operation<Response: TryFrom<Response>> + Into<Request>> Control for O {}
 
 /// An operation for which each shard returns a part of the result.
 pub trait Sharded: Operation {
-    /// Adds the response of one more shard.
+    /// Merges the response of another shard.
     fn merge(&self, all: &mut Self::Response, more: Self::Response);
 }
 

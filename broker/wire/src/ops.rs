@@ -19,37 +19,37 @@ use crate::operation::{Effect, Operation, Sharded, operations, parameters, respo
 operations! {
     /// Creates a topic.
     "topic.create" TopicCreate {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
-        /// How many partitions it has.
+        /// The partition count.
         pub partitions: u32,
-        /// How long records are kept; absent is the default.
+        /// The retention policy; the default if absent.
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
-        /// The shard of a cluster to create it in; absent is the one of the connection.
+        /// The shard of a cluster to create it in; defaults to the connection's shard.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub shard: Option<ShardId>,
     } -> TopicDescription, Admin;
     /// Changes a topic's policy.
     "topic.alter" TopicAlter {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
-        /// The changes; other settings stay.
+        /// The changes; other settings are kept.
         #[serde(default)]
         pub change: PolicyChange,
         /// The new number of partitions; it can only grow.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub partitions: Option<u32>,
-        /// Whether later records of a key may be in another partition, though deployments need them together.
+        /// Whether to add partitions even though deployments need a key's records in one partition.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub accepts_moved_keys: bool,
         /// Whether the change may remove existing records.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
     } -> TopicDescription, Admin;
-    /// Sets the secret with which a sender of webhooks signs what it sends to a topic over HTTP.
+    /// Sets the secret that verifies the signatures of webhooks sent to a topic over HTTP.
     "topic.webhook" TopicWebhook {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
         /// The scheme and the secret; absent removes them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,17 +62,17 @@ operations! {
     "topic.ls" TopicLs -> Vec<TopicDescription>, Read;
     /// Describes a topic.
     "topic.describe" TopicDescribe {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
     } -> TopicDescription, Read;
     /// Deletes a topic with its records.
     "topic.delete" TopicDelete {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
     } -> (), Admin;
-    /// Takes a step of moving a topic to another shard.
+    /// Runs one step of moving a topic to another shard.
     "topic.move" TopicMove {
-        /// Its name.
+        /// The topic name.
         pub topic: TopicName,
         /// The new shard.
         pub shard: ShardId,
@@ -81,7 +81,7 @@ operations! {
     } -> TopicDescription, Admin;
     /// Registers a producer.
     "producer.register" ProducerRegister {
-        /// The name for registering again, if any.
+        /// A stable name for re-registering, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub name: Option<ProducerName>,
     } -> ProducerIdentity, Write;
@@ -100,17 +100,17 @@ operations! {
     "module.ls" ModuleLs -> Vec<DeploymentDescription>, Read;
     /// Describes a deployment.
     "module.describe" ModuleDescribe {
-        /// Its name.
+        /// The deployment name.
         pub name: DeploymentName,
     } -> DeploymentDescription, Read;
     /// Pauses a deployment.
     "module.pause" ModulePause {
-        /// Its name.
+        /// The deployment name.
         pub name: DeploymentName,
     } -> (), Admin;
     /// Resumes a deployment. With `skip_lost`, returns the lanes that skipped records.
     "module.resume" ModuleResume {
-        /// Its name.
+        /// The deployment name.
         pub name: DeploymentName,
         /// Whether lost lanes skip the lost records.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -118,23 +118,23 @@ operations! {
     } -> Option<Vec<SkippedLane>>, Admin;
     /// Lists the versions of a deployment, newest first.
     "module.versions" ModuleVersions {
-        /// Its name.
+        /// The deployment name.
         pub name: DeploymentName,
     } -> Vec<VersionDescription>, Read;
     /// Compares two versions.
     "module.diff" ModuleDiff {
         /// The deployment.
         pub name: DeploymentName,
-        /// The version before.
+        /// The old version.
         pub from: u32,
-        /// The version after.
+        /// The new version.
         pub to: u32,
     } -> Vec<SettingChange>, Read;
     /// Activates an earlier version.
     "module.rollback" ModuleRollback {
         /// The deployment.
         pub name: DeploymentName,
-        /// The version; absent is the one before the active one.
+        /// The version; defaults to the one before the active one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub to: Option<u32>,
         /// As [`DeployRequest::confirmed`].
@@ -159,11 +159,11 @@ operations! {
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
     /// Traces a record.
     "trace" Trace {
-        /// Its topic.
+        /// The record's topic.
         pub topic: TopicName,
-        /// Its partition.
+        /// The record's partition.
         pub partition: u32,
-        /// Its offset.
+        /// The record's offset.
         pub offset: Offset,
     } -> logmill_model::Trace, Read;
     /// Lists decisions of a deployment, a page at a time.
@@ -175,7 +175,7 @@ operations! {
     "replay.ls" ReplayLs -> Vec<ReplayDescription>, Read;
     /// Describes a replay.
     "replay.show" ReplayShow {
-        /// Its id.
+        /// The replay ID.
         pub replay: ReplayId,
         /// Whether to add the differences that were kept.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -183,14 +183,14 @@ operations! {
     } -> ReplayDescription, Read;
     /// Pauses, resumes or cancels a replay.
     "replay.set" ReplaySet {
-        /// Its id.
+        /// The replay ID.
         pub replay: ReplayId,
         /// Its new state: paused, running or canceled.
         pub state: ReplayState,
     } -> ReplayDescription, Admin;
-    /// Deletes a deployment with its cursors; its topics stay.
+    /// Deletes a deployment with its cursors; its topics are kept.
     "module.delete" ModuleDelete {
-        /// Its name.
+        /// The deployment name.
         pub name: DeploymentName,
     } -> (), Admin;
     /// Reads a deployment's module state by lane and key, at most
@@ -233,23 +233,23 @@ operations! {
     "group.ls" GroupLs -> Vec<GroupDescription>, Read;
     /// Describes a group.
     "group.describe" GroupDescribe {
-        /// Its name.
+        /// The group name.
         pub group: GroupName,
     } -> GroupDescription, Read;
     /// Moves the offsets of a group without members.
     "group.reset" GroupReset(pub logmill_model::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.dry_run => Read;
     /// Deletes a group without members.
     "group.delete" GroupDelete {
-        /// Its name.
+        /// The group name.
         pub group: GroupName,
     } -> (), Admin;
     /// Settles a worker's leases, and leases new records to it.
     "queue.poll" QueuePoll(pub Box<logmill_model::QueuePoll>) -> QueueReply, Idempotent;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
-        /// Its name. `anonymous` stands for clients without a token.
+        /// The token name. `anonymous` stands for clients without a token.
         pub name: TokenName,
-        /// What it allows.
+        /// The token's grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
         /// When it expires, in milliseconds from now; absent is never.
@@ -268,7 +268,7 @@ operations! {
     "token.ls" TokenLs -> Vec<TokenDescription>, Read;
     /// Replaces the grants and quotas of a token, and keeps its secret.
     "token.alter" TokenAlter {
-        /// Its name.
+        /// The token name.
         pub name: TokenName,
         /// Its new grants and quotas.
         #[serde(flatten)]
@@ -278,7 +278,7 @@ operations! {
     "audit.ls" AuditLs(pub AuditQuery) -> Vec<AuditEntry>, Read;
     /// Revokes a token.
     "token.revoke" TokenRevoke {
-        /// Its name.
+        /// The token name.
         pub name: TokenName,
     } -> (), Admin;
     /// Delays a record.
@@ -294,12 +294,12 @@ operations! {
     } -> SchedulesPage, Read;
     /// Shows a delayed record.
     "schedule.describe" ScheduleDescribe {
-        /// Its id.
+        /// The schedule ID.
         pub id: ScheduleId,
     } -> DelayedRecord, Read;
     /// Cancels a delayed record.
     "schedule.cancel" ScheduleCancel {
-        /// Its id.
+        /// The schedule ID.
         pub id: ScheduleId,
     } -> bool, Admin;
     /// Creates a cron entry.
@@ -308,14 +308,14 @@ operations! {
     "cron.ls" CronLs -> Vec<CronDescription>, Read;
     /// Deletes a cron entry.
     "cron.delete" CronDelete {
-        /// Its name.
+        /// The cron entry's name.
         pub name: CronName,
     } -> (), Admin;
     /// Creates a webhook.
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
     /// Replaces the secret of a webhook.
     "webhook.rotate" WebhookRotate {
-        /// Its name.
+        /// The webhook name.
         pub name: DeploymentName,
     } -> WebhookSecret, Admin;
     /// Lists a deployment's dead letters in one partition.
@@ -326,7 +326,7 @@ operations! {
         pub partition: u32,
         /// The first offset.
         pub from: Offset,
-        /// The offset after the last one; absent is the durable end.
+        /// The offset after the last one; defaults to the durable end.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub to: Option<Offset>,
         /// Maximum number of dead letters, up to 1000.
@@ -392,7 +392,7 @@ responses! {
     State(Vec<StateEntry>),
     /// Lines of a deployment's log, oldest first.
     Log(Vec<ModuleLogLine>),
-    /// What a member of a group may read.
+    /// A group member's assignment.
     Assignment(GroupAssignment),
     /// All groups, by name.
     Groups(Vec<GroupDescription>),
@@ -401,7 +401,7 @@ responses! {
     /// The offsets that were moved.
     #[serde(rename = "moved_offsets")]
     MovedOffsets(Vec<MovedOffset>),
-    /// What a worker gets.
+    /// The response to a worker's poll.
     Queue(QueueReply) in Box,
     /// A new token: its name and its secret, which is empty for `anonymous`.
     Token(CreatedToken),
@@ -437,7 +437,7 @@ responses! {
 /// The secrets of a new token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedToken {
-    /// Its name.
+    /// The token name.
     pub name: TokenName,
     /// The bearer token; empty for `anonymous`.
     pub token: String,

@@ -13,11 +13,11 @@ const HAS_SEQUENCE: u32 = 1;
 const HAS_EXPECTED_END: u32 = 2;
 const IS_DUPLICATE: u16 = 1;
 
-/// Batches to append, all or none. Body, 16 bytes: request u64, batches u32, 0 u32; then 32 bytes
+/// Batches to append atomically. Body, 16 bytes: request u64, batches u32, 0 u32; then 32 bytes
 /// for each batch, and then the batches, one after another. They are not checked here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
-    /// Chosen by the client, from 1; repeated in the answers.
+    /// Request ID chosen by the client, starting at 1; echoed in the responses.
     pub request: u64,
     /// At least one, at most [`APPEND_BATCHES_MAX`].
     pub batches: Vec<AppendBatch>,
@@ -133,7 +133,7 @@ fn optional(is_there: bool, value: u64) -> Result<Option<u64>, String> {
 /// each record that was not stored: index u32, partition u32, offset u64.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
-    /// The request of the frame with the batch.
+    /// The request ID of the frame that carried the batch.
     pub request: u64,
     /// The offset of its first record.
     pub base_offset: Offset,
@@ -143,9 +143,9 @@ pub struct Ack {
     pub csn: Csn,
     /// The epoch of the broker.
     pub epoch: Epoch,
-    /// Its partition.
+    /// The batch's partition.
     pub partition: u32,
-    /// Its shard.
+    /// The batch's shard.
     pub shard: ShardId,
     /// Whether the producer had already appended it: this is the original position.
     pub is_duplicate: bool,
