@@ -140,7 +140,7 @@ impl Event {
         })
     }
 
-    /// The key of the outputs, as people write it: `octo-org/octo-repo#1`.
+    /// The output key, in GitHub's notation: `octo-org/octo-repo#1`.
     pub(crate) fn key(&self) -> String {
         format!("{}#{}", self.repository, self.number)
     }

@@ -14,7 +14,7 @@ impl Router for ByKind {
     }
 
     fn route(&mut self, message: Message) -> Result<Vec<Output>> {
-        // No output: the setting `unrouted` decides whether the record is kept or refused.
+        // No output: the setting `unrouted` decides whether the record is kept or rejected.
         let Some(event) = message.header_text("event") else { return Ok(vec![]) };
         let topic = topic_of(event);
         Ok(vec![Output {

@@ -1,6 +1,6 @@
 //! Shows a step that must happen once, and two kinds of failure.
 //!
-//! A *declined* card is a final answer: the payment is dead-lettered at once. An *unreachable* bank
+//! A *declined* card is a final result: the payment is dead-lettered at once. An *unreachable* bank
 //! is an error: the payment is retried, and dead-lettered when the attempts run out. As in a test
 //! system, the card in the order selects the result.
 

@@ -1,4 +1,4 @@
-//! Decides on commands by the state that the events before them have left.
+//! Validates commands against the state built from earlier events.
 
 use logmill_module::prelude::*;
 use serde::Deserialize;

@@ -1,10 +1,10 @@
-//! Two steps of an order, in one module: it asks for the payment, and it decides by the answer.
+//! Two steps of an order in one module: it requests the payment, then handles the response.
 
 use logmill_module::prelude::*;
 use serde::Deserialize;
 
 struct Payment {
-    /// Where the payment service is. Only the first step needs it.
+    /// The URL of the payment service. Only the first step needs it.
     url: Option<String>,
 }
 
@@ -22,7 +22,7 @@ impl Consumer for Payment {
         let value = message.value_text()?;
         let Order { order } = serde_json::from_str(value)?;
         if let Some(url) = &self.url {
-            // Sent once this order is done, and again until the service has answered.
+            // Sent once this verdict is committed, and retried until the service responds.
             http::post(url)
                 .header("content-type", "application/json")
                 .body(value)
@@ -30,7 +30,7 @@ impl Consumer for Payment {
                 .send();
             return Ok(Verdict::done([]));
         }
-        // What the service has refused is a dead letter of the first step, with the order as its value.
+        // A rejected payment is a dead letter of the first step, with the order as its value.
         let status = if message.topic == "payments" { "paid" } else { "canceled" };
         let event = serde_json::json!({"order": order, "status": status});
         Ok(Verdict::done([Output::new().key(order).value(serde_json::to_vec(&event)?)]))
