@@ -61,7 +61,7 @@ impl Crate {
     }
 }
 
-/// The used part of a line of cargo's `--message-format=json`.
+/// The relevant fields of a line of cargo's `--message-format=json`.
 #[derive(Deserialize)]
 struct CargoMessage {
     reason: String,
@@ -71,7 +71,7 @@ struct CargoMessage {
     filenames: Vec<PathBuf>,
 }
 
-/// The used part of `cargo metadata`.
+/// The relevant fields of `cargo metadata`.
 #[derive(Deserialize)]
 struct Metadata {
     workspace_root: PathBuf,

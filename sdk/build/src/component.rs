@@ -92,11 +92,11 @@ pub fn build_module(module: &Module, options: &Options<'_>) -> Result<Built, Err
     }
 }
 
-/// Builds the Rust crate in `dir` from its current files, whatever was built before. Several
-/// processes may call it at once: they take turns.
+/// Builds the Rust crate in `dir` from its current files, regardless of earlier builds. Concurrent
+/// calls from several processes are serialized by a lock.
 ///
 /// # Errors
-/// Any variant of [`Error`] that is not about project files. The text says what to do.
+/// Any variant of [`Error`] that is not about project files. The message suggests a fix.
 pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
     let crate_ = cargo::Crate::find(dir)?;
     let target_dir = target_dir::choose(&crate_.dir, options)?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::World;
 
-/// Why a component or a project can't be used. The text says what to do.
+/// An error from loading or building a project. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The Rust crate can't become a module.
@@ -13,7 +13,7 @@ pub enum Error {
     NotModule {
         /// The crate's directory or manifest.
         path: PathBuf,
-        /// What is wrong, and what to do.
+        /// The problem and how to fix it.
         what: String,
     },
     /// Cargo is not installed.
@@ -26,7 +26,7 @@ pub enum Error {
         crate::toolchain::APT_COMMAND
     )]
     NoTarget {
-        /// What was tried and why it failed: empty, or text in parentheses.
+        /// The failed installation attempts, in parentheses, or empty.
         tried: String,
     },
     /// Cargo could not build the project.
@@ -71,13 +71,13 @@ pub enum Error {
     ProjectFile {
         /// The project file.
         file: PathBuf,
-        /// What is wrong, and where.
+        /// The problem and its location.
         what: String,
     },
     /// A file can't be read or written, or a program can't be started.
     #[error("{what} {}: {source}", path.display())]
     Io {
-        /// What was to be done.
+        /// The failed operation.
         what: &'static str,
         /// The file or program.
         path: PathBuf,

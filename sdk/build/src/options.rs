@@ -25,7 +25,7 @@ pub struct Options<'a> {
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
     /// Called with the command before packages are installed system-wide. Default: yes; a command
-    /// line asks the user.
+    /// line prompts the user.
     pub may_install: &'a dyn Fn(&str) -> bool,
     /// Receives the progress. Default: ignored.
     pub progress: &'a dyn Fn(Progress<'_>),

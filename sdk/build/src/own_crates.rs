@@ -89,7 +89,7 @@ fn digest(file: &Path) -> Option<String> {
     Some(format!("{:x}", Sha256::digest(fs::read(file).ok()?)))
 }
 
-/// Parses the sources that cargo lists for a library, as `library: file file` with escaped blanks.
+/// Parses the sources that cargo lists for a library, as `library: file file` with escaped spaces.
 fn sources_of(text: &str) -> Vec<PathBuf> {
     let Some((_, files)) = text.trim_end().split_once(": ") else { return Vec::new() };
     let files = files.replace("\\ ", "\0");

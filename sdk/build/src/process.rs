@@ -1,4 +1,4 @@
-//! Runs tools in a clean environment, forwards their output and keeps its end.
+//! Runs tools in a clean environment, forwards their output and keeps its tail.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
@@ -63,7 +63,7 @@ pub(crate) struct Finished {
     pub(crate) output: String,
 }
 
-/// Runs a command to its end. Its stderr goes to the options' progress, its stdout to `on_stdout`,
+/// Runs a command to completion. Stderr goes to the progress callback and stdout to `on_stdout`,
 /// line by line.
 pub(crate) fn run(
     command: &mut Command,

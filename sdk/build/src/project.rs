@@ -79,7 +79,7 @@ pub struct Deploy {
     pub max_attempts: Option<u32>,
     /// `backoff`: the delay before a retry.
     pub backoff: Option<String>,
-    /// `order`: what a record awaiting retry blocks.
+    /// `order`: which records a pending retry blocks.
     pub order: Option<String>,
     /// `max_parked`: maximum parked records per partition with `order = "key"`.
     pub max_parked: Option<u32>,

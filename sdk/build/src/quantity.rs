@@ -1,9 +1,9 @@
-//! Parses times and sizes as users write them.
+//! Parses human-readable durations and sizes.
 
-/// Parses a time such as `250ms`, `1s`, `30s`, `5m`, `2h`, `7d` into milliseconds.
+/// Parses a duration such as `250ms`, `1s`, `30s`, `5m`, `2h`, `7d` into milliseconds.
 ///
 /// # Errors
-/// A text for the user if this is no valid time.
+/// A user-facing message if `text` is not a valid duration.
 ///
 /// ```
 /// assert_eq!(logmill_build::parse_ms("1s"), Ok(1000));
@@ -18,7 +18,7 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
 /// Parses a size such as `65536`, `512KiB`, `64MiB`, `2GiB`, `10MB` into bytes.
 ///
 /// # Errors
-/// A text for the user if this is no valid size.
+/// A user-facing message if `text` is not a valid size.
 ///
 /// ```
 /// assert_eq!(logmill_build::parse_bytes("64MiB"), Ok(64 << 20));

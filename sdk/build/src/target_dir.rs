@@ -1,4 +1,4 @@
-//! The directory in which all modules are built, one after the other.
+//! The shared target directory, in which modules are built one at a time.
 
 use std::env;
 use std::fs::{self, File};
@@ -90,7 +90,7 @@ pub(crate) fn limit_components(written: &Path) -> Result<(), Error> {
     components[..too_many].iter().try_for_each(|(_, old)| fs::remove_file(old).map_err(failed))
 }
 
-/// A lock on the target directory, released when this is dropped or the process ends.
+/// A lock on the target directory, released when this is dropped or the process exits.
 ///
 /// Cargo's own lock covers neither the installation of the toolchain nor reading the library.
 pub(crate) struct BuildLock(#[expect(dead_code, reason = "holds the lock while it lives")] File);

@@ -1,8 +1,8 @@
 //! Finds a Rust standard library for WebAssembly, or installs it.
 //!
-//! Installed ones come first: the active toolchain's own target, then Debian's compiler, for which
-//! cargo builds the standard library from source. Then it tries to install the target with rustup,
-//! and at last Debian's packages.
+//! Installed toolchains are preferred: the active toolchain's target, then Debian's compiler, for
+//! which cargo builds the standard library from source. Otherwise the target is installed with
+//! rustup or, as a last resort, from Debian's packages.
 
 mod machine;
 
@@ -44,7 +44,7 @@ impl Toolchain {
     }
 }
 
-/// A installer to install the target.
+/// A way to install the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Installer {
     Rustup,

@@ -1,4 +1,4 @@
-//! The keys of the project file. Unknown ones are errors; paths start at the file's directory.
+//! The project file's schema. Unknown keys are errors; paths are relative to the file's directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -45,8 +45,8 @@ struct Expect {
     file: PathBuf,
 }
 
-/// Parses the text of the project file of `dir`, which is not accessed. An error says what is wrong,
-/// and where in the text.
+/// Parses the project file of `dir` without accessing the file system. Errors describe the problem
+/// and its location.
 pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, String> {
     let mut file: ProjectFile =
         toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;

@@ -1,4 +1,4 @@
-//! The machine as the search for a toolchain sees it.
+//! Host operations for toolchain discovery.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::{Error, Options, process};
 /// The oldest compiler that builds `logmill-module`.
 const RUSTC_MIN: (u32, u32) = (1, 95);
 
-/// The machine as the search sees it.
+/// The host operations that toolchain discovery needs. Tests substitute a fake.
 pub(super) trait Machine {
     /// Whether the active toolchain can build for [`TARGET`].
     fn active_toolchain_has_target(&self) -> Result<bool, Error>;
@@ -22,7 +22,7 @@ pub(super) trait Machine {
     fn install(&mut self, installer: Installer) -> Result<(), String>;
 }
 
-/// This machine, with commands run in a crate's directory: a toolchain file there counts.
+/// The real host. Commands run in the crate's directory, so that its toolchain file applies.
 pub(super) struct ThisMachine<'a> {
     pub(super) dir: &'a Path,
     pub(super) options: &'a Options<'a>,
