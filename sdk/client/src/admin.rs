@@ -30,11 +30,11 @@ pub use tokens::AwsToken;
 
 const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Administrates a broker. Each call uses its own stream, so calls don't wait for each other.
+/// Administers a broker. Each call uses its own stream, so calls don't wait for each other.
 ///
-/// If the connection is lost, a call is repeated on a new one, for up to
+/// If the connection is lost, a call is retried on a new one, for up to
 /// [`ConnectOptions::retry_for`](crate::ConnectOptions::retry_for). A call that may already have
-/// had an effect is not repeated: it fails with [`Error::OutcomeUnknown`].
+/// had an effect is not retried: it fails with [`Error::OutcomeUnknown`].
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -56,8 +56,8 @@ impl Admin {
         Self { client }
     }
 
-    /// Returns the broker's status. In a cluster with several shards, it has what is in all of them; the rest is that of the
-    /// broker that owns the first one.
+    /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
+    /// the other fields come from the owner of the first shard.
     ///
     /// # Errors
     /// See [`Error`].
@@ -168,7 +168,7 @@ impl Admin {
         self.call(ops::ModuleReset(request)).await
     }
 
-    /// Deletes a deployment with its cursors. Its topics stay.
+    /// Deletes a deployment with its cursors. Its topics are kept.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown deployment.
@@ -176,8 +176,8 @@ impl Admin {
         self.call(ops::ModuleDelete { name }).await
     }
 
-    /// A page of module state, by lane and key; an empty one is the end. The next page starts
-    /// `after` the last entry of this one.
+    /// Reads a page of module state, by lane and key; an empty page is the end. The next page
+    /// starts `after` the last entry of this one.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown deployment, unknown topic; corrupt if some state may be lost.
@@ -250,7 +250,7 @@ async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result
         let chunk = rest.split_to(rest.len().min(UPLOAD_CHUNK_BYTES));
         match writer.send_raw(chunk).await {
             Ok(()) => {}
-            // The broker has stopped reading, and its answer has the reason.
+            // The broker has stopped reading, and its response has the reason.
             Err(quinn::WriteError::Stopped(_)) => break,
             Err(error) => return Err(Error::from(error).of_unsent()),
         }

@@ -43,14 +43,14 @@ pub struct Client {
 
 #[derive(Debug)]
 struct Inner {
-    /// With the shard of its connection.
+    /// The connect options, including this connection's shard.
     options: ConnectOptions,
     welcome: Welcome,
     /// Locked only to copy or replace it.
     link: Mutex<Link>,
     /// The brokers that may own the shard when the connection is lost.
     brokers: Mutex<Vec<BrokerName>>,
-    /// Locked while reconnecting; the last failure and its time.
+    /// Held while reconnecting; stores the last failure and its time.
     linking: tokio::sync::Mutex<Option<(Instant, Error)>>,
     /// Set when the application has closed the client.
     closed: Arc<SetOnce<()>>,
@@ -91,8 +91,8 @@ impl Client {
         Self { inner: Arc::new(inner) }
     }
 
-    /// A client for one shard of a cluster, with a connection to its owner. Only requests that are about no topic or
-    /// deployment need it, such as [`Admin::status`]; all others find their shard.
+    /// Returns a client connected to the owner of one shard. Only requests that name no topic or
+    /// deployment need it, such as [`Admin::status`]; all others are routed automatically.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -130,7 +130,7 @@ impl Client {
         &self.inner.welcome
     }
 
-    /// Administrates topics, deployments and dead letters.
+    /// Returns the admin API for topics, deployments and dead letters.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
@@ -156,7 +156,7 @@ impl Client {
         Producer::open(self, topic, options).await
     }
 
-    /// Reads a topic.
+    /// Subscribes to a topic.
     ///
     /// # Errors
     /// [`Error::Refused`] if the topic, partition or filter does not exist;
@@ -165,13 +165,13 @@ impl Client {
         Subscriber::open(self, options).await
     }
 
-    /// Handles the records of a queue.
+    /// Creates a worker that processes the records of a queue.
     #[must_use]
     pub fn worker(&self, options: WorkerOptions) -> Worker {
         Worker::new(self.admin(), options)
     }
 
-    /// The shard that it is for.
+    /// The shard that this client is connected to.
     pub(crate) fn shard_id(&self) -> ShardId {
         self.inner.options.shard
     }
@@ -181,7 +181,7 @@ impl Client {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// The name that it has given itself.
+    /// The client name sent in the hello.
     pub(crate) fn name(&self) -> &str {
         &self.inner.options.client_name
     }
@@ -202,7 +202,7 @@ impl Client {
         Ok(all)
     }
 
-    /// Closes the connection, and waits until the broker has been notified. Unanswered requests
+    /// Closes the connection, and waits until the broker has been notified. In-flight requests
     /// fail, so flush producers first.
     pub async fn close(self) {
         // This fails if another clone was closed before.
@@ -270,7 +270,7 @@ impl Client {
         }
     }
 
-    /// Asks all brokers that may own the shard, or know who does, at the same time.
+    /// Concurrently tries all brokers that may own the shard or know its owner.
     async fn find_owner(&self, options: &ConnectOptions) -> Result<(Link, Welcome), Error> {
         let brokers = self.inner.brokers.lock().clone();
         let others = brokers.iter().filter(|it| it.address != options.address);
@@ -284,7 +284,7 @@ impl Client {
         while let Some(tried) = tries.join_next().await {
             match tried {
                 Ok(Ok(found)) => return Ok(found),
-                // One that answers says more than one that doesn't.
+                // An error from a broker is more informative than a timeout.
                 Ok(Err(error)) if failure.is_none() || error.code().is_some() => {
                     failure = Some(error)
                 }
@@ -294,7 +294,7 @@ impl Client {
         Err(failure.unwrap_or_else(|| Error::Options("the runtime shuts down".to_owned())))
     }
 
-    /// Retries for as long as the options say.
+    /// Creates a retry policy with the configured time limit.
     pub(crate) fn retry(&self) -> Retry {
         Retry::new(self.clone(), self.inner.options.retry_for)
     }

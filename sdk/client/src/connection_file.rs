@@ -32,13 +32,13 @@ pub struct ConnectionFile {
     pub address: String,
     /// The HTTP address: `HOST:PORT`.
     pub http: Option<String>,
-    /// The address for Kafka's clients: `HOST:PORT`.
+    /// The address for Kafka clients: `HOST:PORT`.
     #[serde(default)]
     pub kafka: Option<String>,
     /// The fingerprint of the broker's certificate.
     pub fingerprint: Fingerprint,
-    /// The certificate's name, if an operator gave the broker its certificate and renews it: copies
-    /// of this file then have an outdated fingerprint.
+    /// The certificate's host name, if the operator provides the certificate. Renewing it leaves
+    /// copies of this file with an outdated fingerprint.
     #[serde(default)]
     pub server_name: Option<String>,
     /// The client's token. None if the broker doesn't know it, only the operator does.
@@ -86,7 +86,7 @@ impl ConnectionFile {
         Ok(file)
     }
 
-    /// How to verify the broker. A copy can't use the fingerprint of a certificate that is renewed,
+    /// How to verify the broker. A copy cannot use the fingerprint of a certificate that is renewed,
     /// because it would become outdated.
     pub(crate) fn trust(&self) -> Trust {
         if self.server_name.is_none() || self.is_original() {

@@ -76,7 +76,7 @@ impl Surroundings<'_> {
     /// The broker of this user, if exactly one is running.
     fn of_user(&self) -> Result<ConnectOptions, Error> {
         let files = connection_files(&self.runtime_dir);
-        // A file that can't be read was just removed.
+        // A file that cannot be read was just removed.
         let files = files.iter().filter_map(|path| ConnectionFile::load(path).ok());
         let (running, mut gone): (Vec<_>, Vec<_>) = files.partition(|it| may_listen(&it.address));
         match <[_; 1]>::try_from(running) {
@@ -173,7 +173,7 @@ mod tests {
             .find(connect, None)
     }
 
-    /// Removes one place after another; the next one is found.
+    /// Removes one location after another; the next one is found.
     #[test]
     fn places_are_searched_in_order() {
         let root = tempfile::tempdir().unwrap();

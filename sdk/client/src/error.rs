@@ -9,17 +9,17 @@ use crate::Fingerprint;
 ///
 /// Act on [`is_retryable`](Self::is_retryable) and
 /// [`has_no_side_effects`](Self::has_no_side_effects), or on [`code`](Self::code); the text is for
-/// people. The client has already retried what failed because of a lost connection, within the time
-/// set in its options. Only idempotent producers send again what may have had an effect.
+/// humans. The client has already retried failures caused by a lost connection, within the time set
+/// in its options. Only idempotent producers resend requests that may have had an effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The broker refused the request.
+    /// The broker rejected the request.
     #[error("{code}: {text}")]
     Refused {
         /// The error code.
         code: ErrorCode,
-        /// Index of the record in the batch that caused the refusal, if any.
+        /// Index of the record in the batch that caused the rejection, if any.
         index: Option<u32>,
         /// Whether the same request may succeed later, unchanged.
         retryable: bool,
@@ -28,8 +28,8 @@ pub enum Error {
         /// What failed, why, and what to do.
         text: String,
     },
-    /// The connection was lost with the request unanswered: it was applied completely or not at
-    /// all.
+    /// The connection was lost before the response arrived: the request was applied completely or
+    /// not at all.
     #[error(
         "the outcome is unknown: {reason}; it was applied completely or not at all; read back before sending it again"
     )]
@@ -80,7 +80,7 @@ pub enum Error {
         "no broker found: the one of {path} does not run any more at {address}; start it again, or name another one with --connect or LOGMILL_CONNECT"
     )]
     BrokerStopped {
-        /// Its last address.
+        /// The broker's last address.
         address: String,
         /// The file.
         path: String,
@@ -125,7 +125,7 @@ impl Error {
     }
 
     /// Whether the same request may succeed later, unchanged. If
-    /// [`has_no_side_effects`](Self::has_no_side_effects) is false, repeating it may apply it
+    /// [`has_no_side_effects`](Self::has_no_side_effects) is false, retrying it may apply it
     /// twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -206,7 +206,7 @@ impl Error {
         }
     }
 
-    /// The error of unanswered requests when the stream ends with this error. A fault that ends a
+    /// The error of in-flight requests when the stream ends with this error. A fault that ends a
     /// stream comes after the replies to everything that the broker accepted.
     pub(crate) fn of_unanswered(&self) -> Self {
         let reason = match self {

@@ -1,10 +1,10 @@
-//! The client of Logmill, a durable log broker that speaks QUIC.
+//! Client library for Logmill, a durable log broker that speaks QUIC.
 //!
 //! [`Client`] is a connection; [`Producer`] sends records, [`Subscriber`] reads them, and [`Admin`]
 //! creates topics and deploys modules. An ack means that the record is durable and readable. **A
-//! producer's records are stored once**, even if the connection is lost and they are sent again. A
-//! subscription resumes where it was. No other request is repeated if it may have had an effect; if
-//! an outcome can't be determined, the [`Error`] says so.
+//! producer's records are stored exactly once**, even if they are resent after a lost connection. A
+//! subscription resumes where it left off. No other request is retried if it may have had an
+//! effect; the [`Error`] reports when an outcome cannot be determined.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -19,7 +19,7 @@
 //!
 //! let options = SubscribeOptions::new("greetings".parse()?).until_end();
 //! let mut greetings = client.subscribe(options).await?;
-//! let first = greetings.next().await.expect("there is one")?;
+//! let first = greetings.next().await.expect("one record was produced")?;
 //! assert_eq!(first.offset, ack.offset);
 //! # Ok(())
 //! # }

@@ -28,8 +28,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Connects to the broker that owns the shard. If it has none, asks for a while: brokers agree on a new owner
-    /// within seconds.
+    /// Connects to the broker that owns the shard. If it has no owner, retries for up to `limit`:
+    /// brokers elect a new owner within seconds.
     pub(crate) async fn await_owner(
         options: &ConnectOptions,
         (first_answer, limit): (Duration, Duration),
@@ -47,8 +47,8 @@ impl Link {
         }
     }
 
-    /// Connects to the broker that owns the shard: the one at this address, or the one that it names. Each has
-    /// `first_answer` for its first reply.
+    /// Connects to the shard's owner: the broker at this address, or the one that it redirects to.
+    /// Each has `response_timeout` for its first response.
     async fn establish(
         options: &ConnectOptions,
         first_answer: Duration,
@@ -60,7 +60,7 @@ impl Link {
         match Self::greet(&options.at(owner), first_answer.min(FIRST_ANSWER_MAX)).await {
             Ok((link, welcome)) if welcome.owner.is_none() => Ok((link, welcome)),
             Ok(_) => Err(moving("the shard is moving to another broker; try again".to_owned())),
-            // The others will notice, and agree on a new owner.
+            // The other brokers will notice and elect a new owner.
             Err(error @ Error::Connect { .. }) => Err(moving(error.to_string())),
             Err(error) => Err(error),
         }
@@ -175,8 +175,8 @@ fn handshake_failed(options: &ConnectOptions, refused: &Refused, error: &Connect
     Error::Connect { address, origin, reason, is_refused }
 }
 
-/// Whether a certificate was refused because of its signer: an unknown authority, another one with
-/// a known name, or itself.
+/// Whether a certificate was rejected because of its issuer: an unknown authority, a different
+/// authority with a known name, or self-signed.
 fn is_unknown_authority(code: TransportErrorCode) -> bool {
     [
         AlertDescription::UnknownCA,

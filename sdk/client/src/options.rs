@@ -124,9 +124,9 @@ impl ConnectOptions {
         Ok(if is_pinned { self } else { Self { trust, ..self } })
     }
 
-    /// How long a request tries to reach the broker again after a lost connection; 30 s by default.
-    /// Also holds for opening a producer or subscription, which have their own options for later.
-    /// The first connection is tried once.
+    /// How long a request retries after a lost connection; 30 s by default. Also applies to opening
+    /// a producer or subscription, which use their own options afterward. The first connection is
+    /// attempted only once.
     #[must_use]
     pub fn retry_for(self, limit: Duration) -> Self {
         Self { retry_for: limit, ..self }
@@ -145,12 +145,12 @@ impl ConnectOptions {
         self.data.as_deref()
     }
 
-    /// A link to the broker's console that signs its user in: it has the token after the `#`, which browsers send to
-    /// nobody. None without a connection file.
+    /// A sign-in link to the broker's console. The token is in the URL fragment, which browsers do
+    /// not send. None without a connection file.
     #[must_use]
     pub fn console_link(&self) -> Option<String> {
         let http = self.http.as_ref()?;
-        // The broker's own certificate is of no use to a browser, and on this machine it needs none.
+        // A browser would not trust the self-signed certificate, and loopback needs no TLS.
         let scheme = if self.server_name.is_some() { "https" } else { "http" };
         let host = match (&self.server_name, http.rsplit_once(':')) {
             (Some(name), Some((_, port))) => format!("{name}:{port}"),
@@ -176,7 +176,7 @@ impl ConnectOptions {
         Self { address, server_name, trust, token, ..self.clone() }
     }
 
-    /// The same for another broker of the cluster, which one of them has named.
+    /// These options, for another broker that the cluster advertised.
     pub(crate) fn at(&self, broker: &BrokerName) -> Self {
         let trust = match (&self.trust, broker.fingerprint.parse()) {
             (Trust::Fingerprint(_), Ok(fingerprint)) => Trust::Fingerprint(fingerprint),
@@ -186,7 +186,7 @@ impl ConnectOptions {
         Self { address, server_name: None, trust, origin, file: None, ..self.clone() }
     }
 
-    /// That of the broker's certificate, if it is known.
+    /// The fingerprint of the broker's certificate, if known.
     pub(crate) fn fingerprint(&self) -> Option<String> {
         if let Trust::Fingerprint(it) = &self.trust { Some(it.to_string()) } else { None }
     }

@@ -30,18 +30,18 @@ pub use options::ProducerOptions;
 /// batches are in flight at a time. Pending and in-flight records are limited in bytes; at the
 /// limit, `send` waits.
 ///
-/// If the broker refuses a single record, for example because of a router, the records before it
-/// are sent again without it. Those after it in its batch fail with a retryable error.
+/// If the broker rejects a single record, for example because of a router, the records before it
+/// are resent without it. Those after it in its batch fail with a retryable error.
 ///
 /// Records with a key go to the partition of Kafka's murmur2 rule, and others are distributed by
 /// batch; [`send_to`](Self::send_to) selects a partition. Records with the same key keep their
 /// order.
 ///
-/// **Each record is stored once.** The producer registers with the broker and numbers its batches.
-/// After a lost connection it reconnects and sends unanswered batches again, and the broker stores
-/// only the missing ones. A delivery handle resolves once the outcome is known; the outcome is
-/// unknown only if the broker did not return in time ([`ProducerOptions::retry_for`]). Records are
-/// still sent after the last clone is dropped; [`flush`](Self::flush) waits for them.
+/// **Each record is stored exactly once.** The producer registers with the broker and numbers its
+/// batches. After a lost connection it reconnects and resends unacknowledged batches, and the
+/// broker stores only the missing ones. A delivery handle resolves once the outcome is known; the
+/// outcome is unknown only if the broker did not return in time ([`ProducerOptions::retry_for`]).
+/// Records are still sent after the last clone is dropped; [`flush`](Self::flush) waits for them.
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// use logmill_client::{Client, ConnectOptions, Record};
@@ -163,8 +163,8 @@ impl Producer {
         self.shared.partitions
     }
 
-    /// Sends a record to the partition of its key, or without a key to the next one in turn. Waits
-    /// if the producer is at its limit. The returned handle reports when the record is durable. A
+    /// Sends a record to the partition of its key, or round-robin if it has none. Waits if the
+    /// producer's buffer is full. The returned handle reports when the record is durable. A
     /// `create_ts` of 0 is set to the current time.
     ///
     /// # Errors
@@ -203,7 +203,7 @@ impl Producer {
     }
 
     /// Like [`send_batch`](Self::send_batch), but the broker appends the batch only if the
-    /// partition then ends at `expected_end`. Otherwise it refuses it with the code end moved, and
+    /// partition then ends at `expected_end`. Otherwise it rejects it with `end moved`, and
     /// the text has the actual end.
     ///
     /// # Errors
@@ -218,7 +218,7 @@ impl Producer {
     }
 
     /// Sends batches for several partitions, at most one for each: the broker appends all of them
-    /// in one commit, or none. Waits until everything sent before is answered. Their total size is
+    /// in one commit, or none. Waits until everything sent before has completed. Their total size is
     /// limited like that of one batch. The handles are those of their first records.
     ///
     /// # Errors
@@ -250,7 +250,7 @@ impl Producer {
         self.enqueue(bytes, |queue, permits| queue.push_atomic(batches, permits)).await
     }
 
-    /// Waits until everything sent before is answered.
+    /// Waits until everything sent before is acknowledged or has failed.
     ///
     /// # Errors
     /// The first failure; the handles have the others.
@@ -291,7 +291,7 @@ impl Producer {
     }
 
     /// Waits until there is room for this many bytes, and pushes them to the queue, which releases
-    /// the permits with the answer.
+    /// the permits on response.
     async fn enqueue<T>(
         &self,
         bytes: usize,
@@ -318,7 +318,7 @@ impl Producer {
         Err(Error::NoSuchPartition { partition, partitions })
     }
 
-    /// Checks a record for reasons to refuse its whole batch.
+    /// Checks a record for errors that would get its whole batch rejected.
     fn check_record(&self, record: &Record) -> Result<(), Error> {
         let (bytes, max) = (BatchBuilder::encoded_bytes(record), self.shared.record_bytes_max);
         if bytes > max {

@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use crate::{Client, Error};
 
-/// Time from the start of one try to the start of the next: minimum and maximum.
+/// Minimum and maximum backoff, from the start of one attempt to the start of the next.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A resumed operation that lasts this long counts as a success, even without any answer.
 const LASTING: Duration = Duration::from_secs(10);
 
-/// Retries an operation with growing waits, for a limited time.
+/// Retries an operation with exponential backoff, for a limited time.
 #[derive(Debug)]
 pub(crate) struct Retry {
     client: Client,
@@ -22,7 +22,7 @@ pub(crate) struct Retry {
     failing_since: Option<Instant>,
     tried: Instant,
     wait: Duration,
-    /// When the last try succeeded.
+    /// When the last attempt succeeded.
     done: Option<Instant>,
 }
 
@@ -33,15 +33,15 @@ impl Retry {
         Self { client, limit, failing_since, tried: Instant::now(), wait: WAIT_MIN, done }
     }
 
-    /// Records a success: the next failure has the whole limit again.
+    /// Records a success: resets the time limit and the backoff.
     pub(crate) fn succeeded(&mut self) {
         (self.failing_since, self.wait) = (None, WAIT_MIN);
     }
 
-    /// Waits before the next try, after this error.
+    /// Waits before the next attempt, after this error.
     ///
     /// # Errors
-    /// `error` once the limit is reached; or that the client was closed.
+    /// `error` once the limit is reached; or an error if the client was closed.
     pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
         if self.done.take().is_some_and(|done| done.elapsed() > LASTING) {
             self.succeeded();
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
     use crate::fake_broker::FakeBroker;
 
-    /// An idle producer hears nothing between the outages.
+    /// An idle producer receives nothing between outages.
     #[tokio::test]
     async fn outages_add_up_to_the_limit_unless_the_connection_lasted_in_between() {
         let broker = FakeBroker::start();

@@ -1,5 +1,5 @@
 //! The directory with the connection files of a user's brokers. Only the user may write to it,
-//! because anybody else could redirect the user's commands to another broker.
+//! because another user could redirect the user's commands to another broker.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
@@ -29,8 +29,8 @@ pub fn runtime_dir() -> PathBuf {
     }
 }
 
-/// Whether this is a directory of this user that nobody else can write to. In `/tmp`, anybody can
-/// create a directory with this name.
+/// Whether this directory is owned by this user and writable by no one else. In `/tmp`, any user
+/// can create a directory with this name.
 #[must_use]
 pub fn is_private_dir(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| {
@@ -52,8 +52,8 @@ pub(crate) fn connection_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Whether a broker may be listening on this address. Only for ports of this machine it is certain
-/// at once that there is none.
+/// Whether a broker may be listening on this address. Only a closed loopback port can be detected
+/// immediately.
 pub(crate) fn may_listen(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => !is_refused(address).unwrap_or(false),

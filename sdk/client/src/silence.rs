@@ -32,7 +32,7 @@ pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
             received = now;
             if silent > KEEP_ALIVE {
                 // QUIC probes at growing intervals. Growing the window by a byte sends a packet
-                // now, which a restarted broker answers with a reset.
+                // now, to which a restarted broker responds with a reset.
                 window = window.saturating_add(1);
                 connection.set_receive_window(window.into());
             }

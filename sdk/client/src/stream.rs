@@ -14,13 +14,13 @@ pub(crate) async fn open(
     kind: StreamKind,
     message: &impl Message,
 ) -> Result<(FrameWriter, FrameReader), Error> {
-    // It may exceed its limit.
+    // The message may exceed its size limit.
     let bytes = message.to_bytes().map_err(|error| Error::Options(error.to_string()))?;
     let (send, receive) = connection.open_bi().await?;
     let mut writer = FrameWriter::new(send);
     let reader = FrameReader::new(receive, Accepts::REPLY);
     match writer.send(&Frame::Open(kind, bytes)).await {
-        // Stopped: the broker answers without reading further, and its answer has the reason.
+        // Stopped: the broker responded without reading further, and the response has the reason.
         Ok(()) | Err(quinn::WriteError::Stopped(_)) => Ok((writer, reader)),
         Err(error) => Err(error.into()),
     }
@@ -85,7 +85,7 @@ impl FrameReader {
         rest
     }
 
-    /// Tells the broker to stop sending.
+    /// Asks the broker to stop sending (QUIC `STOP_SENDING`).
     pub(crate) fn stop(&mut self) {
         // This fails if the stream has already ended.
         let _ = self.stream.stop(VarInt::from_u32(0));

@@ -31,14 +31,14 @@ const EVENTS_MAX: usize = 64;
 ///
 /// Records of one partition come in the order of their offsets, which may have gaps. The checksum
 /// of each batch is verified. Credit limits how much the broker sends; it is returned when the
-/// application moves on to the next batch. A compressed batch is decompressed when its turn comes,
+/// application moves on to the next batch. A compressed batch is decompressed when it is consumed,
 /// which takes memory for one batch (at most 2 MiB) in addition to the credit.
 ///
-/// If a topic has more partitions than the broker allows streams (256), they are read in turns, and
-/// the client polls for new records five times a second.
+/// If a topic has more partitions than the broker allows streams (256), they are read round-robin,
+/// and the client polls for new records five times a second.
 ///
-/// **After a lost connection, reading resumes where it was**, without gaps or repeats: see
-/// [`SubscribeOptions::retry_for`]. If it can't resume, it ends with the reason: such as
+/// **After a lost connection, reading resumes where it left off**, without gaps or duplicates: see
+/// [`SubscribeOptions::retry_for`]. If it cannot resume, it fails with the reason, such as
 /// [`ErrorCode::OffsetOutOfRange`](crate::ErrorCode::OffsetOutOfRange) if retention removed the
 /// next record, or [`ErrorCode::TopicReplaced`](crate::ErrorCode::TopicReplaced) if the topic was
 /// deleted and created again.
@@ -69,7 +69,7 @@ pub struct Subscriber {
     membership: Option<Membership>,
 }
 
-/// The part of a subscriber in a group.
+/// A subscriber's group membership.
 #[derive(Debug)]
 struct Membership {
     member: Member,
@@ -130,7 +130,7 @@ impl Subscriber {
     }
 
     /// The next record; None after the last requested one, or after an error. A record shares the
-    /// memory of its batch, so copy what you keep for long.
+    /// memory of its batch, so copy records that you keep for long.
     ///
     /// Cancel safe: no record is lost if the future is dropped.
     ///
@@ -171,7 +171,7 @@ impl Subscriber {
         }
     }
 
-    /// Commits that the group has processed all records that were returned so far, also the last one.
+    /// Commits the group's offsets for all records returned so far, including the last one.
     ///
     /// # Errors
     /// [`Error::Refused`] with [`ErrorCode::NotMember`](crate::ErrorCode::NotMember) if another member has one of the partitions
@@ -184,25 +184,25 @@ impl Subscriber {
         progress.commit(member).await
     }
 
-    /// Ends the subscription. A member of a group first commits what was processed, unless it commits by hand, and leaves, so
-    /// that the others continue at once.
+    /// Closes the subscription. A group member first commits the processed records, unless it
+    /// commits manually, and leaves the group so that the other members take over immediately.
     pub async fn close(mut self) {
         self.finish();
         if let Some(mut membership) = self.membership.take() {
             membership.progress.close();
-            // An error: the task has panicked, which it has logged.
+            // Fails if the task panicked, which is already logged.
             let _ = (&mut membership.task).await;
         }
     }
 
-    /// Notes that the application has processed what it got last.
+    /// Marks the last returned record or batch as processed.
     fn finish(&self) {
         if let Some(membership) = &self.membership {
             membership.progress.finish();
         }
     }
 
-    /// Whether the application may process what ends at `after`.
+    /// Whether the application may process the record or batch that ends at `after`.
     fn begin(&self, partition: u32, after: Offset) -> bool {
         match (&self.membership, &self.current) {
             (Some(it), Some((from, _))) => it.progress.begin(partition, after, from),

@@ -16,7 +16,7 @@ use crate::{Error, Fingerprint, Trust};
 /// The expected fingerprint, and that of the refused certificate.
 pub(crate) type Refused = Arc<OnceLock<(Fingerprint, Fingerprint)>>;
 
-/// The TLS configuration. Its verifier stores in `refused` why it refused a certificate that is not
+/// The TLS configuration. Its verifier records in `refused` any certificate that is not
 /// the pinned one.
 pub(crate) fn client_config(trust: &Trust, refused: &Refused) -> Result<ClientConfig, Error> {
     let bad = |error: rustls::Error| Error::Options(format!("TLS can't be set up: {error}"));

@@ -12,13 +12,12 @@ use quinn::{
 
 use crate::Error;
 
-/// Interval of keep-alives to a silent broker. A restarted one answers that it doesn't know the
-/// connection.
+/// Keep-alive interval. A restarted broker responds to a keep-alive with a stateless reset.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Both ends close a connection after this much silence.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial round trip time for handshakes: lost packets are sent again after three times this, then
-/// after twice as long each time.
+/// Initial round-trip time for handshakes: lost packets are retransmitted after three times this,
+/// with the interval doubling each time.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// Receive window per stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;

@@ -1,4 +1,4 @@
-//! Handles the records of a queue: one call of a function for each, several at once.
+//! Queue workers: call a handler for each record, concurrently.
 
 use std::collections::HashMap;
 use std::future::{Future, pending};
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{Admin, Error};
 
-/// How long a request for records waits at the broker.
+/// Long-poll timeout of a request for records.
 const WAIT: Duration = Duration::from_secs(20);
 /// How long an answer waits that the broker could not store.
 const ANSWER_AGAIN: Duration = Duration::from_millis(500);
@@ -28,20 +28,20 @@ pub struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// One record at a time of this queue, each leased for 30 s and longer if it takes longer.
+    /// Options for this queue: one record at a time, with a 30 s lease that is extended as needed.
     #[must_use]
     pub fn new(queue: DeploymentName) -> Self {
         Self { queue, concurrency: 1, lease: Duration::from_secs(30) }
     }
 
-    /// Handles up to so many records at once.
+    /// Sets the maximum number of records handled concurrently.
     #[must_use]
     pub fn concurrency(self, concurrency: usize) -> Self {
         Self { concurrency: concurrency.max(1), ..self }
     }
 
-    /// How soon others get a record when this process is gone. At least 1 s; the worker extends the lease of
-    /// a record for as long as the function runs.
+    /// Sets the lease duration, which bounds how soon a record is redelivered if this process
+    /// exits. At least 1 s; the worker extends the lease for as long as the handler runs.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         Self { lease: lease.max(Duration::from_secs(1)), ..self }
@@ -52,14 +52,14 @@ impl WorkerOptions {
     }
 }
 
-/// A record of a queue that this worker has.
+/// A record leased from a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeasedRecord {
-    /// Its topic.
+    /// The record's topic.
     pub topic: String,
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: Offset,
     /// When it was appended.
     pub append_ts: Timestamp,
@@ -67,12 +67,12 @@ pub struct LeasedRecord {
     pub attempt: u32,
     /// The record.
     pub record: Record,
-    /// The id that answers name.
+    /// Lease ID, used to acknowledge this record.
     pub lease: LeaseId,
 }
 
 impl LeasedRecord {
-    /// The records in a reply of the broker.
+    /// Decodes the records in a poll response.
     ///
     /// # Errors
     /// [`Error::Protocol`] if the reply contradicts itself.
@@ -118,7 +118,7 @@ pub struct Worker {
     options: WorkerOptions,
 }
 
-/// A request to the broker, with the answers that it sends.
+/// An in-flight poll and the settlements that it carries.
 struct Poll<'a> {
     answers: Vec<(LeaseId, Answer)>,
     /// Some of the answers may have arrived before.
@@ -126,7 +126,7 @@ struct Poll<'a> {
     reply: Pin<Box<dyn Future<Output = Result<QueueReply, Error>> + Send + 'a>>,
 }
 
-/// What the worker waits for.
+/// The events that the worker waits for.
 enum Event {
     Handled(Result<(Id, Answer), JoinError>),
     Received(Result<QueueReply, Error>),
@@ -148,11 +148,11 @@ impl Worker {
         Self { admin, options }
     }
 
-    /// Calls `handle` for each record until `stop` resolves, then returns when all calls have ended and their
-    /// answers are durable. A call that panics is a failed attempt.
+    /// Calls `handle` for each record until `stop` resolves, then returns once all calls have
+    /// finished and their results are durable. A call that panics counts as a failed attempt.
     ///
-    /// If the connection is lost, the worker reconnects. The broker gives a record to somebody else only when
-    /// its lease has ended, so a record may be handled twice if a call takes longer than the connection is lost.
+    /// If the connection is lost, the worker reconnects. The broker redelivers a record only after
+    /// its lease expires, so a record may be handled twice if its lease expires during the outage.
     ///
     /// # Errors
     /// [`Error::Refused`] if the queue does not exist; [`Error::Disconnected`]. Calls that run are canceled.
@@ -199,7 +199,7 @@ impl Worker {
                 Event::Extend => answers.extend(jobs.extend(&self.options)),
                 Event::Stop => {
                     is_stopping = true;
-                    // Whether its answers have arrived is not known: they are sent again.
+                    // The poll's settlements may not have arrived, so resend them.
                     answers.extend(receiving.take().into_iter().flat_map(|poll| poll.answers));
                 }
             }

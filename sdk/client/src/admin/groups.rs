@@ -1,4 +1,4 @@
-//! Groups of subscribers.
+//! Consumer groups.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ impl Admin {
         Ok(groups)
     }
 
-    /// Describes a group: its members, and how far it is.
+    /// Describes a group: its members and their progress.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown group.
@@ -57,7 +57,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Moves the offsets of a group without members, or only says what would change.
+    /// Resets the offsets of a group without members. A dry run only reports what would change.
     ///
     /// # Errors
     /// [`Error::Refused`]: bad request if the group has members, unknown topic, offset out of range.
@@ -70,7 +70,7 @@ impl Admin {
         if owner.is_same(&self.client) || matches!(to, StartPosition::Offset(_)) {
             return self.call(ops::GroupReset(reset)).await;
         }
-        // The shard of the groups can't see into the topic.
+        // The shard that stores the groups cannot resolve positions in this topic.
         let mut moved = Vec::new();
         for partition in topic.partitions.iter().map(|it| it.partition) {
             if reset.partition.is_some_and(|only| only != partition) {
@@ -93,7 +93,7 @@ impl Admin {
         self.call(ops::GroupDelete { group }).await
     }
 
-    /// Says what a member reads, and returns what it may read.
+    /// Reports the partitions that a member owns and returns its assignment.
     pub(crate) async fn poll_group(&self, poll: GroupPoll) -> Result<GroupAssignment, Error> {
         self.call(ops::GroupPoll(poll)).await
     }

@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use super::{call_once, send, wrong_answer};
 use crate::{Admin, Client, Error, SubscribeOptions};
 
-/// Copies are this large, unless a single batch is larger.
+/// Target size of one upload; a single batch may exceed it.
 const COPY_BYTES: usize = COPY_BYTES_MAX / 2;
-/// Most batches of one copy.
+/// Maximum batches per upload.
 const COPY_BATCHES: usize = 1000;
 /// How many partitions are copied at the same time.
 const PARTITIONS_AT_ONCE: usize = 8;
@@ -22,9 +22,9 @@ const ROUNDS_MAX: usize = 10;
 const LEFT_MAX: u64 = 10_000;
 
 impl Admin {
-    /// Moves a topic to another shard of a cluster, with its records, their offsets, and those of groups. Producers
-    /// and subscribers continue; producers wait for a few seconds at the end. If it is interrupted, call it again. No
-    /// deployment may use the topic.
+    /// Moves a topic to another shard, preserving record offsets and group offsets. Producers and
+    /// subscribers continue; producers pause for a few seconds at the end. If the move is
+    /// interrupted, call this again. No deployment may use the topic.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown topic, topic in use; bad request without a cluster, or if the topic is there already.
@@ -62,7 +62,7 @@ fn ends(topic: &TopicDescription) -> Vec<Offset> {
     topic.partitions.iter().map(|it| it.end).collect()
 }
 
-/// Copies all partitions from these offsets to the current end. Returns where they end now.
+/// Copies all partitions from the given offsets to their current ends. Returns the new end offsets.
 async fn copy(
     source: &Client,
     target: &Client,
@@ -128,7 +128,7 @@ async fn copy_partition(
 }
 
 impl Client {
-    /// Appends copied batches. If it is repeated, those that are there already are left out.
+    /// Appends copied batches. On a retry, batches that already exist are skipped.
     async fn copy_to(&self, to: &TopicPartition, frames: Bytes) -> Result<Offset, Error> {
         let upload = Upload { length: frames.len() as u64, edit: None, copy: Some(to.clone()) };
         let sent = self.run(|connection| send(connection, upload.clone(), frames.clone())).await?;

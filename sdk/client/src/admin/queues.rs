@@ -1,4 +1,4 @@
-//! Requests of workers.
+//! Queue polling.
 
 use logmill_model::{QueuePoll, QueueReply};
 use logmill_wire::ops;
@@ -6,8 +6,8 @@ use logmill_wire::ops;
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Answers for records of a queue that this client has, and leases more. A [`Worker`](crate::Worker) does
-    /// this for an application.
+    /// Settles this client's leases and leases more records. Applications normally use a
+    /// [`Worker`](crate::Worker) instead.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown deployment, or bad request if it is not a queue.

@@ -1,4 +1,4 @@
-//! What happened to records, and what would happen to them.
+//! Record traces and replays.
 
 use logmill_model::{
     DecisionQuery, DecisionsPage, Offset, ReplayDescription, ReplayId, ReplayRequest, ReplayState,
@@ -30,7 +30,7 @@ impl Admin {
         self.call(ops::TraceOf(query)).await
     }
 
-    /// Starts a replay, and returns at once.
+    /// Starts a replay without waiting for it to finish.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown deployment; bad request, with the reason.

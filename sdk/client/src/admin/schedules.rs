@@ -1,4 +1,4 @@
-//! Delayed records, and records that come again and again.
+//! Delayed records and cron schedules.
 
 use logmill_model::{
     CronDescription, CronEntry, CronName, DelayedRecord, ScheduleDescription, ScheduleId,
@@ -11,8 +11,8 @@ use crate::{Admin, Error};
 impl Admin {
     /// Delays a record: the broker produces it when it is due. Returns when that is durable.
     ///
-    /// If the connection is lost and the record has an `idempotency-key` header, the call is repeated: the record is
-    /// delayed once. Without one it fails with [`Error::OutcomeUnknown`].
+    /// If the connection is lost and the record has an `idempotency-key` header, the call is
+    /// retried and the record is scheduled once. Otherwise it fails with [`Error::OutcomeUnknown`].
     ///
     /// ```no_run
     /// # async fn example(client: logmill_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -34,7 +34,7 @@ impl Admin {
         self.call(ops::ScheduleCreate(Box::new(request))).await
     }
 
-    /// Lists the next delayed records, at most `max` and 1000, and how many there are.
+    /// Lists the next delayed records (at most `max`, up to 1000) and their total count.
     ///
     /// # Errors
     /// See [`Error`].
@@ -54,7 +54,7 @@ impl Admin {
         self.call(ops::ScheduleDescribe { id }).await
     }
 
-    /// Cancels a delayed record. Returns whether that was in time.
+    /// Cancels a delayed record. Returns whether it was still pending.
     ///
     /// # Errors
     /// See [`Error`].
@@ -62,7 +62,7 @@ impl Admin {
         self.call(ops::ScheduleCancel { id }).await
     }
 
-    /// Creates a cron entry: the broker produces its record at each of its times.
+    /// Creates a cron entry: the broker produces its record on schedule.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown topic; bad request if the name is in use, or the expression has no next time.

@@ -11,11 +11,11 @@ use crate::{Admin, Error};
 /// The secrets of a new token with an access key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AwsToken {
-    /// What clients of Logmill send; empty for `anonymous`.
+    /// The bearer token for Logmill clients; empty for `anonymous`.
     pub token: String,
-    /// The access key id of AWS clients.
+    /// The AWS access key ID.
     pub access_key: String,
-    /// Their secret access key.
+    /// The AWS secret access key.
     pub secret_key: String,
 }
 
@@ -30,9 +30,8 @@ fn as_ms(duration: Duration) -> u64 {
 }
 
 impl Admin {
-    /// Creates a token and returns its secret. With `replace`, it revokes one of the same name.
-    /// The name `anonymous` stands for clients
-    /// without a token; its secret is empty.
+    /// Creates a token and returns its secret. With `replace`, revokes an existing token of the
+    /// same name. The name `anonymous` stands for clients without a token; its secret is empty.
     ///
     /// # Errors
     /// [`Error::Refused`]: bad request if there are too many; confirmation required if the name is in use.
@@ -86,7 +85,7 @@ impl Admin {
         self.call(ops::ClusterStatus).await
     }
 
-    /// Revokes a token at once.
+    /// Revokes a token immediately.
     ///
     /// # Errors
     /// [`Error::Refused`]: bad request if there is none of this name.

@@ -47,8 +47,8 @@ impl Admin {
         self.call(ops::TopicCreate { topic, partitions, policy, shard: None }).await
     }
 
-    /// Creates a topic in one shard of a cluster. A module reads and writes topics of one shard. If there is no such shard, it
-    /// begins, which takes a few seconds.
+    /// Creates a topic in the given shard of a cluster. A module reads and writes topics of one
+    /// shard. A missing shard is created, which takes a few seconds.
     ///
     /// # Errors
     /// As [`create_topic_with`](Self::create_topic_with); bad request without a cluster.
@@ -77,7 +77,7 @@ impl Admin {
         self.call(request).await
     }
 
-    /// Sets the secret with which a sender of webhooks signs what it sends to the topic over HTTP; None removes it.
+    /// Sets the secret that verifies webhooks sent to the topic over HTTP; None removes it.
     ///
     /// # Errors
     /// [`Error::Refused`]: unknown topic, bad request; confirmation required if another secret is set

@@ -6,7 +6,8 @@ use logmill_wire::ops;
 use crate::{Admin, Error};
 
 impl Admin {
-    /// Creates a webhook, which sends each record of its topics to a URL. Only this answer has its secret.
+    /// Creates a webhook, which sends each record of its topics to a URL. The secret is returned
+    /// only by this call.
     ///
     /// # Errors
     /// [`Error::Refused`]: deployment refused, with the reason.

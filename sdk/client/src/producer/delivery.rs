@@ -7,7 +7,7 @@ use tokio::sync::SetOnce;
 
 use crate::Error;
 
-/// The answer to a batch, set once.
+/// The response to a batch, set once.
 pub(super) type AckCell = Arc<SetOnce<Result<logmill_wire::Ack, Failed>>>;
 
 /// Why a batch was not appended unchanged.
@@ -20,7 +20,7 @@ pub(super) struct Failed {
     pub(super) before: Option<AckCell>,
 }
 
-/// Waits until all records of a batch are answered.
+/// Waits until all records of a batch have an outcome.
 ///
 /// # Errors
 /// The first failure.
@@ -43,7 +43,7 @@ pub struct DeliveryHandle {
 }
 
 impl DeliveryHandle {
-    /// Waits until the record is durable or refused, or its outcome can't be determined.
+    /// Waits until the record is durable or rejected, or its outcome cannot be determined.
     ///
     /// # Errors
     /// [`Error::Refused`], [`Error::Disconnected`] (it was not sent), [`Error::OutcomeUnknown`].
@@ -104,6 +104,6 @@ pub struct Ack {
     pub csn: Csn,
     /// The shard that stores it.
     pub shard: ShardId,
-    /// The number of the broker's start.
+    /// The broker's epoch, which increases with each start.
     pub epoch: Epoch,
 }

@@ -11,10 +11,10 @@ pub struct ProducerOptions {
     /// Size at which a batch is complete, in bytes; 256 KiB by default. Larger batches cost less
     /// per record and add latency. A single record may be larger.
     pub batch_bytes: usize,
-    /// Maximum number of unanswered batches; 64 by default, and at most 16 per partition if
+    /// Maximum number of in-flight batches; 64 by default, and at most 16 per partition if
     /// [`idempotent`](Self::idempotent). Further records wait in batches.
     pub in_flight: usize,
-    /// Maximum size of pending and unanswered records, in bytes; 16 MiB by default. This is roughly
+    /// Maximum size of pending and in-flight records, in bytes; 16 MiB by default. This is roughly
     /// the memory that a producer uses. At the limit, sending waits.
     pub buffer_bytes: usize,
     /// Compression of batches; [`Compression::None`] by default. Batches are stored and served
@@ -22,15 +22,15 @@ pub struct ProducerOptions {
     /// not make it smaller, and a complete batch is sent unchanged. All other limits count
     /// uncompressed bytes.
     pub compression: Compression,
-    /// Whether the producer registers and numbers its batches, so it can send them again after a
-    /// lost connection without storing them twice; true by default. Otherwise nothing is sent
-    /// twice, and the outcome of unanswered batches is unknown.
+    /// Whether the producer registers and numbers its batches, so it can resend them after a lost
+    /// connection without duplicates; true by default. Otherwise nothing is resent, and the outcome
+    /// of in-flight batches is unknown.
     pub idempotent: bool,
     /// A stable name for the producer; None by default. Registering a name again fences the
     /// previous producer with that name.
     pub name: Option<ProducerName>,
     /// How long an idempotent producer tries to reach the broker again; 2 min by default. After
-    /// that the outcome of unanswered batches is unknown, and the producer fails.
+    /// that the outcome of in-flight batches is unknown, and the producer fails.
     pub retry_for: Duration,
 }
 

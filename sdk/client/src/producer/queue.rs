@@ -1,4 +1,4 @@
-//! Pending and in-flight batches, as a state machine without IO or clock.
+//! Pending and in-flight batches, as a state machine without I/O or clock.
 //!
 //! Records of an *order group* keep their order. Each partition has a group, and records without a
 //! key share another one, whose batches get a partition when they are closed. (A topic with one
@@ -29,7 +29,7 @@ use in_flight::{InFlightBatch, Part, PartitionQueue};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
     Partition(u32),
-    /// The next partition in turn.
+    /// The next partition in round-robin order.
     RoundRobin,
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Due {
 #[derive(Debug, Default)]
 struct OrderGroup {
     open: Option<Open>,
-    /// Closed batches without an answer.
+    /// Closed batches without a response.
     outstanding: usize,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Queue {
     batch_bytes: usize,
     in_flight_max: usize,
     compression: Compression,
-    /// Whether batches have sequences, and are sent again if their outcome is unknown.
+    /// Whether batches have sequences, and are resent if their outcome is unknown.
     idempotent: bool,
     /// One per partition, and one for records without a key if there are several partitions.
     groups: Vec<OrderGroup>,
@@ -223,7 +223,7 @@ impl Queue {
         }
     }
 
-    /// The next batch to send. From then on, only an answer determines its outcome.
+    /// The next batch to send. From then on, only a response determines its outcome.
     pub(super) fn next_batch(&mut self) -> Option<Outgoing> {
         let goes_alone = |batch: &InFlightBatch| batch.only_partition().is_none();
         // With a batch that goes alone, nothing else is in flight.
@@ -271,19 +271,19 @@ impl Queue {
         self.closed = true;
     }
 
-    /// Whether everything is answered.
+    /// Whether all batches have completed.
     pub(super) fn is_idle(&self) -> bool {
         self.sent.is_empty()
             && self.atomic.is_empty()
             && self.groups.iter().all(|group| group.outstanding == 0 && group.open.is_none())
     }
 
-    /// Whether everything is answered and no more can come.
+    /// Whether all batches have completed and no more can come.
     pub(super) fn is_settled(&self) -> bool {
         self.closed && self.is_idle()
     }
 
-    /// The outstanding answers, in no order.
+    /// The pending responses, in no particular order.
     pub(super) fn outstanding(&self) -> Vec<AckCell> {
         let waiting = self.queues.iter().flat_map(|queue| &queue.waiting);
         let batches = self.sent.values().chain(waiting).chain(&self.atomic);

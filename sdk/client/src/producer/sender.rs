@@ -1,4 +1,4 @@
-//! The task that sends a producer's batches and receives the answers, on one stream at a time.
+//! The task that sends a producer's batches and receives the responses, on one stream at a time.
 //! Opens a new stream if it is lost.
 
 use std::sync::Arc;
@@ -22,14 +22,14 @@ const REASON_WAIT: Duration = Duration::from_secs(2);
 /// Up to this size, batches are compressed inline: it takes microseconds.
 const COMPRESS_INLINE_BYTES_MAX: usize = 16 * 1024;
 
-/// From this size on, what is waiting is written to the stream, in bytes.
+/// Buffered frames are flushed at this size, in bytes.
 const WRITE_BYTES: usize = 16 << 10;
 
-/// What a producer needs to open its streams.
+/// The state that a producer needs to open its streams.
 pub(super) struct BatchSender {
     pub(super) open: ProduceOpen,
     pub(super) name: Option<ProducerName>,
-    /// Whether it registers, and sends unanswered batches again.
+    /// Whether the producer registers and resends unacknowledged batches.
     pub(super) idempotent: bool,
     /// Attempts to resume since the last ack.
     pub(super) retry: Retry,
@@ -59,7 +59,7 @@ pub(super) async fn open(
     Ok((Stream { connection, writer, reader }, opened.partitions))
 }
 
-/// Runs until all producers are dropped and everything is answered, or until the producer fails.
+/// Runs until all producers are dropped and all batches complete, or until the producer fails.
 pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stream: Stream) {
     let end = loop {
         let failure = match ensure_registered(&shared, &mut sender, stream).await {
@@ -77,8 +77,8 @@ pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stre
     shared.queue().fail(&end);
 }
 
-/// Registers the producer once it has a batch, so an idle one leaves no trace. If the broker
-/// refuses to register it, its batches fail.
+/// Registers the producer once it has a batch, so an idle producer leaves no state. If the broker
+/// rejects the registration, its batches fail.
 async fn ensure_registered(
     shared: &Shared,
     sender: &mut BatchSender,
@@ -155,13 +155,13 @@ async fn exchange(shared: &Shared, stream: Stream, retry: &mut Retry) -> StreamF
         sent = send(shared, &mut writer) => sent,
     };
     match sent {
-        // The stream ends after the broker's last answer.
+        // The stream ends after the broker's last response.
         Ok(()) => receive.await,
         Err(error) => timeout(REASON_WAIT, receive).await.unwrap_or(StreamFailure::Stream(error)),
     }
 }
 
-/// Sends batches until everything is answered and no more can come. Small ones that wait are sent together.
+/// Sends batches until all have completed and no more can come. Coalesces small batches.
 async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
     loop {
         let (batch, finished) = {
@@ -171,7 +171,7 @@ async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
         match batch {
             Some(batch) => {
                 if writer.buffered() > 0 && batch.compresses(COMPRESS_INLINE_BYTES_MAX) {
-                    // Compressing takes longer than those before may wait.
+                    // Do not hold buffered frames back during compression.
                     writer.flush().await?;
                 }
                 writer.push(&framed(batch).await)?;

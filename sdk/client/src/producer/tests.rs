@@ -64,7 +64,7 @@ async fn many_batches_are_in_flight_and_handles_return_the_position_of_each_reco
         assert_eq!((frame.partition, &batch), (2, &batch_of(n * 2..n * 2 + 2)));
         frames.push(frame);
     }
-    // Answers are matched by request, in any order.
+    // Responses are matched by request, in any order.
     for (n, frame) in frames.iter().enumerate().rev() {
         stream.ack(frame, 100 + n as u64 * 2).await;
     }
@@ -180,7 +180,7 @@ async fn flush_reports_a_refusal() {
     assert!(error.is_retryable() && error.has_no_side_effects(), "{error}");
 }
 
-/// Unanswered batches have an unknown outcome, and unsent ones certainly had no effect. Nothing
+/// In-flight batches have an unknown outcome, and unsent ones certainly had no effect. Nothing
 /// hangs.
 #[tokio::test]
 async fn a_lost_connection_distinguishes_sent_from_unsent_records() {
@@ -226,7 +226,7 @@ async fn a_final_fault_ends_the_stream_with_its_reason() {
     }
 }
 
-/// Answers come before the fault: it applies only to unanswered batches.
+/// Responses come before the fault: it applies only to in-flight batches.
 #[tokio::test]
 async fn a_final_fault_tells_whether_unanswered_batches_were_appended() {
     let broker = FakeBroker::start();
@@ -274,7 +274,7 @@ async fn a_truncated_answer_leaves_the_outcome_unknown() {
     assert!(matches!(&error, Error::OutcomeUnknown { .. }), "{error}");
 }
 
-/// Sends 5 records of 900 KB with a limit of 2 MiB: the third waits for the answer to the first.
+/// Sends 5 records of 900 KB with a limit of 2 MiB: the third waits for the response to the first.
 #[tokio::test]
 async fn sending_waits_at_the_size_limit() {
     let broker = FakeBroker::start();

@@ -1,7 +1,8 @@
-//! A member of a group: reads the partitions that the broker assigns to it, and commits how far the application is.
+//! A group member: reads its assigned partitions and commits the application's progress.
 //!
-//! A partition that moves to another member is read no further. Once the application has finished its current record, what it
-//! has done there is committed, and only then does the other member begin. Other partitions are not interrupted.
+//! Reading stops on a revoked partition. Once the application has finished its current record, the
+//! offset is committed, and only then does the new owner start. Other partitions are not
+//! interrupted.
 
 mod reading;
 
@@ -26,20 +27,20 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 use reading::Reading;
 
-/// How long the broker waits for a change before it answers. Offsets are committed as often.
+/// How long the broker holds a poll without a change. Also the offset commit interval.
 const POLL_WAIT: Duration = Duration::from_secs(1);
-/// The same while reading ends at the durable end.
+/// The same for a subscription that stops at the durable end.
 const LAST_POLL_WAIT: Duration = Duration::from_millis(200);
-/// How long the first answer may take.
+/// Timeout of the first poll.
 const SESSION_MAX: Duration = Duration::from_secs(30);
-/// How long the application may take to finish a record of a partition that moves.
+/// How long the application may take to finish a record of a revoked partition.
 const FINISH_MAX: Duration = Duration::from_secs(3);
-/// With more partitions than this, they are read in turns: a connection has a limited number of streams.
+/// More partitions than this are read round-robin, because a connection has limited streams.
 const STREAMS_MAX: usize = 128;
 /// How long a partition that is read in turns rests.
 const TURN_WAIT: Duration = Duration::from_millis(200);
 
-/// How far the application is in the partitions of this member.
+/// The application's progress in this member's partitions.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     tracks: Mutex<Tracks>,
@@ -52,13 +53,13 @@ pub(super) struct Progress {
 #[derive(Debug, Default)]
 struct Tracks {
     by_partition: BTreeMap<u32, Track>,
-    /// What the application is processing: a partition, and the offset after it.
+    /// The partition and end offset of the record or batch being processed.
     current: Option<(u32, Offset)>,
 }
 
 #[derive(Debug)]
 struct Track {
-    /// The reader whose batches are valid; None when it moves to another member.
+    /// The reader whose batches are valid; None once the partition is revoked.
     reader: Option<Arc<ReturnedCredit>>,
     /// The offset of the next record to process.
     next: Offset,
@@ -66,8 +67,8 @@ struct Track {
 }
 
 impl Progress {
-    /// Notes that the application begins with a record or a batch that ends at `after`. Returns false if the
-    /// partition has moved, so that it must not.
+    /// Marks the record or batch that ends at `after` as being processed. Returns false if the
+    /// partition was revoked, in which case it must be skipped.
     pub(super) fn begin(&self, partition: u32, after: Offset, from: &Arc<ReturnedCredit>) -> bool {
         let mut tracks = self.tracks.lock();
         let reader = tracks.by_partition.get(&partition).and_then(|it| it.reader.as_ref());
@@ -78,7 +79,7 @@ impl Progress {
         is_valid
     }
 
-    /// Notes that the application has finished what it was processing.
+    /// Marks the current record or batch as processed.
     pub(super) fn finish(&self) {
         let mut tracks = self.tracks.lock();
         if let Some((partition, after)) = tracks.current.take()
@@ -90,7 +91,7 @@ impl Progress {
         self.changed.notify_waiters();
     }
 
-    /// Notes that the application reads no more.
+    /// Marks the subscription as closed.
     pub(super) fn close(&self) {
         // This fails if it was closed before.
         let _ = self.closed.set(());
@@ -100,7 +101,7 @@ impl Progress {
         self.closed.wait().await;
     }
 
-    /// Expects a reader of a partition.
+    /// Registers a partition whose reader has not started yet.
     fn expect(&self, partition: u32) {
         let track = Track { reader: None, next: Offset::ZERO, committed: Some(Offset::ZERO) };
         self.tracks.lock().by_partition.insert(partition, track);
@@ -125,7 +126,7 @@ impl Progress {
         tracks.by_partition.insert(partition, Track { reader, next, committed });
     }
 
-    /// Accepts no more batches of partitions that move.
+    /// Accepts no more batches of revoked partitions.
     fn stop(&self, partitions: &[u32]) {
         let mut tracks = self.tracks.lock();
         let moved = |(it, _): &(&u32, &mut Track)| partitions.contains(it);
@@ -153,7 +154,7 @@ impl Progress {
         }
     }
 
-    /// Commits what was processed since the last time.
+    /// Commits the offsets processed since the last commit.
     pub(super) async fn commit(&self, member: &Member) -> Result<(), Error> {
         let turn = Arc::clone(&self.committing).lock_owned().await;
         let uncommitted = |(partition, it): (&u32, &Track)| {
@@ -166,7 +167,8 @@ impl Progress {
         }
         let named = offsets.iter().map(|(it, next)| (member.partition(*it), *next)).collect();
         let (member, id) = (member.clone(), Some(member.id.clone()));
-        // It ends even if nobody waits for it any more: a later commit would else overtake it.
+        // Runs to completion even if the caller is canceled; a later commit could otherwise
+        // overtake it.
         let committing = tokio::spawn(async move {
             let _turn = turn;
             member.client.admin().commit_group(member.group, id, named).await
@@ -180,7 +182,7 @@ impl Progress {
     }
 }
 
-/// Who this member is.
+/// The identity of a group member.
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     client: Client,
@@ -211,11 +213,11 @@ pub(super) struct GroupReader {
     pub(super) progress: Arc<Progress>,
 }
 
-/// The tasks that read partitions; they end when they are dropped.
+/// The partition reader tasks, which are aborted on drop.
 type Readers = BTreeMap<u32, JoinSet<()>>;
 
 impl GroupReader {
-    /// Runs until the subscriber is closed, or an error. Then commits what was processed, and leaves.
+    /// Runs until the subscriber is closed or fails, then commits its offsets and leaves the group.
     pub(super) async fn run(mut self) {
         let progress = Arc::clone(&self.progress);
         // The channel has to close at the requested end.
@@ -229,7 +231,7 @@ impl GroupReader {
         {
             tracing::warn!(%error, "the last offset commit failed; its records will be redelivered");
         }
-        // An error: the broker notices it after the session.
+        // On failure, the broker removes the member after the session timeout.
         let _ = self.member.client.admin().leave_group(self.member.group, self.member.id).await;
         if let (Err(error), Some(errors)) = (ended, errors.and_then(|it| it.upgrade())) {
             // Sending fails if the subscriber was dropped.
@@ -251,7 +253,7 @@ impl GroupReader {
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
-                    // Others have these partitions by now.
+                    // The session expired, so the partitions have been reassigned.
                     readers.clear();
                     self.progress.tracks.lock().by_partition.clear();
                     continue;
@@ -332,13 +334,13 @@ impl GroupReader {
     }
 }
 
-/// Whether to ask again.
+/// Whether to retry.
 fn is_transient(error: &Error) -> bool {
     error.is_retryable() || error.code() == Some(ErrorCode::NotMember)
 }
 
-/// Ignores that another member has the partitions, or that the broker is away: the offsets are committed later, or
-/// others process the records again.
+/// Ignores a reassignment or an unreachable broker: the offsets are committed later, or another
+/// member reprocesses the records.
 fn ignore_lost(error: Error) -> Result<(), Error> {
     let is_lost = is_transient(&error) || matches!(error, Error::OutcomeUnknown { .. });
     if is_lost { Ok(()) } else { Err(error) }

@@ -10,7 +10,7 @@ const CREDIT_BYTES: u64 = 4 * 1024 * 1024;
 const CREDIT_BYTES_MIN: u64 = 64 * 1024;
 const RETRY_FOR: Duration = Duration::from_secs(120);
 
-/// What to read of a topic. By default: all partitions from the earliest record on, without end.
+/// Subscription options. By default: all partitions from the earliest record on, without end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "options do nothing until they are passed to Client::subscribe"]
 pub struct SubscribeOptions {
@@ -25,7 +25,7 @@ pub struct SubscribeOptions {
     pub(super) retry_for: Duration,
     pub(super) group: Option<GroupName>,
     pub(super) commits: bool,
-    /// The id of the topic read so far, if reading resumes.
+    /// The ID of the topic read so far, if reading resumes.
     pub(super) topic_id: Option<u64>,
 }
 
@@ -70,18 +70,18 @@ impl SubscribeOptions {
         Self { from, ..self }
     }
 
-    /// Ends before this offset in each partition.
+    /// Stops before this offset in each partition.
     pub fn to(self, to: Offset) -> Self {
         Self { to: Some(to), ..self }
     }
 
-    /// Ends in each partition before the first record appended at this time or later. If there is
+    /// Stops in each partition before the first record appended at this time or later. If there is
     /// none, it waits, unless [`until_end`](Self::until_end) is set.
     pub fn to_time(self, to: Timestamp) -> Self {
         Self { to_time: Some(to), ..self }
     }
 
-    /// Ends at each partition's durable end as of the opening of the subscription.
+    /// Stops at each partition's durable end as of the opening of the subscription.
     pub fn until_end(self) -> Self {
         Self { until_end: true, ..self }
     }

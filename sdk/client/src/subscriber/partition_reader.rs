@@ -125,7 +125,7 @@ impl PartitionReader {
         Ok(())
     }
 
-    /// Reads until the stop, and waits until the application has finished all of it, to free its
+    /// Reads to the stop offset, and waits until the application has finished all of it, to free its
     /// memory for other partitions. Returns the offset to continue at.
     pub(super) async fn read_turn(mut self) -> Result<Offset, Error> {
         self.read_to_stop().await?;

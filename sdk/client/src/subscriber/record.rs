@@ -7,9 +7,9 @@ use logmill_model::{Envelope, Offset, PlainBatch, Record, RecordBatch, Timestamp
 /// A record and its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumedRecord {
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: Offset,
     /// When the broker sequenced it.
     pub append_ts: Timestamp,
@@ -20,7 +20,7 @@ pub struct ConsumedRecord {
 /// A batch with a verified checksum, and its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumedBatch {
-    /// Its partition.
+    /// The batch's partition.
     pub partition: u32,
     /// The broker's metadata.
     pub envelope: Envelope,
@@ -32,7 +32,7 @@ pub struct ConsumedBatch {
 }
 
 impl ConsumedBatch {
-    /// Its requested records, in order.
+    /// The requested records, in order.
     pub fn records(&self) -> impl Iterator<Item = ConsumedRecord> + '_ {
         let Self { partition, envelope, wanted, .. } = self;
         self.plain.to_records().filter_map(move |(delta, record)| {

@@ -309,7 +309,7 @@ async fn more_partitions_than_streams_are_read_in_turns_and_in_order() {
     let (client, peer) = broker.connect().await;
     let serve = async {
         describe(&peer, 101).await;
-        // The first stream only checks whether the request is refused.
+        // The first stream only checks whether the request is rejected.
         peer.subscriber(0, 3).await;
         let mut served = Vec::new();
         for _ in 0..101 {

@@ -1,4 +1,4 @@
-//! Reads topics with more partitions than a connection may have streams, in turns.
+//! Round-robin reading of topics with more partitions than a connection may have streams.
 //!
 //! Each round reads what every partition had at its start, [`TURNS_MAX`] partitions at a time,
 //! lowest numbers first. So a busy partition can't delay others forever, and memory is limited to
@@ -39,7 +39,7 @@ impl Turns {
         events: mpsc::Sender<Event>,
         topic: &TopicDescription,
     ) -> Result<Self, Error> {
-        // Checks the request on one partition: a refusal applies to all of them.
+        // Checks the request on one partition: a rejection applies to all of them.
         let topic_id = open_reader(client, &options, 0, 1, events.clone()).await?.open.topic_id;
         let options = SubscribeOptions { topic_id, ..options };
         let position = |it: &PartitionDescription| match options.from {
@@ -106,7 +106,7 @@ impl Turns {
         Ok(has_read)
     }
 
-    /// A duration before now refers to the opening of the subscription.
+    /// Makes a relative start position refer to the time when the subscription was opened.
     fn since_opened(&self, from: StartPosition) -> StartPosition {
         let elapsed = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
         match from {

@@ -1,8 +1,8 @@
-//! Handles answers and the end of a stream.
+//! Handles responses and the end of a stream.
 //!
-//! This relies on two facts. The broker answers the frames of a stream in order and checks the
-//! batches of a partition in order: after one that is refused, later ones have a sequence gap and
-//! are certainly not appended. And a batch that is sent again with its sequence is appended once.
+//! This relies on two guarantees. First, the broker responds to the frames of a stream in order and
+//! checks the batches of a partition in order, so the batches after a rejected one have a sequence
+//! gap and are never appended. Second, a batch resent with its sequence is appended only once.
 
 use logmill_wire::{Ack, ErrorCode};
 
@@ -80,7 +80,7 @@ impl Queue {
             && let Some(partition) = batch.only_partition()
             && self.queues[partition as usize].rewinding
         {
-            // It has a gap only because an earlier batch was refused.
+            // It has a gap only because an earlier batch was rejected.
             batch.tries = 0;
             self.requeue(batch);
             return Ok(());
@@ -122,13 +122,13 @@ impl Queue {
         Ok(())
     }
 
-    /// Answers a sent batch with this error.
+    /// Fails a sent batch with this error.
     fn fail_sent(&mut self, batch: InFlightBatch, error: &Error) {
         batch.fail(error);
         self.finish(batch);
     }
 
-    /// Removes a sent batch that has its answer.
+    /// Removes a sent batch that has its response.
     fn finish(&mut self, batch: InFlightBatch) {
         self.release(&batch);
         for part in &batch.parts {
@@ -137,7 +137,7 @@ impl Queue {
         }
     }
 
-    /// Releases the permits of an answered batch, and the batch that waits for it in its group.
+    /// Releases the permits of a completed batch, and the batch that waits for it in its group.
     fn release(&mut self, batch: &InFlightBatch) {
         self.room.add_permits(batch.permits as usize);
         let Some(at) = batch.group else { return };
@@ -198,7 +198,7 @@ impl Queue {
     /// have been appended stays unknown; the others continue. Call this while nothing is in flight.
     pub(in super::super) fn renew(&mut self, reason: &Error) {
         let unknown = Error::OutcomeUnknown { reason: reason.to_string() };
-        // Batches after one that was refused because of an unknown producer were not appended
+        // Batches after one that was rejected because of an unknown producer were not appended
         // either.
         let appended = if reason.code() == Some(ErrorCode::UnknownProducer) { 2 } else { 1 };
         let batches = self.take_waiting();
@@ -217,7 +217,7 @@ impl Queue {
         }
     }
 
-    /// Fails everything that is left. Unsent batches had no effect; the outcome of unanswered ones
+    /// Fails everything that is left. Unsent batches had no effect; the outcome of in-flight ones
     /// is unknown.
     pub(in super::super) fn fail(&mut self, error: &Error) {
         let (unsent, unanswered) = (error.of_unsent(), error.of_unanswered());

@@ -32,7 +32,7 @@ pub(in super::super) struct Part {
     /// Set when it is first sent.
     pub(super) first_sequence: Option<u64>,
     pub(super) expected_end: Option<Offset>,
-    /// Whether it was built from single records, each with its own answer. Only such a batch is
+    /// Whether it was built from single records, each with its own outcome. Only such a batch is
     /// compressed.
     pub(super) is_accumulated: bool,
 }
@@ -40,13 +40,13 @@ pub(in super::super) struct Part {
 /// The batches of one partition.
 #[derive(Debug, Default)]
 pub(super) struct PartitionQueue {
-    /// In the order of sending: batches to send again come first.
+    /// In the order of sending: batches to resend come first.
     pub(super) waiting: VecDeque<InFlightBatch>,
     pub(super) in_flight: usize,
     /// The next unused sequence.
     pub(super) next: u64,
-    /// A batch was refused and used no sequence. Later ones are refused as well, and are renumbered
-    /// once all of them are back.
+    /// A batch was rejected and used no sequence. Later batches are rejected too, and are
+    /// renumbered once none of them is in flight.
     pub(super) rewinding: bool,
     pub(super) is_ready: bool,
 }
@@ -84,13 +84,13 @@ impl InFlightBatch {
         if let [only] = &self.parts[..] { Some(only.partition) } else { None }
     }
 
-    /// Answers all its records with this error.
+    /// Fails all its records with this error.
     pub(super) fn fail(&self, error: &Error) {
         self.parts.iter().for_each(|part| resolve(&part.answer, Err(part.failed(error))));
     }
 
-    /// Keeps the records before the refused one, to send them again. The others are answered, and
-    /// their permits returned. None if no record is before it, or the batch was sent as a whole.
+    /// Keeps the records before the rejected one for resending. Fails the others and returns their
+    /// permits. None if no record precedes it, or the application sent the batch as a whole.
     pub(super) fn retain_before(&mut self, error: &Error) -> Option<u32> {
         let [part] = &mut self.parts[..] else { return None };
         let Failed { error, refused_record, .. } = part.failed(error);
@@ -129,13 +129,13 @@ impl PartitionQueue {
         self.waiting.insert(at, batch);
     }
 
-    /// The batch with this sequence was refused.
+    /// The batch with this sequence was rejected.
     pub(super) fn rewind_to(&mut self, sequence: u64) {
         self.next = if self.rewinding { self.next.min(sequence) } else { sequence };
         self.rewinding = true;
     }
 
-    /// Once nothing is in flight to a partition with a refused batch, renumbers the later ones to
+    /// Once nothing is in flight to a partition with a rejected batch, renumbers the later ones to
     /// close the gap.
     pub(super) fn renumber(&mut self) {
         if !self.rewinding || self.in_flight > 0 {

@@ -217,7 +217,7 @@ fn step(partitions: u32) -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Pushes, sends and answers in any order; then sends and answers the rest.
+/// Pushes, sends and responds in any order; then sends and responds the rest.
 struct Run {
     queue: Queue,
     /// The target of each value, and its handle.

@@ -1,4 +1,4 @@
-//! One partition that a member of a group reads.
+//! Reads one partition for a group member.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(super) struct Reading {
     pub(super) credit: u64,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) progress: Arc<Progress>,
-    /// Whether the group has an offset there.
+    /// Whether the group has a committed offset for the partition.
     pub(super) is_committed: bool,
 }
 
@@ -53,7 +53,7 @@ impl Reading {
             open_reader(&self.client, options, self.partition, self.credit, events.clone()).await
         };
         let reader = match (open(options).await, options.from) {
-            // Retention has removed the next record, or somebody has committed a wrong offset.
+            // Retention removed the next record, or the committed offset is invalid.
             (Err(error), StartPosition::Offset(wanted))
                 if error.code() == Some(ErrorCode::OffsetOutOfRange) && self.is_committed =>
             {

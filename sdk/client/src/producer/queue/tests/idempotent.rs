@@ -1,5 +1,5 @@
-//! Tests of batches that are sent again, against a model of a broker that checks sequences and
-//! refuses some batches, while frames and answers are lost at any moment.
+//! Tests of batches that are resent, against a model of a broker that checks sequences and
+//! rejects some batches, while frames and responses are lost at any moment.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl Model {
         queue.suspend(true);
     }
 
-    /// Delivers the oldest answer.
+    /// Delivers the oldest response.
     fn deliver(&mut self, queue: &mut Queue) {
         let Some((request, answer)) = self.answers.pop_front() else { return };
         match queue.answer(request, answer) {
