@@ -70,7 +70,7 @@ impl<E: Into<Box<dyn StdError>>> From<E> for Error {
     }
 }
 
-/// Adds what failed to an error, or turns a missing value into an error.
+/// Adds context to an error, or converts a missing value into an error.
 ///
 /// ```
 /// use logmill_module::{Context, Result};

@@ -49,7 +49,7 @@ impl<T> Instance<T> {
     }
 }
 
-/// Exports a module: `$call` is its function for a record, and `$convert` converts what that returns.
+/// Exports a module: `$call` is its per-record function, and `$convert` converts the result.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
@@ -152,7 +152,7 @@ impl From<Verdict> for types::Verdict {
         match verdict {
             Verdict::Done(list) => Self::Done(outputs(list)),
             Verdict::Retry(Retry { after, reason }) => Self::Retry(types::RetryRequest {
-                // The broker refuses more than seven days.
+                // The broker rejects more than seven days.
                 after_ms: after.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
                 reason,
             }),

@@ -1,13 +1,13 @@
 //! Lets a consumer send HTTP requests.
 //!
-//! The broker sends them once the verdict [`done`](crate::Verdict::done) is durable; any other verdict
-//! discards them. It tries until the receiver has answered, each time with the same header
-//! `idempotency-key`, so that a receiver can recognize what it has handled already.
+//! The broker sends them once the verdict [`done`](crate::Verdict::done) is durable; any other
+//! verdict discards them. It retries until the receiver responds, always with the same
+//! `idempotency-key` header, so that the receiver can detect duplicates.
 //!
 //! ```
 //! use logmill_module::prelude::*;
 //!
-//! /// Tells the shop about each order.
+//! /// Notifies the shop of each order.
 //! fn handle(message: Message) -> Result<Verdict> {
 //!     http::post("https://shop.example.com/orders")
 //!         .header("content-type", "application/json")
@@ -26,7 +26,7 @@
 //!
 //! The deployment grants the hosts with `--allow-http HOST`, and the secrets with `--secret NAME=env:VARIABLE`.
 //! A request to another host fails the attempt as `not-granted`. Requests to one host for records of the same
-//! key are sent in order. One that fails too often, or that the receiver refuses, becomes a dead letter of the
+//! key are sent in order. One that fails too often, or that the receiver rejects, becomes a dead letter of the
 //! deployment.
 
 /// A request. [`send`](Self::send) passes it to the broker.
@@ -41,7 +41,7 @@ pub struct Request {
     pub headers: Vec<(String, HeaderValue)>,
     /// The body.
     pub body: Vec<u8>,
-    /// The output that gets the answer: an alias or topic that the deployment grants.
+    /// The output that receives the response: an alias or topic that the deployment grants.
     pub reply_to: Option<String>,
 }
 
@@ -52,7 +52,7 @@ pub enum HeaderValue {
     Text(String),
     /// The value of a secret, which the module never sees.
     Secret {
-        /// What comes before it, such as `Bearer `.
+        /// The text before the secret, such as `Bearer `.
         prefix: String,
         /// The name of the secret.
         name: String,
@@ -110,14 +110,14 @@ impl Request {
         self
     }
 
-    /// Writes the answer to an output: its body is the record's value, and the header `http-status` has the
-    /// status.
+    /// Writes the response to an output: its body becomes the record's value, and its status the
+    /// `http-status` header.
     pub fn reply_to(mut self, output: impl Into<String>) -> Self {
         self.reply_to = Some(output.into());
         self
     }
 
-    /// Has it sent if this record is done.
+    /// Queues the request. It is sent if this record's verdict is `done`.
     pub fn send(self) {
         crate::host::http_send(self);
     }

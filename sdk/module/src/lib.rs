@@ -1,5 +1,5 @@
-//! Write a Logmill module in a few lines: a component that runs inside the broker. `README.md` is the
-//! book of module authors.
+//! SDK for writing Logmill modules: components that run inside the broker. `README.md` is the guide
+//! for module authors.
 //!
 //! A module implements one or more of three traits, each exported by a macro:
 //!
@@ -58,7 +58,7 @@
 //! [`http`].
 //!
 //! Modules have no access to files, sockets, environment variables or threads. The broker aborts a
-//! call that exceeds its limits of time or memory, and a panic ends only the instance. All effects
+//! call that exceeds its limits of time or memory, and a panic discards only the instance. All effects
 //! of a record are committed together, or not at all.
 
 mod config;
@@ -80,7 +80,7 @@ pub mod state;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
 
-/// Runs the examples of the book.
+/// Runs the examples in the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod book {}
@@ -91,7 +91,7 @@ mod bindings;
 #[doc(hidden)]
 pub mod guest;
 
-// What a module calls: the broker, or in native tests its replacement.
+// The host implementation: the broker, or a test double in native builds.
 #[cfg(target_arch = "wasm32")]
 use guest as host;
 #[cfg(not(target_arch = "wasm32"))]

@@ -49,8 +49,8 @@ impl Output {
         self
     }
 
-    /// Delivers the record at this time, in milliseconds since 1970, and at most 365 days after the call. A time in the
-    /// past is now. The same as a header `deliver-at`, which the broker removes.
+    /// Delays delivery until this Unix time in milliseconds, at most 365 days after the call. Past
+    /// times deliver immediately. Sets the `deliver-at` header, which the broker removes.
     ///
     /// ```
     /// use logmill_module::Output;
@@ -65,7 +65,7 @@ impl Output {
     }
 
     /// Adds a header. Names that begin with `dlq-` or `logmill-` are reserved for the broker and
-    /// refused.
+    /// rejected.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.headers.push(Header::new(name, value));

@@ -38,11 +38,11 @@ pub trait Router: Sized {
     fn init(config: &Config) -> Result<Self>;
 
     /// Routes a record, which has no offset and no append time yet. If there are no outputs, the
-    /// record stays in its topic or its batch is refused, depending on the deployment's
+    /// record stays in its topic or its batch is rejected, depending on the deployment's
     /// `--unrouted`.
     ///
     /// # Errors
-    /// The producer's whole batch is refused with the error's text and the record's index.
+    /// The producer's whole batch is rejected with the error's text and the record's index.
     fn route(&mut self, message: Message) -> Result<Vec<Output>>;
 }
 

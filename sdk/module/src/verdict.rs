@@ -11,9 +11,9 @@ pub enum Verdict {
     Done(Vec<Output>),
     /// Try again later. The record becomes a dead letter when its attempts run out.
     Retry(Retry),
-    /// Can't be processed; the record becomes a dead letter. Has the reason.
+    /// Cannot be processed, for this reason. The record becomes a dead letter.
     DeadLetter(String),
-    /// Dropped; only counted. Has the reason.
+    /// Dropped for this reason. The record is only counted.
     Drop(String),
 }
 
