@@ -1,4 +1,4 @@
-//! Clients and modules that take more than their share, to test that others are still served.
+//! Abusive clients and modules, to test that others are still served.
 
 mod tcp;
 
@@ -31,7 +31,7 @@ const AGAIN: Duration = Duration::from_millis(100);
 pub enum Attack {
     /// 16 clients begin 8 batches each, and send no more than this many bytes of them.
     Unfinished(usize),
-    /// 300 connections without a hello, always new ones.
+    /// 300 connections that never send a hello, reconnecting when closed.
     NoHello,
     /// 5 deployments with 8 lanes each, whose records compute forever.
     Loops,
@@ -41,7 +41,7 @@ pub enum Attack {
     UnreadAnswers,
     /// 4 clients with 250 subscriptions that nobody reads.
     UnreadSubscriptions,
-    /// 16 uploads that send a byte now and then.
+    /// 16 uploads that send one byte per second.
     SlowUploads,
     /// 64 idle TCP connections.
     IdleHttp,
@@ -72,7 +72,7 @@ impl Attack {
         Self::EndlessFilter,
     ];
 
-    /// Creates what it needs.
+    /// Creates the resources that the attack needs.
     pub async fn prepare(self, broker: &Connector) {
         match self {
             Self::Unfinished(_)
@@ -132,7 +132,7 @@ impl Attack {
         }
     }
 
-    /// Attacks until the result is dropped. Returns once everything is in place.
+    /// Attacks until the result is dropped. Returns once all attackers have started.
     pub async fn start(self, broker: &Connector) -> JoinSet<()> {
         // Closed when each task has begun.
         let (first, mut begun) = mpsc::channel::<()>(1);
@@ -165,7 +165,7 @@ impl Attack {
         tasks
     }
 
-    /// Removes what would go on without the attackers.
+    /// Removes deployments that would keep running without the attackers.
     pub async fn end(self, broker: &Connector) {
         if self == Self::Loops {
             for number in 0..5 {
@@ -174,7 +174,7 @@ impl Attack {
         }
     }
 
-    /// How many attack at once.
+    /// The number of concurrent attackers.
     fn attackers(self) -> usize {
         match self {
             Self::UnreadAnswers => 1,
@@ -283,7 +283,7 @@ async fn unfinished(raw: Arc<RawConnection>, bytes: usize) -> JoinSet<()> {
             loop {
                 let mut stream = raw.open(&open).await;
                 stream.next(Accepts::REPLY).await;
-                // An error: the broker has given up.
+                // Fails if the broker has evicted the frame.
                 let _ = stream.send.write_chunk(frame.clone()).await;
                 let _ = stream.send.stopped().await;
             }

@@ -60,7 +60,7 @@ impl Setup {
     }
 }
 
-/// A broker that ended before it was ready.
+/// A broker that exited before it was ready.
 #[derive(Debug)]
 pub struct Exit {
     /// Its exit status.
@@ -69,14 +69,14 @@ pub struct Exit {
     pub stderr: String,
 }
 
-/// A running broker. It ends when this is dropped.
+/// A running broker. It exits when this is dropped.
 #[derive(Debug)]
 pub struct Broker {
     data: DataDir,
     child: Child,
     lifeline: Option<ChildStdin>,
     stderr: Arc<Mutex<VecDeque<String>>>,
-    /// Whether its stderr is closed, which happens when it ends.
+    /// Whether its stderr is closed, which happens on exit.
     exit: watch::Receiver<bool>,
     connector: Connector,
 }
@@ -100,10 +100,10 @@ impl Broker {
         }
     }
 
-    /// Starts a broker, and waits until it is ready or has ended.
+    /// Starts a broker, and waits until it is ready or has exited.
     ///
     /// # Errors
-    /// If it ended.
+    /// If the broker exited.
     pub async fn try_start(program: Program, setup: Setup) -> Result<Self, Exit> {
         let mut child = Self::spawn(program, &setup);
         let stdout = child.stdout.take().expect("stdout is a pipe");
@@ -138,7 +138,7 @@ impl Broker {
     /// Starts a broker, and kills it after this time, ready or not.
     pub async fn start_and_kill(program: Program, setup: Setup, after: Duration) {
         let mut child = Self::spawn(program, &setup);
-        // The broker doesn't end by itself, so this is its lifetime.
+        // The broker does not exit by itself, so the timeout is its lifetime.
         let _ = tokio::time::timeout(after, child.wait()).await;
         child.kill().await.unwrap();
     }
@@ -197,13 +197,13 @@ impl Broker {
         std::fs::write(self.data.path().join(kill_at::ARMED), "").unwrap();
     }
 
-    /// Waits until it has ended.
+    /// Waits until the broker has exited.
     pub async fn exited(&self) {
-        // This fails if the sender was dropped after the end.
+        // Fails if the sender was dropped after the exit.
         let _ = self.exit.clone().wait_for(|exit| *exit).await;
     }
 
-    /// Whether it has ended.
+    /// Whether the broker has exited.
     #[must_use]
     pub fn has_exited(&self) -> bool {
         *self.exit.borrow()
@@ -211,7 +211,7 @@ impl Broker {
 
     /// Kills it with `kill -9` unless it has already killed itself; returns whether it had.
     pub async fn kill_unless_exited(mut self) -> bool {
-        // This fails if it has ended.
+        // Fails if the broker has already exited.
         let _ = self.child.start_kill();
         let status = self.child.wait().await.unwrap();
         within("its stderr is read", self.exited()).await;
@@ -230,7 +230,7 @@ impl Broker {
         self.signal(Signal::HUP);
     }
 
-    /// Stops the process without its knowledge, as a virtual machine that is moved.
+    /// Suspends the process with SIGSTOP, as in a virtual machine migration.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
     }
@@ -251,7 +251,7 @@ impl Broker {
         self.child.id().expect("it runs")
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the broker exits by itself.
     pub async fn exit(mut self) -> (Exit, DataDir) {
         let status = within("it ends", self.child.wait()).await.unwrap();
         within("its stderr is read", self.exited()).await;

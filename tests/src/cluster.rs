@@ -10,14 +10,14 @@ use crate::{Broker, DataDir, ObjectStore, Program, Setup, until};
 #[derive(Debug)]
 pub struct Cluster {
     program: Program,
-    /// Where the log is.
+    /// The store that holds the log.
     pub store: ObjectStore,
-    /// Those that run.
+    /// The running brokers.
     pub brokers: BTreeMap<usize, Broker>,
 }
 
 impl Cluster {
-    /// Starts so many brokers.
+    /// Starts `count` brokers.
     pub async fn start(program: Program, store: ObjectStore, count: usize) -> Self {
         let mut cluster = Self { program, store, brokers: BTreeMap::new() };
         for number in 0..count {
@@ -58,7 +58,7 @@ impl Cluster {
         .await
     }
 
-    /// Another broker than this one.
+    /// Returns any broker other than `than`.
     #[must_use]
     pub fn other(&self, than: usize) -> &Broker {
         let other = self.brokers.iter().find(|(number, _)| **number != than);

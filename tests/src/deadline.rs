@@ -35,7 +35,8 @@ pub fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> impl Fu
     })
 }
 
-/// A delay that belongs to what is tested, such as that of a packet. Not for waiting until something has happened.
+/// A delay that is part of the scenario, such as packet latency. Do not use it to wait for an
+/// event.
 pub async fn pause(time: Duration) {
     let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
 }

@@ -61,7 +61,7 @@ impl Connector {
         .await
     }
 
-    /// Waits until this is true of a deployment.
+    /// Waits until `holds` is true for a deployment.
     pub async fn described(
         &self,
         name: &str,

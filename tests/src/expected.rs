@@ -1,4 +1,4 @@
-//! The expected results of an example, and what its deployment has written.
+//! The expected and actual outputs of an example.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -65,7 +65,7 @@ impl Store {
     }
 }
 
-/// What the broker that wrote golden data reported about it.
+/// Metadata from the broker that wrote the golden data.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Manifest {
     /// When the broker stopped.

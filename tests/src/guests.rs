@@ -21,7 +21,7 @@ pub fn example(path: &str) -> PathBuf {
 }
 
 /// Builds a guest of `tests/guests` if necessary, and returns its component. Builds of several
-/// processes take turns.
+/// processes are serialized.
 pub async fn guest(name: &'static str) -> PathBuf {
     once(name, move || {
         let dir = repository().join("tests/guests").join(name);
@@ -63,7 +63,7 @@ fn build_python() -> PathBuf {
     component
 }
 
-/// Runs the function once per process. Builds take turns anyway.
+/// Runs the function once per process. Builds are serialized anyway.
 async fn once(name: &'static str, work: impl FnOnce() -> PathBuf + Send + 'static) -> PathBuf {
     static BUILT: Mutex<BTreeMap<&str, PathBuf>> = Mutex::const_new(BTreeMap::new());
     let mut built = BUILT.lock().await;

@@ -1,4 +1,4 @@
-//! A minimal HTTP client, which can also send what no other client would.
+//! A minimal HTTP client that can also send invalid requests.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use crate::{Connector, within};
 
-/// The answer to a request over HTTP.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct HttpAnswer {
     /// Its status.
@@ -78,7 +78,7 @@ pub async fn http(
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let (mut reader, mut writer) = stream.split();
         let send = async {
-            // This fails if the broker refuses the request before it has read the body.
+            // Fails if the broker rejects the request before reading the body.
             let _ = writer.write_all(format!("{head}\r\n").as_bytes()).await;
             let _ = writer.write_all(body).await;
         };

@@ -20,7 +20,7 @@ pub const LAST_WORDS: &str = "killed at";
 pub enum Step {
     /// Any change.
     Any,
-    /// Any change; a write is done by half.
+    /// Any change, with writes torn halfway.
     AnyTorn,
     /// Create a file.
     Create,
@@ -47,7 +47,7 @@ pub enum CountFrom {
     Armed,
 }
 
-/// Kill instead of the nth such step.
+/// Kills the broker instead of running the nth matching step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KillAt {
     /// The step.

@@ -1,7 +1,7 @@
-//! A ledger of sent batches and their answers, compared with the stored ones.
+//! A ledger of sent batches and their acks, compared with the stored batches.
 //!
 //! An acknowledged batch must be stored once, unaltered, at the offset in its ack. A batch without
-//! an answer must be stored completely and once, or not at all; it is not sent again. Nothing else
+//! an ack must be stored completely and once, or not at all; it is not sent again. Nothing else
 //! may be stored, offsets have no gaps, and the batches of a producer keep their order.
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,12 +17,12 @@ use crate::{Rng, within};
 /// A batch: its producer, and its number there.
 pub type BatchId = (u64, u64);
 
-/// What the producer knows about a batch.
+/// The outcome of a batch, as the producer sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// Durable; its first record is at this offset.
     Acked(Offset),
-    /// Sent, but not answered.
+    /// Sent, but not acknowledged.
     Unknown,
 }
 
@@ -31,7 +31,7 @@ pub enum Fate {
 pub struct Sent {
     /// Its partition.
     pub partition: u32,
-    /// Its answer.
+    /// Its outcome.
     pub fate: Fate,
 }
 
@@ -132,7 +132,7 @@ impl Ledger {
         self.sent.extend(sent);
     }
 
-    /// The numbers of acknowledged and unanswered batches.
+    /// The numbers of acknowledged and unacknowledged batches.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         let acked = self.sent.values().filter(|sent| matches!(sent.fate, Fate::Acked(_))).count();

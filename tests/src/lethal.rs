@@ -1,21 +1,21 @@
-//! Records that end or block the broker's process. A module can't do that, so the tests' broker
-//! does it just before the call.
+//! Records that crash or block the broker process. A module cannot do that, so the test broker does
+//! it just before the call.
 
 use std::hint::black_box;
 
 use logmill_model::Message;
 
-/// The environment variable with a text: records whose value contains it end the process. Only the
-/// tests' program reads the variables of this file.
+/// The environment variable with a marker: records whose value contains it crash the process. Only
+/// the test broker reads the variables in this file.
 pub const VARIABLE: &str = "HARNESS_LETHAL";
-/// The same for records whose call never begins.
+/// The same for records whose call blocks forever.
 pub const STUCK: &str = "HARNESS_STUCK";
 /// Printed to stderr when a call is blocked.
 pub const STUCK_WORDS: &str = "a call does not begin";
 /// Lethal records that also contain this text overflow the stack; others abort the process.
 const OVERFLOW: &str = "overflow";
 
-/// Ends the process if the record is lethal, or blocks its call forever.
+/// Crashes the process if the record is lethal, or blocks its call forever.
 pub fn strike(message: &Message) {
     let value = message.record.value.as_deref().unwrap_or_default();
     let has = |text: &str| value.windows(text.len()).any(|it| it == text.as_bytes());

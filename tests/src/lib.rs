@@ -1,8 +1,8 @@
 //! The test harness: starts a real broker as a process, runs the command line and clients against
 //! it, builds modules, and waits for events with a deadline.
 //!
-//! A test begins with [`Broker::start`]; what it starts ends with it. Random numbers come from
-//! [`Rng`], which prints its seed to repeat a run.
+//! A test begins with [`Broker::start`], and its processes exit with it. Random numbers come from
+//! [`Rng`], which prints its seed so that a run can be reproduced.
 #![forbid(unsafe_code)]
 #![expect(clippy::panic, clippy::unwrap_used, reason = "the harness fails a test by panicking")]
 

@@ -1,4 +1,4 @@
-//! Ends a broker together with the test that started it, however the test ends.
+//! Stops a broker when the test that started it exits, for any reason.
 //!
 //! The test holds one end of a pipe, the broker's stdin, and the broker exits when it is closed.
 
@@ -7,8 +7,8 @@ use std::io::Read as _;
 /// The environment variable that enables this.
 pub const VARIABLE: &str = "HARNESS_LIFELINE";
 
-/// Ends a broker as soon as its stdin is closed, if the variable is set. Doesn't apply to processes
-/// that the broker starts, because their stdin is another one.
+/// Exits the broker as soon as its stdin is closed, if the variable is set. This does not apply to
+/// the broker's subprocesses, which have their own stdin.
 pub fn hold() {
     let serves = std::env::args_os().nth(1).is_some_and(|verb| verb == "serve");
     if !serves || std::env::var_os(VARIABLE).is_none() {

@@ -81,7 +81,7 @@ impl Link {
         self.way.is_cut.store(is_cut, Ordering::Relaxed);
     }
 
-    /// Gives each client another address towards the broker, as a router does that has forgotten them.
+    /// Gives each client a new source address, as in NAT rebinding.
     pub fn change_addresses(&self) {
         self.way.moves.fetch_add(1, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! A client with modest needs, which measures how well it is served.
+//! A well-behaved client that measures its latency.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ pub struct Neighbor {
     client: Client,
 }
 
-/// Latencies of single records, in order of size.
+/// Per-record latencies, sorted.
 #[derive(Debug, Clone, Default)]
 pub struct Latencies {
     /// From sending a record to its ack.

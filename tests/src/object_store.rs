@@ -11,14 +11,14 @@ use crate::{DataDir, require, until};
 
 const LOG_FILE: &str = "server.log";
 const BUCKET: &str = "logs";
-/// Who may do what: everybody everything, also with the credentials of the brokers.
+/// Grants all actions, both anonymously and with the brokers' credentials.
 const IDENTITIES: &str = r#"{"identities": [
   {"name": "anonymous", "actions": ["Admin", "Read", "Write", "List"]},
   {"name": "broker", "credentials": [{"accessKey": "any", "secretKey": "any"}], "actions": ["Admin", "Read", "Write", "List"]}
 ]}"#;
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// An object store that ends with this.
+/// An object store that stops when dropped.
 #[derive(Debug)]
 pub struct ObjectStore {
     data: DataDir,

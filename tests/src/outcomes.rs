@@ -1,4 +1,4 @@
-//! Checks the outcomes of the scripted consumer: each input has exactly the outcome that it asks for,
+//! Checks the outcomes of the scripted consumer: each input has exactly the outcome that it specifies,
 //! after the right number of attempts and in order, and nothing else was written.
 
 use std::collections::{HashMap, VecDeque};
@@ -12,12 +12,12 @@ use logmill_model::Order;
 
 use crate::{Broker, record, within};
 
-/// Maximum number of unanswered inputs per sender.
+/// Maximum number of unacknowledged inputs per sender.
 const IN_FLIGHT: usize = 4096;
-/// More are only counted.
+/// Further differences are only counted.
 const DIFFERENCES_MAX: usize = 20;
 
-/// What an input asks the scripted module to do.
+/// The command that an input gives the scripted module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// This many outputs.
@@ -28,7 +28,7 @@ pub enum Verb {
     Reject,
     /// Fail each attempt.
     Fail,
-    /// Ask for a retry at each attempt.
+    /// Request a retry at each attempt.
     Retry,
     /// Fail this many attempts, then write an output.
     Flaky(u8),
@@ -82,12 +82,12 @@ impl Verb {
 /// Partition and offset.
 type Position = (u32, u64);
 
-/// A sent input, and what was found of it.
+/// A sent input and its observed outcomes.
 #[derive(Debug, Clone)]
 struct Input {
     verb: Verb,
     key: String,
-    /// None if the answer was cut off.
+    /// `None` if the ack was lost.
     acked: Option<Position>,
     found: Option<Position>,
     outputs: u64,
@@ -100,7 +100,7 @@ struct Input {
 #[derive(Debug, Clone, Default)]
 pub struct Inputs(Arc<Mutex<HashMap<u64, Input>>>);
 
-/// Sends inputs with one producer, and notes the answers.
+/// Sends inputs with one producer, and records the acks.
 #[derive(Debug)]
 pub struct Sender {
     producer: Producer,
@@ -127,7 +127,7 @@ impl Sender {
         true
     }
 
-    /// Waits for all answers.
+    /// Waits for all acks.
     pub async fn finish(mut self) {
         while !self.unanswered.is_empty() {
             self.note_answer().await;
@@ -152,7 +152,7 @@ pub struct Summary {
     pub found: usize,
     /// Acknowledged inputs.
     pub acked: usize,
-    /// Inputs without an answer.
+    /// Inputs without an ack.
     pub unknown: usize,
 }
 

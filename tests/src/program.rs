@@ -73,7 +73,7 @@ impl Program {
 pub struct CommandResult {
     /// The command.
     pub command: String,
-    /// The exit code; None if a signal ended it.
+    /// The exit code, or `None` if killed by a signal.
     pub code: Option<i32>,
     /// Its standard output.
     pub stdout: String,
@@ -117,7 +117,7 @@ impl CommandResult {
     }
 
     /// Checks that the command failed with this exit code and one line on stderr that contains
-    /// `says`.
+    /// `expected`.
     #[track_caller]
     pub fn refused(self, code: i32, says: &str) -> Self {
         assert_eq!(self.code, Some(code), "{self}");

@@ -29,7 +29,7 @@ impl RawConnection {
     /// Connects with this application protocol.
     ///
     /// # Errors
-    /// If the broker refuses.
+    /// If the broker rejects the connection.
     pub async fn connect(file: &ConnectionFile, alpn: &[u8]) -> Result<Self, ConnectionError> {
         let data = file.data.as_ref().expect("the broker is on this machine");
         let own = CertificateDer::from_pem_file(data.join("server/identity.pem")).unwrap();

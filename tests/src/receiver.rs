@@ -1,4 +1,4 @@
-//! A receiver of HTTP requests, which answers as a test says and remembers what it got.
+//! An HTTP server that responds as the test specifies and records its requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -26,18 +26,18 @@ pub struct Received {
     pub at: Instant,
 }
 
-/// What a receiver does with a request.
+/// The receiver's reaction to a request.
 #[derive(Debug, Clone)]
 pub enum Reply {
-    /// Answers with this status, header lines and body.
+    /// Responds with this status, header lines and body.
     Status(u16, &'static str, String),
-    /// Never answers.
+    /// Never responds.
     Hang,
     /// Closes the connection.
     Reset,
 }
 
-/// Decides by the request and how many with the same idempotency key came before.
+/// Chooses a reply from the request and the number of earlier requests with its idempotency key.
 pub(crate) type Decide = dyn Fn(&Received, usize) -> Reply + Send + Sync;
 
 /// The requests that arrived, in order, at all receivers that share it.
@@ -61,9 +61,9 @@ impl Deref for Requests {
 
 /// A receiver.
 pub struct Receiver {
-    /// Where it listens.
+    /// The listening address.
     pub address: SocketAddr,
-    /// What it got.
+    /// The received requests.
     pub ledger: Ledger,
     serving: JoinSet<()>,
 }
@@ -77,7 +77,7 @@ impl Received {
 }
 
 impl Reply {
-    /// An answer without headers or a body.
+    /// A response without headers or a body.
     #[must_use]
     pub fn status(status: u16) -> Self {
         Self::Status(status, "", String::new())
@@ -85,13 +85,13 @@ impl Reply {
 }
 
 impl Receiver {
-    /// Starts one at any port.
+    /// Starts a receiver on a free port.
     pub async fn start(decide: impl Fn(&Received, usize) -> Reply + Send + Sync + 'static) -> Self {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         Self::start_at(any, Arc::new(watch::Sender::default()), Arc::new(decide)).await
     }
 
-    /// Starts one at this address, for example after another one has ended there.
+    /// Starts a receiver at this address, for example to replace one that was killed.
     pub async fn start_at(address: SocketAddr, ledger: Ledger, decide: Arc<Decide>) -> Self {
         Self::start_on(TcpListener::bind(address).await.unwrap(), ledger, decide)
     }
@@ -111,7 +111,7 @@ impl Receiver {
         Self { address, ledger, serving }
     }
 
-    /// Breaks its connections off, as `kill -9` does. Then another one can have its address.
+    /// Aborts all connections, like `kill -9`, and frees the address.
     pub async fn kill(mut self) {
         self.serving.shutdown().await;
     }
@@ -122,7 +122,7 @@ impl Receiver {
         format!("http://{}{path}", self.address)
     }
 
-    /// Waits for so many requests, and returns all so far.
+    /// Waits for `count` requests, and returns all received so far.
     pub async fn received(&self, count: usize) -> Vec<Received> {
         let mut ledger = self.ledger.subscribe();
         let what = format!("{count} requests arrive");
@@ -132,7 +132,7 @@ impl Receiver {
 
 async fn serve(stream: TcpStream, ledger: Ledger, decide: Arc<Decide>) {
     let mut stream = BufReader::new(stream);
-    // An error: the client has disconnected.
+    // Reading fails if the client has disconnected.
     while let Ok(Some(request)) = read(&mut stream).await {
         let mut before = 0;
         ledger.send_modify(|all| {

@@ -1,5 +1,4 @@
-//! Checks that the commands and flags in messages and help texts exist, by asking the program
-//! itself.
+//! Checks the commands and flags in messages and help texts against the program's `--help`.
 
 use std::collections::HashMap;
 use std::process::Command;

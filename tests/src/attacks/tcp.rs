@@ -19,7 +19,7 @@ pub enum Protocol {
     Sqs,
 }
 
-/// What a hostile connection does.
+/// The behavior of a hostile connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Abuse {
     /// Sends nothing.

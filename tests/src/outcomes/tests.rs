@@ -1,4 +1,4 @@
-//! Changes one thing in a correct history at a time; each is found.
+//! Mutates a correct history in one way at a time, and checks that each mutation is detected.
 
 use logmill_client::{ModuleDigest, Offset, RecordSource};
 

@@ -1,7 +1,7 @@
-//! A module for all three worlds that misbehaves as each record says, to test that it is stopped
-//! with the right reason and affects no others.
+//! A module for all three worlds that misbehaves as each record instructs, to test that it is
+//! stopped with the right reason and affects no other module.
 //!
-//! A value has words: an id, what to do, and a number. Anything else is done without outputs.
+//! A value consists of an ID, a command and a number. Unknown commands succeed without outputs.
 //!
 //! | words | effect | reason |
 //! |---|---|---|
@@ -10,7 +10,7 @@
 //! | `ID recurse` | recurses forever | `trap` |
 //! | `ID panic` | panics | `trap` |
 //! | `ID random [BYTES]` | requests this many random bytes at once (default 4 GB) | `trap` |
-//! | `ID grow [MIB]` | allocates this much memory (default: without end) | `memory` |
+//! | `ID grow [MIB]` | allocates this much memory (default: unbounded) | `memory` |
 //! | `ID giant [BYTES]` | one output of this size (default 8 MB) | `output-limit`, `invalid-output` |
 //! | `ID outputs [N]` | this many empty outputs (default 200,000) | `output-limit` |
 //! | `ID reserved` | an output with a reserved header | `invalid-output` |
@@ -18,7 +18,7 @@
 //! | `ID flood [LINES]` | this many log lines (default 1,000,000), then done | |
 //! | `ID until N` | panics in each attempt before the Nth, then done | `trap` |
 //!
-//! Config: `init` has the word for `init`.
+//! Config: `init` is a command to run during `init`.
 
 use std::hint::black_box;
 

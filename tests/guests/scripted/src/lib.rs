@@ -1,7 +1,7 @@
-//! A module for all three worlds that does what each record says, so that tests know the outcome in
-//! advance.
+//! A module for all three worlds that runs the command in each record, so that tests know the
+//! outcome in advance.
 //!
-//! A value has words: an id, what to do, and arguments.
+//! A value consists of an ID, a command and arguments.
 //!
 //! | words | consumer | router |
 //! |---|---|---|
@@ -9,11 +9,11 @@
 //! | `ID drop` | drops it | |
 //! | `ID reject` | dead-letters it | |
 //! | `ID fail` | an error, at every attempt | an error |
-//! | `ID retry` | asks for a retry, at every attempt | |
+//! | `ID retry` | requests a retry, at every attempt | |
 //! | `ID flaky N` | fails `N` attempts, then done | |
 //! | `ID log TEXT` | writes to its log, then done without outputs | |
 //! | `ID to TOPIC` | done with an output to that topic | an output to that topic |
-//! | `ID later MS` | done with an output that is delivered so much later | |
+//! | `ID later MS` | done with an output that is delayed by `MS` | |
 //! | `ID copy` | done with an output that has the headers of the record | |
 //! | `ID random` | done with a random number as output | |
 //! | `ID none` | done without outputs | no output |

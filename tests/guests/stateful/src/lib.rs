@@ -1,8 +1,7 @@
-//! A consumer that changes its state and claims keys as each record says, so that tests know the
+//! A consumer that updates state and claims keys as each record instructs, so that tests know the
 //! outcome in advance.
 //!
-//! A value has words: an id, what to do, and arguments. Any other record is done with a copy of itself
-//! as output.
+//! A value consists of an ID, a command and arguments. Any other record is echoed as an output.
 //!
 //! | words | effect |
 //! |---|---|
@@ -12,8 +11,8 @@
 //! | `ID delete KEY` | deletes `KEY` |
 //! | `ID large BYTES` | sets a value of that size |
 //! | `ID long BYTES` | claims a key of that length |
-//! | `ID wait MS` | asks for a retry after this time |
-//! | `ID http URL [OUTPUT]` | sends the value there, with the secret `token`; the answer goes to `OUTPUT` |
+//! | `ID wait MS` | requests a retry after this time |
+//! | `ID http URL [OUTPUT]` | sends the value there, with the secret `token`; the response goes to `OUTPUT` |
 //!
 //! `VERDICT` is `drop`, `reject`, `fail` (an error at every attempt), `flaky` (an error at the first
 //! attempt) or `panic`.
