@@ -1,4 +1,4 @@
-// Removes personal data from messages to the support: a consumer in JavaScript.
+// Removes personal data from support tickets: a consumer in JavaScript.
 //
 // The broker calls `init` once, and `handle` for each record. `throw "why"` would be a failed attempt.
 

@@ -1,4 +1,4 @@
-// Two members of a group, which share what the module has written. Ends when nothing has come for a while.
+// Two members of a consumer group that read the module's output. Exits after two idle seconds.
 const { Kafka, logLevel } = require("kafkajs");
 
 const kafka = new Kafka({ clientId: "notifier", brokers: ["127.0.0.1:7462"], logLevel: logLevel.ERROR });
@@ -24,7 +24,7 @@ async function join(name) {
 (async () => {
   const consumers = await Promise.all(members.map(join));
   while (count === 0 || Date.now() - last < 2000) {
-    if (Date.now() - last > 30000) throw new Error("no record has come");
+    if (Date.now() - last > 30000) throw new Error("timed out waiting for records");
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
   await Promise.all(consumers.map((consumer) => consumer.disconnect()));

@@ -10,7 +10,7 @@ failed = []
 
 
 def delivered(error, _message):
-    # Called when the record is on the broker's disk, or when it never will be.
+    # Called when the record is durable, or when delivery has failed permanently.
     if error:
         failed.append(error)
 

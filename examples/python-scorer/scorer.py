@@ -1,6 +1,6 @@
 """Scores payments by how unusual they are for their card: a consumer in Python.
 
-What a card usually pays is the module's state. The broker commits it together with the score, so each payment counts
+Each card's average amount is the module's state. The broker commits it together with the score, so each payment counts
 exactly once.
 """
 

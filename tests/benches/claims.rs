@@ -100,7 +100,7 @@ impl Side {
             value: Some(Bytes::from_static(b"0 drop")),
             ..Record::default()
         };
-        RecordBatch::of(&(first..self.given).map(record).collect::<Vec<_>>()).unwrap()
+        RecordBatch::from_records(&(first..self.given).map(record).collect::<Vec<_>>()).unwrap()
     }
 
     /// Handles all pending records; returns the time.

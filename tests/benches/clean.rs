@@ -121,7 +121,7 @@ fn answer_all(log: &mut OpenLog, proposals: &Receiver<Proposal>) {
 }
 
 fn commit(log: &mut OpenLog, (records, done): Proposal) {
-    log.commit(PartitionId::SEGMENTS, RecordBatch::of(&records).unwrap(), done);
+    log.commit(PartitionId::SEGMENTS, RecordBatch::from_records(&records).unwrap(), done);
 }
 
 /// Cleans until everything is appended and nothing is left to clean.

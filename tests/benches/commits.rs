@@ -38,7 +38,7 @@ impl Commits {
     fn append(&mut self, records: usize) -> Receiver<Duration> {
         let value = vec![7; RECORD_BYTES];
         let record = Record { value: Some(value.into()), ..Record::default() };
-        let batch = RecordBatch::of(&vec![record; records]).unwrap();
+        let batch = RecordBatch::from_records(&vec![record; records]).unwrap();
         self.csn = self.csn.next();
         let envelope = Envelope {
             base_offset: self.end,

@@ -11,7 +11,7 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use logmill_client::{Answer, Client, LeasedRecord, QueuePoll, Record, RecordBatch};
+use logmill_client::{Client, Disposition, LeasedRecord, QueuePoll, Record, RecordBatch};
 use logmill_tests::{Broker, Program};
 use tokio::task::JoinSet;
 
@@ -80,7 +80,7 @@ async fn fill(broker: &Broker, name: &str, records: u32) {
     broker.run(&format!("queue create {name} --on {name}")).await.ok();
     let producer = broker.client().await.producer(name.parse().unwrap()).await.unwrap();
     let record = Record { value: Some(vec![b'x'; 100].into()), ..Record::default() };
-    let batch = RecordBatch::of(&vec![record; PRODUCED_MAX]).unwrap();
+    let batch = RecordBatch::from_records(&vec![record; PRODUCED_MAX]).unwrap();
     for _ in 0..records as usize / PRODUCED_MAX {
         let _ = producer.send_batch(0, batch.clone()).await.unwrap();
     }
@@ -105,9 +105,9 @@ async fn work(
                 let poll = QueuePoll { answers, max: records, ..QueuePoll::new(queue.clone()) };
                 let reply = client.admin().poll_queue(poll).await.unwrap();
                 let Some(records) = reply.records else { break };
-                let leased = LeasedRecord::all_of(records).unwrap();
+                let leased = LeasedRecord::decode_all(records).unwrap();
                 done += leased.len() as u64;
-                answers = leased.iter().map(|it| (it.lease, Answer::Ack)).collect();
+                answers = leased.iter().map(|it| (it.lease, Disposition::Ack)).collect();
             }
             done
         });

@@ -118,7 +118,7 @@ async fn deployments() {
             value: Some(value(number).into()),
             ..logmill_model::Record::default()
         };
-        let batch = RecordBatch::of(&(0..1000).map(record).collect::<Vec<_>>()).unwrap();
+        let batch = RecordBatch::from_records(&(0..1000).map(record).collect::<Vec<_>>()).unwrap();
         let each = RECORDS / deployments;
         produce(&engine, &batch, 1, each / 1000).await;
         let module = engine.upload_module(component.clone().into()).await.unwrap();

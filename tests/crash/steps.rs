@@ -133,7 +133,7 @@ async fn a_broker_killed_at_any_step_of_writing_its_snapshot_loses_nothing() {
     let act = async |broker: &Broker| {
         broker.create_topic("new", 1).await;
         broker.arm();
-        broker.ask_to_stop();
+        broker.send_sigterm();
         within("the broker ends", broker.exited()).await;
     };
     let check = async |data: DataDir, _: Killed| {

@@ -101,7 +101,7 @@ pub(crate) async fn load(broker: &Broker, round: u64, batches: u64, ledger: &mut
     let Ok(client) = broker.try_client().await else { return };
     let Ok(producer) = client.producer(TOPIC.parse().unwrap()).await else { return };
     let numbers = (round << 20..).take(usize::try_from(batches).unwrap());
-    let sending = ledger::produce(producer, 1, numbers, Rng::of_seed(round), || {});
+    let sending = ledger::produce(producer, 1, numbers, Rng::from_seed(round), || {});
     tokio::pin!(sending);
     let sent = tokio::select! {
         sent = &mut sending => sent,
@@ -117,7 +117,7 @@ pub(crate) async fn load(broker: &Broker, round: u64, batches: u64, ledger: &mut
 
 /// The nth large record of a topic: one of a few keys, and a value derived from its number.
 pub(crate) fn large(nth: usize) -> (String, Vec<u8>) {
-    let mut rng = Rng::of_seed(nth as u64);
+    let mut rng = Rng::from_seed(nth as u64);
     let filler = std::iter::repeat_with(|| rng.number().to_le_bytes()).flatten();
     let value = format!("{nth} ").into_bytes().into_iter().chain(filler);
     (format!("key {}", nth % 12), value.take(LARGE_BYTES).collect())

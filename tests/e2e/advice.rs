@@ -17,11 +17,11 @@ async fn a_component_with_several_worlds_needs_a_world() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     let deploy = format!("module deploy m {} --on t", component.display());
-    broker.run(&deploy).await.refused(1, "choose one with --world");
+    broker.run(&deploy).await.rejected(1, "choose one with --world");
     broker
         .run(&format!("{deploy} --world router --from latest"))
         .await
-        .refused(2, "--from does not fit");
+        .rejected(2, "--from does not apply to");
     broker.run(&format!("{deploy} --world router")).await.ok();
     assert_eq!(broker.running("m").await.world, World::Router);
 }
@@ -49,8 +49,8 @@ async fn records_that_a_new_deployment_skips_are_counted_and_can_be_handled() {
     let deployed: Value = broker.run(&format!("{deploy} -o json")).await.ok().json_line();
     assert_eq!(deployed["start"][0]["skipped"], 0);
 
-    let refused = broker.run(&format!("{deploy} --from earliest")).await;
-    follow(&broker, &refused.refused(1, "already exists").stderr, "--yes").await;
+    let rejected = broker.run(&format!("{deploy} --from earliest")).await;
+    follow(&broker, &rejected.rejected(1, "already exists").stderr, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 16);
 }
 
@@ -76,7 +76,7 @@ async fn stops_at_line_15(broker: &Broker, topic: &str, bad: Value, says: &str) 
         (1..=16).map(|at| if at == 15 { bad.to_string() } else { good(at).to_string() }).collect();
     let args = ["produce", topic, "--file", "-", "--format", "record"];
     let result = broker.logmill_with_stdin(&args, lines.join("\n").as_bytes()).await;
-    let result = result.refused(1, "line 15: ");
+    let result = result.rejected(1, "line 15: ");
     assert!(result.stderr.contains(says), "{result}");
     assert!(result.stderr.contains("14 records were produced before it"), "{result}");
     let there = read_all(&broker.client().await, topic).await;
@@ -85,7 +85,7 @@ async fn stops_at_line_15(broker: &Broker, topic: &str, bad: Value, says: &str) 
 }
 
 #[tokio::test]
-async fn a_refused_line_is_reported_and_earlier_ones_are_produced() {
+async fn a_rejected_line_is_reported_and_earlier_ones_are_produced() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     for topic in ["headers", "size", "name", "routed"] {
@@ -106,7 +106,7 @@ async fn a_refused_line_is_reported_and_earlier_ones_are_produced() {
     broker.deploy("r", World::Router, &component, flags).await;
     broker.running("r").await;
     let unrouted = serde_json::json!({"key": "k", "value": "15 none"});
-    stops_at_line_15(&broker, "routed", unrouted, "router r refused the record: unrouted").await;
+    stops_at_line_15(&broker, "routed", unrouted, "router r rejected the record: unrouted").await;
     assert_eq!(read_all(&broker.client().await, "out").await.len(), 14);
 }
 
@@ -159,7 +159,7 @@ async fn status_reports_disk_usage() {
     .await;
     let mut du = tokio::process::Command::new("du");
     du.args(["-s", "-B1"]).arg(broker.data().path());
-    let du = logmill_tests::CommandResult::of(&mut du, b"").await.ok().stdout;
+    let du = logmill_tests::CommandResult::run(&mut du, b"").await.ok().stdout;
     let du: u64 = du.split_whitespace().next().unwrap().parse().unwrap();
     assert!(du.abs_diff(status.disk.used_bytes) < 1 << 20, "{du} {:?}", status.disk);
     let known = status.journal_bytes + status.disk.preallocated_bytes;

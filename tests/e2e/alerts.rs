@@ -105,7 +105,7 @@ async fn metrics() -> String {
         broker.logmill(&["produce", "in", value]).await.ok();
     }
     broker.run("consume in").await.ok();
-    broker.run("topic describe nowhere").await.refused(1, "nowhere");
+    broker.run("topic describe nowhere").await.rejected(1, "nowhere");
     until("a failed attempt is counted", async || {
         let (_, found) = get(&broker, "/metrics").await;
         found.contains("logmill_lane_failed_attempts_total{").then_some(found)

@@ -40,12 +40,12 @@ async fn numbers(broker: &Broker) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_backup_into_the_brokers_own_directory_is_refused() {
+async fn a_backup_into_the_brokers_own_directory_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
     for place in ["", "segments", "new/one"] {
         let to = broker.data().path().join(place);
-        let refused = broker.logmill(&["backup", to.to_str().unwrap()]).await;
-        refused.refused(1, "is in the broker's own data directory");
+        let rejected = broker.logmill(&["backup", to.to_str().unwrap()]).await;
+        rejected.rejected(1, "is in the broker's own data directory");
     }
     assert!(!broker.data().path().join("new").exists());
 }
@@ -81,11 +81,11 @@ async fn a_backup_under_load_has_a_prefix_of_the_records_and_can_be_started() {
     let more = produce(&client, kept.len() as u64, 10, &stop).await;
     assert_eq!(numbers(&restored).await.len() as u64, more);
     // It is no longer a backup.
-    broker.logmill(&["backup", path]).await.refused(1, "neither empty nor a backup");
+    broker.logmill(&["backup", path]).await.rejected(1, "neither empty nor a backup");
 }
 
 #[tokio::test]
-async fn an_incomplete_copy_of_a_backup_is_refused() {
+async fn an_incomplete_copy_of_a_backup_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic(TOPIC, 1).await;
     produce(&broker.client().await, 0, 500, &AtomicBool::new(false)).await;
@@ -98,7 +98,7 @@ async fn an_incomplete_copy_of_a_backup_is_refused() {
     let last = std::fs::File::options().write(true).open(files.pop().unwrap()).unwrap();
     last.set_len(last.metadata().unwrap().len() / 2).unwrap();
     let (dir, names) = (to.path().to_str().unwrap(), journal().count());
-    let found = PROGRAM.run(&["inspect", "verify", dir]).await.refused(3, "restore from a backup");
+    let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, "restore from a backup");
     assert!(found.stdout.contains("according to backup.json"), "{found:?}");
     assert_eq!(journal().count(), names, "who looks changes nothing");
     let exit = Broker::try_start(PROGRAM, Setup::on(&to)).await.unwrap_err();

@@ -31,7 +31,7 @@ async fn broker_with_a_record() -> Broker {
 }
 
 #[tokio::test]
-async fn impossible_requests_are_refused_and_change_nothing() {
+async fn impossible_requests_are_rejected_and_change_nothing() {
     let broker = broker_with_a_record().await;
     let before = kept(&broker).await;
     for (line, code, says) in [
@@ -40,17 +40,17 @@ async fn impossible_requests_are_refused_and_change_nothing() {
         ("topic describe nosuch", 1, "topic nosuch does not exist"),
         ("topic delete nosuch --yes", 1, "topic nosuch does not exist"),
         ("topic create t", 1, "topic t already exists"),
-        ("topic create u --partitions 0", 1, "1 to 4096 partitions"),
-        ("topic create u --partitions 4097", 1, "1 to 4096 partitions"),
-        ("topic create a/b", 2, "bad topic name \"a/b\""),
-        ("topic create _catalog", 2, "bad topic name \"_catalog\""),
-        ("produce _cursors v", 2, "bad topic name \"_cursors\""),
+        ("topic create u --partitions 0", 1, "partition count must be between 1 and 4096"),
+        ("topic create u --partitions 4097", 1, "partition count must be between 1 and 4096"),
+        ("topic create a/b", 2, "invalid topic name \"a/b\""),
+        ("topic create _catalog", 2, "invalid topic name \"_catalog\""),
+        ("produce _cursors v", 2, "invalid topic name \"_cursors\""),
         ("produce t v --partition 1", 1, "partition 1"),
         ("produce t v --header dlq-reason=x", 1, "dlq-reason"),
         ("produce t v --header logmill-x=x", 1, "logmill-x"),
-        ("consume t --from 99", 1, "offset out of range: 99 is missing, the partition has 0 to 1"),
+        ("consume t --from 99", 1, "offset out of range: requested 99, valid range is 0 to 1"),
         ("consume t --partition 7", 1, "partition"),
-        ("consume t --from @yesterday", 2, "bad position"),
+        ("consume t --from @yesterday", 2, "invalid position"),
         ("module describe nosuch", 1, "deployment nosuch does not exist"),
         ("module pause nosuch", 1, "deployment nosuch does not exist"),
         ("module logs nosuch", 1, "deployment nosuch does not exist"),
@@ -62,14 +62,14 @@ async fn impossible_requests_are_refused_and_change_nothing() {
         ("produce t v --compression gzip", 2, "none, lz4, zstd"),
     ] {
         let words: Vec<&str> = line.split(' ').collect();
-        let result = broker.logmill(&words).await.refused(code, says);
+        let result = broker.logmill(&words).await.rejected(code, says);
         assert_eq!(result.stdout, "", "{line}");
     }
     assert_eq!(kept(&broker).await, before);
 }
 
 #[tokio::test]
-async fn a_file_that_is_not_a_module_is_refused_with_the_reason() {
+async fn a_file_that_is_not_a_module_is_rejected_with_the_reason() {
     let broker = broker_with_a_record().await;
     let before = kept(&broker).await;
     let dir = tempfile::tempdir().unwrap();
@@ -91,13 +91,13 @@ async fn a_file_that_is_not_a_module_is_refused_with_the_reason() {
         std::fs::write(&path, bytes).unwrap();
         let path = path.to_str().unwrap();
         let deploy = ["module", "deploy", "m", path, "--on", "t"];
-        broker.logmill(&deploy).await.refused(1, says);
+        broker.logmill(&deploy).await.rejected(1, says);
         // The same check without a broker: exit code 3 means that it ran and found the module
         // invalid.
-        broker.logmill(&["module", "check", path]).await.refused(3, says);
+        broker.logmill(&["module", "check", path]).await.rejected(3, says);
     }
     let missing = ["module", "deploy", "m", "no/such.wasm", "--on", "t"];
-    broker.logmill(&missing).await.refused(1, "no/such.wasm");
+    broker.logmill(&missing).await.rejected(1, "no/such.wasm");
     assert_eq!(kept(&broker).await, before);
 }
 
@@ -117,30 +117,30 @@ async fn a_line_that_is_not_json_is_reported_with_the_number_of_produced_records
     let broker = broker_with_a_record().await;
     let args = ["produce", "t", "--file", "-", "--value-from", "/v"];
     let lines = b"{\"v\":1}\n{\"v\":2}\nthis is not JSON\n{\"v\":4}\n";
-    let result = broker.logmill_with_stdin(&args, lines).await.refused(1, "line 3");
+    let result = broker.logmill_with_stdin(&args, lines).await.rejected(1, "line 3");
     assert!(result.stderr.contains("2 records were produced before it"), "{result}");
     assert_eq!(read_all(&broker.client().await, "t").await.len(), 3);
-    broker.run("produce t --file no/such").await.refused(1, "no/such");
+    broker.run("produce t --file no/such").await.rejected(1, "no/such");
 }
 
 #[tokio::test]
-async fn an_oversize_record_is_refused_by_the_client_and_by_the_broker() {
+async fn an_oversize_record_is_rejected_by_the_client_and_by_the_broker() {
     let broker = broker_with_a_record().await;
     let before = kept(&broker).await;
     let large = vec![b'x'; 1024 * 1024 + 1];
     let result = broker.logmill_with_stdin(&["produce", "t", "--file", "-"], &large).await;
-    result.refused(1, "at most 1048576 are allowed");
+    result.rejected(1, "at most 1048576 are allowed");
 
     let mut stream = produce_stream(&broker, "t").await;
-    let batch = RecordBatch::of(&[record("k", large)]).unwrap();
-    let fault = refused(&mut stream, &Produce::new(7, 0, &batch)).await;
+    let batch = RecordBatch::from_records(&[record("k", large)]).unwrap();
+    let fault = rejected(&mut stream, &Produce::new(7, 0, &batch)).await;
     assert_eq!((fault.code, fault.request), (ErrorCode::RecordTooLarge, 7));
     assert_eq!((fault.index, fault.no_side_effects), (Some(0), true));
     assert_eq!(kept(&broker).await, before);
 }
 
 #[tokio::test]
-async fn a_wrong_token_or_certificate_is_refused() {
+async fn a_wrong_token_or_certificate_is_rejected() {
     let broker = broker_with_a_record().await;
     let file = std::fs::read_to_string(&broker.connection().path).unwrap();
     let right: serde_json::Value = serde_json::from_str(&file).unwrap();
@@ -156,13 +156,13 @@ async fn a_wrong_token_or_certificate_is_refused() {
         wrong[name] = value.into();
         std::fs::write(&path, wrong.to_string()).unwrap();
         let args = ["--connect", path.to_str().unwrap(), "topic", "ls"];
-        let result = broker.logmill(&args).await.refused(1, says);
+        let result = broker.logmill(&args).await.rejected(1, says);
         assert!(!result.stderr.contains(broker.token()), "{result}");
     }
 }
 
 #[tokio::test]
-async fn a_client_of_another_protocol_is_refused_in_the_handshake() {
+async fn a_client_of_another_protocol_is_rejected_in_the_handshake() {
     let broker = broker_with_a_record().await;
     for alpn in [&b"logmill/9"[..], b"h3"] {
         let error = RawConnection::connect(broker.connection(), alpn).await.unwrap_err();
@@ -188,7 +188,7 @@ async fn produce_stream(broker: &Broker, topic: &str) -> RawStream {
     stream
 }
 
-async fn refused(stream: &mut RawStream, produce: &Produce) -> Fault {
+async fn rejected(stream: &mut RawStream, produce: &Produce) -> Fault {
     stream.send.write_all(&encoded(&Frame::Produce(produce.clone()))).await.unwrap();
     match stream.next(Accepts::ACKS).await {
         Some(Frame::Fault(fault)) => fault,
@@ -198,14 +198,14 @@ async fn refused(stream: &mut RawStream, produce: &Produce) -> Fault {
 
 /// A produce frame with a valid checksum whose batch is changed by `alter`.
 fn altered(request: u64, alter: impl Fn(&mut Vec<u8>)) -> Produce {
-    let batch = RecordBatch::of(&[record("k", "a"), record("k", "b")]).unwrap();
+    let batch = RecordBatch::from_records(&[record("k", "a"), record("k", "b")]).unwrap();
     let mut bytes = batch.bytes().to_vec();
     alter(&mut bytes);
     Produce { request, partition: 0, crc: crc32c::crc32c(&bytes), batch: Bytes::from(bytes) }
 }
 
 #[tokio::test]
-async fn a_malformed_batch_is_refused_and_its_stream_continues() {
+async fn a_malformed_batch_is_rejected_and_its_stream_continues() {
     let broker = broker_with_a_record().await;
     let mut stream = produce_stream(&broker, "t").await;
     let before = kept(&broker).await;
@@ -225,18 +225,18 @@ async fn a_malformed_batch_is_refused_and_its_stream_continues() {
         ("its version is unknown", Box::new(|bytes: &mut Vec<u8>| bytes[0] = 9)),
     ] {
         request += 1;
-        let fault = refused(&mut stream, &altered(request, alter)).await;
+        let fault = rejected(&mut stream, &altered(request, alter)).await;
         assert_eq!((fault.code, fault.request), (ErrorCode::MalformedBatch, request), "{what}");
         assert!(fault.no_side_effects && !fault.retryable, "{what}: {fault:?}");
     }
     let wrong_sum = Produce { crc: 1, ..altered(100, |_| ()) };
-    assert_eq!(refused(&mut stream, &wrong_sum).await.code, ErrorCode::Checksum);
+    assert_eq!(rejected(&mut stream, &wrong_sum).await.code, ErrorCode::Checksum);
     let reserved = logmill_client::Header::new("dlq-reason", "x");
     let reserved = Record { headers: vec![reserved], ..record("k", "v") };
-    let reserved = Produce::new(101, 0, &RecordBatch::of(&[reserved]).unwrap());
-    assert_eq!(refused(&mut stream, &reserved).await.code, ErrorCode::ReservedHeader);
+    let reserved = Produce::new(101, 0, &RecordBatch::from_records(&[reserved]).unwrap());
+    assert_eq!(rejected(&mut stream, &reserved).await.code, ErrorCode::ReservedHeader);
     let elsewhere = Produce { partition: 5, ..altered(102, |_| ()) };
-    assert_eq!(refused(&mut stream, &elsewhere).await.code, ErrorCode::UnknownPartition);
+    assert_eq!(rejected(&mut stream, &elsewhere).await.code, ErrorCode::UnknownPartition);
     assert_eq!(kept(&broker).await, before);
 
     let good = Frame::Produce(altered(103, |_| ()));
@@ -264,7 +264,7 @@ async fn a_client_that_disconnects_inside_a_frame_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_second_broker_on_a_data_directory_is_refused_and_does_not_affect_the_first() {
+async fn a_second_broker_on_a_data_directory_is_rejected_and_does_not_affect_the_first() {
     let broker = broker_with_a_record().await;
     let before = std::fs::read_to_string(&broker.connection().path).unwrap();
     let exit = Broker::try_start(PROGRAM, Setup::on(broker.data())).await.unwrap_err();
@@ -282,15 +282,15 @@ async fn a_broker_on_the_network_needs_an_operators_certificate_and_tokens() {
     let data = dir.path().join("data");
     let data = data.to_str().unwrap();
     let result = PROGRAM.run(&["serve", "--data", data, "--listen", "0.0.0.0:0"]).await;
-    result.refused(
+    result.rejected(
         1,
         "other machines can reach it; add --tls-cert FILE --tls-key FILE --token-file FILE",
     );
-    PROGRAM.run(&["serve"]).await.refused(2, "--data");
+    PROGRAM.run(&["serve"]).await.rejected(2, "--data");
     let config = dir.path().join("broker.toml");
     std::fs::write(&config, "no_such_setting = 1\n").unwrap();
     let args = ["serve", "--data", data, "--config", config.to_str().unwrap()];
-    PROGRAM.run(&args).await.refused(1, "no_such_setting");
+    PROGRAM.run(&args).await.rejected(1, "no_such_setting");
 }
 
 /// The files of a data directory except the lock, whose content doesn't matter.
@@ -326,7 +326,7 @@ fn journal_files(data: &DataDir) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_foreign_newer_or_missing_file_is_refused_by_name() {
+async fn a_foreign_newer_or_missing_file_is_rejected_by_name() {
     let (_, _, data) = broker_with_a_record().await.terminate().await;
     // A second start creates a second file.
     let broker = Broker::start_on(PROGRAM, &data).await;
@@ -358,7 +358,7 @@ async fn a_foreign_newer_or_missing_file_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_data_directory_without_its_journal_is_refused_and_left_unchanged() {
+async fn a_data_directory_without_its_journal_is_rejected_and_left_unchanged() {
     let broker = broker_with_a_record().await;
     let (_, _, data) = broker.terminate().await;
     let whole = data.copy();
@@ -378,7 +378,7 @@ async fn a_data_directory_without_its_journal_is_refused_and_left_unchanged() {
 }
 
 #[tokio::test]
-async fn a_file_in_place_of_a_directory_or_the_reverse_is_refused_by_name() {
+async fn a_file_in_place_of_a_directory_or_the_reverse_is_rejected_by_name() {
     let (_, _, data) = broker_with_a_record().await.terminate().await;
     let remove = |path: &Path| {
         let _ = std::fs::remove_file(path);
@@ -408,13 +408,13 @@ async fn a_file_in_place_of_a_directory_or_the_reverse_is_refused_by_name() {
     for place in [file.clone(), file.join("data")] {
         let place = place.to_str().unwrap();
         let result = PROGRAM.run(&["serve", "--data", place]).await;
-        result.refused(1, "is not a directory");
+        result.rejected(1, "is not a directory");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs the permission to mount"]
-async fn a_read_only_disk_is_refused_until_it_is_writable() {
+async fn a_read_only_disk_is_rejected_until_it_is_writable() {
     let data = DataDir::on_small_disk(1 << 30);
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.create_topic("t", 1).await;
@@ -434,5 +434,5 @@ async fn a_disk_that_is_too_full_for_a_first_start_is_reported() {
     let data = DataDir::on_small_disk(4 << 10);
     let exit = Broker::try_start(PROGRAM, Setup::on(&data)).await.unwrap_err();
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
-    assert!(exit.stderr.contains("free some space and start again"), "{}", exit.stderr);
+    assert!(exit.stderr.contains("free some space and restart"), "{}", exit.stderr);
 }

@@ -55,7 +55,7 @@ fn check_disk(report: &Value) {
 async fn serve_and_bench_warn_only_if_they_are_unoptimized() {
     let broker = Broker::start(PROGRAM).await;
     let bench = broker.logmill(&small(&[])).await.ok();
-    broker.ask_to_stop();
+    broker.send_sigterm();
     let (serve, _) = broker.exit().await;
     for stderr in [bench.stderr, serve.stderr] {
         assert_eq!(stderr.contains("unoptimized"), cfg!(debug_assertions), "{stderr}");
@@ -140,7 +140,7 @@ async fn the_rate_is_limited() {
 }
 
 #[tokio::test]
-async fn impossible_bench_options_are_refused() {
+async fn impossible_bench_options_are_rejected() {
     for (args, says) in [
         (&["--size", "2MiB"][..], "--size 2097152 is too large"),
         (&["--batch", "70000", "--size", "1"], "--batch 70000 is too large"),
@@ -149,7 +149,7 @@ async fn impossible_bench_options_are_refused() {
         (&["--connections", "257"], "--connections"),
         (&["--data", "d", "--connect", "quic://localhost:1"], "--data starts a broker"),
     ] {
-        PROGRAM.run(&[&["bench", "produce"], args].concat()).await.refused(2, says);
+        PROGRAM.run(&[&["bench", "produce"], args].concat()).await.rejected(2, says);
     }
 }
 

@@ -62,13 +62,16 @@ async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
     assert_eq!(listed.len(), 4);
     assert_eq!(listed[2]["settings"]["built_in"]["binding"]["where"], "value.amount > 100");
     assert!(broker.run("binding ls").await.ok().stdout.contains("key *.eu.#"));
-    broker.logmill(&["topic", "delete", "eu", "--yes"]).await.refused(1, "in use by deployment eu");
+    broker
+        .logmill(&["topic", "delete", "eu", "--yes"])
+        .await
+        .rejected(1, "in use by deployment eu");
     broker.run("binding delete eu --yes").await.ok();
     produce(&broker, "order.eu", small).await;
     assert_eq!(broker.values("eu").await.len(), 1);
     // A paused binding would lose records, so the topic refuses them.
     broker.run("module pause large").await.ok();
-    broker.logmill(&["produce", "t", "late"]).await.refused(1, "router not ready");
+    broker.logmill(&["produce", "t", "late"]).await.rejected(1, "router not ready");
     broker.run("module resume large").await.ok();
     produce(&broker, "k", "late").await;
 }
@@ -139,10 +142,10 @@ async fn a_loop_of_bindings_ends_and_an_unroutable_record_is_never_silent() {
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let batch = [record("loop", "c"), record("other", "d")];
-    let batch = logmill_client::RecordBatch::of(&batch).unwrap();
-    let refused = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
-    let Error::Refused { code, index, text, .. } = &refused else { panic!("{refused}") };
-    assert_eq!((*code, *index), (ErrorCode::RouterRefused, Some(1)));
+    let batch = logmill_client::RecordBatch::from_records(&batch).unwrap();
+    let rejected = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
+    let Error::Rejected { code, index, text, .. } = &rejected else { panic!("{rejected}") };
+    assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)));
     assert!(text.contains("no binding of topic t matches it"), "{text}");
     for (topic, records) in [("t", 2), ("u", 1), ("v", 2), ("rest", 1)] {
         assert_eq!(broker.values(topic).await.len(), records, "the batch is nowhere: {topic}");
@@ -163,11 +166,11 @@ async fn a_router_sends_records_without_a_route_to_its_alternate_topic() {
     assert_eq!(broker.values("rest").await, ["1 none", "2 fail", "3 to nowhere"]);
     assert!(broker.run("module logs r").await.ok().stdout.contains("the alternate topic"));
     assert!(broker.run("module describe r").await.ok().stdout.contains("copy to rest"));
-    broker.logmill(&["topic", "delete", "rest", "--yes"]).await.refused(1, "in use by");
+    broker.logmill(&["topic", "delete", "rest", "--yes"]).await.rejected(1, "in use by");
 }
 
 #[tokio::test]
-async fn a_bad_or_hostile_expression_is_refused_or_ends_soon() {
+async fn a_bad_or_hostile_expression_is_rejected_or_ends_soon() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let many = "!".repeat(3500);
@@ -178,22 +181,22 @@ async fn a_bad_or_hostile_expression_is_refused_or_ends_soon() {
         (&many, "more than 3072 bytes"),
     ] {
         let create = ["binding", "create", "b", "--on", "t", "--to", "u", "--where", expression];
-        broker.logmill(&create).await.refused(1, says);
-        broker.logmill(&["consume", "t", "--where", expression]).await.refused(1, says);
+        broker.logmill(&create).await.rejected(1, says);
+        broker.logmill(&["consume", "t", "--where", expression]).await.rejected(1, says);
     }
     let flags = ["binding", "create", "b", "--on", "t", "--to", "t"];
-    broker.logmill(&flags).await.refused(1, "both a source and a destination");
+    broker.logmill(&flags).await.rejected(1, "both a source and a destination");
 
     let slow = "value.all(a, value.all(b, value.all(c, a == b)))";
     bind(&broker, "slow", &["--to", "u", "--where", slow]).await;
     let numbers = format!("[{}]", vec!["1"; 5000].join(","));
-    broker.logmill(&["produce", "t", &numbers]).await.refused(1, "its expression took more than");
+    broker.logmill(&["produce", "t", &numbers]).await.rejected(1, "the expression took more than");
     produce(&broker, "k", "[1, 1, 1]").await;
     assert_eq!(broker.values("u").await, ["[1, 1, 1]"]);
     broker.run("binding delete slow --yes").await.ok();
     produce(&broker, "k", &numbers).await;
     let consumed = broker.logmill(&["consume", "t", "--where", slow]).await;
-    let consumed = consumed.refused(1, "filter failed at offset 1");
+    let consumed = consumed.rejected(1, "filter failed at offset 1");
     assert!(consumed.stdout.contains("[1, 1, 1]"), "{consumed}");
 }
 
@@ -217,7 +220,7 @@ async fn a_subscriber_gets_the_records_for_which_its_expression_is_true() {
     broker
         .logmill(&["consume", "t", "--where", "true", "--filter", "f"])
         .await
-        .refused(2, "--filter");
+        .rejected(2, "--filter");
 }
 
 #[tokio::test]

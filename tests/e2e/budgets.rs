@@ -67,19 +67,19 @@ async fn http_requests_do_not_multiply_memory() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let batch = json!({"QueueUrl": "t", "Entries": vec![json!({}); 100_000]});
-    sqs(&broker, "SendMessageBatch", &batch).await.refused(400, "JSON values");
+    sqs(&broker, "SendMessageBatch", &batch).await.rejected(400, "JSON values");
     let bearer = format!("Bearer {}", broker.token());
     let headers = [("authorization", bearer.as_str()), ("content-type", "application/x-ndjson")];
     let request = format!("POST /topics/t/records?header={}=v", "n".repeat(30_000));
     let lines = "{\"value\":\"\"}\n".repeat(10_000);
-    http(&broker, &request, &headers, lines.as_bytes()).await.refused(400, "send fewer records");
+    http(&broker, &request, &headers, lines.as_bytes()).await.rejected(400, "send fewer records");
 }
 
 #[tokio::test]
 async fn an_unsigned_sqs_request_is_authenticated_before_its_body() {
     let broker = Broker::start(PROGRAM).await;
     let headers = [("x-amz-target", "AmazonSQS.SendMessage"), ("content-length", "4000000")];
-    http(&broker, "POST /sqs", &headers, b"").await.refused(401, "needs a token");
+    http(&broker, "POST /sqs", &headers, b"").await.rejected(401, "requires a token");
 }
 
 #[tokio::test]

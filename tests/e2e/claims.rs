@@ -271,8 +271,8 @@ async fn a_reset_repeats_records_with_claimed_keys_only_if_it_forgets_the_claims
         let line = format!("module reset r --yes {flags}");
         broker.logmill(&line.split(' ').collect::<Vec<_>>()).await
     };
-    let refused = reset(&broker, "--to earliest --topic in --forget-claims").await;
-    refused.refused(1, "its claims belong to all its lanes");
+    let rejected = reset(&broker, "--to earliest --topic in --forget-claims").await;
+    rejected.rejected(1, "its claims belong to all its lanes");
     reset(&broker, "--to earliest").await.ok();
     let kept = broker.settled("r").await.counts;
     assert_eq!(outcomes(&kept), [10, 0, 0, 30]);

@@ -99,7 +99,7 @@ async fn an_owner_that_stops_hands_over_within_a_second() {
     eprintln!("the longest ack took {longest:?}");
     assert_ne!(cluster.owner().await, owner);
     let status = cluster.brokers.values().next().unwrap().run("status").await.ok().stdout;
-    assert!(status.contains("in the store of the cluster"), "{status}");
+    assert!(status.contains("in the cluster's object store"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -112,7 +112,7 @@ async fn modules_get_compressed_records_like_any_others() {
         for (producer, words) in [(&t, &WORDS[..]), (&routed, &["to b", "none"][..])] {
             let records: Vec<_> =
                 values(words).into_iter().map(|value| record("k", value)).collect();
-            let batch = RecordBatch::of(&records).unwrap().compress(compression);
+            let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
             assert_eq!(batch.compression(), compression);
             producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
         }
@@ -160,7 +160,7 @@ fn bomb() -> RecordBatch {
 
 /// 128 streams send such batches at the same time.
 #[tokio::test]
-async fn decompression_bombs_are_refused_in_limited_memory_while_others_are_served() {
+async fn decompression_bombs_are_rejected_in_limited_memory_while_others_are_served() {
     const CLIENTS: usize = 8;
     const STREAMS: usize = 16;
     const EACH: usize = 10;
@@ -179,7 +179,7 @@ async fn decompression_bombs_are_refused_in_limited_memory_while_others_are_serv
                     tickets.push(producer.send_batch(0, bomb()).await.unwrap());
                 }
                 for ticket in tickets {
-                    let Err(Error::Refused { code, no_side_effects, .. }) = ticket.wait().await
+                    let Err(Error::Rejected { code, no_side_effects, .. }) = ticket.wait().await
                     else {
                         panic!("a bomb was not refused");
                     };

@@ -17,8 +17,8 @@ async fn removing_a_source_with_state_needs_confirmation() {
     broker.settled("m").await;
 
     let warning = "remove the source payments from m and delete its module state";
-    broker.try_deploy("m", World::Consumer, &module, "--on payment").await.refused(2, warning);
-    broker.run("module rollback m").await.refused(2, warning);
+    broker.try_deploy("m", World::Consumer, &module, "--on payment").await.rejected(2, warning);
+    broker.run("module rollback m").await.rejected(2, warning);
     let on = Some(vec!["payment".parse().unwrap()]);
     let request = DeployRequest { on, ..DeployRequest::new(deployed.name, deployed.digest) };
     let rejected = broker.admin().await.deploy(request).await.unwrap_err();
@@ -38,7 +38,7 @@ async fn changing_a_queue_neither_abandons_records_nor_resumes_it() {
     broker.run("queue create q --on jobs").await.ok();
     broker.produce("jobs", &["a"]).await;
     broker.run("module pause q").await.ok();
-    broker.run("queue create q --on job").await.refused(2, "unprocessed records (1)");
+    broker.run("queue create q --on job").await.rejected(2, "unprocessed records (1)");
     broker.run("queue create q --on job --yes").await.ok();
     assert_eq!(broker.describe("q").await.state, DeploymentStatus::Paused);
 }
@@ -47,10 +47,10 @@ async fn changing_a_queue_neither_abandons_records_nor_resumes_it() {
 async fn replacing_a_token_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     let worker = broker.with_token("worker", "--allow consume").await;
-    broker.run("token create worker --allow consume").await.refused(1, "--replace");
+    broker.run("token create worker --allow consume").await.rejected(1, "--replace");
     worker.run("topic ls").await.ok();
     broker.run("token create worker --allow consume --replace").await.ok();
-    worker.run("topic ls").await.refused(1, "unknown token");
+    worker.run("topic ls").await.rejected(1, "unknown token");
 }
 
 #[tokio::test]
@@ -74,12 +74,12 @@ async fn resending_http_requests_needs_confirmation() {
     };
     let rejected = broker.admin().await.reset(reset).await.unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
-    broker.run("module reset w --to earliest").await.refused(2, "new idempotency keys");
+    broker.run("module reset w --to earliest").await.rejected(2, "new idempotency keys");
 
     // Neither a second rotation nor an unconfirmed rollback ends a secret.
     broker.run("webhook rotate w").await.ok();
     broker.run("webhook rotate w").await.ok();
-    broker.run("module rollback w").await.refused(2, "discard newer secrets");
+    broker.run("module rollback w").await.rejected(2, "discard newer secrets");
     let confirmed = broker.run("module reset w --to earliest --yes").await.ok();
     assert!(confirmed.stderr.contains("new idempotency keys"), "{confirmed}");
     assert_eq!(receiver.received(2).await[1].headers["webhook-signature"].split(' ').count(), 3);
@@ -98,7 +98,7 @@ async fn a_policy_that_removes_existing_records_needs_confirmation() {
         ("--retention-bytes 1", "oldest records of topic t (2)"),
         ("--compact", "all but the latest record of each key"),
     ] {
-        broker.run(&format!("topic alter t {flags}")).await.refused(2, consequence);
+        broker.run(&format!("topic alter t {flags}")).await.rejected(2, consequence);
     }
     assert_eq!(broker.admin().await.topic("t".parse().unwrap()).await.unwrap().partitions.len(), 1);
     assert_eq!(broker.values("t").await.len(), 3);
@@ -117,8 +117,11 @@ async fn replacing_a_webhook_secret_needs_confirmation() {
     };
     set("a", "").await.ok();
     set("a", "").await.ok();
-    set("b", "").await.refused(2, "discard the webhook secret");
-    broker.run("topic alter t --webhook-secret off").await.refused(2, "discard the webhook secret");
+    set("b", "").await.rejected(2, "discard the webhook secret");
+    broker
+        .run("topic alter t --webhook-secret off")
+        .await
+        .rejected(2, "discard the webhook secret");
     set("b", "--yes").await.ok();
 }
 

@@ -74,7 +74,7 @@ async fn the_console_is_for_those_who_are_signed_in_and_for_its_own_pages() {
     assert_eq!(answer.status, 303, "{answer:?}");
     assert!(answer.head.contains("/sign-in?to=%2Ftopics%2Fin"), "{answer:?}");
     let kind = ("content-type", "application/x-www-form-urlencoded");
-    http(&broker, "POST /sign-in", &[kind], b"token=x").await.refused(401, "know the token");
+    http(&broker, "POST /sign-in", &[kind], b"token=x").await.rejected(401, "Unknown token");
     let cookie = sign_in(&broker).await;
     let forged = format!("{}=AAAA", cookie.split('=').next().unwrap());
     let forged = ("cookie", forged.as_str());
@@ -86,11 +86,13 @@ async fn the_console_is_for_those_who_are_signed_in_and_for_its_own_pages() {
     assert!(page.head.contains("default-src 'none'"), "{page:?}");
     let evil = ("origin", "http://evil.example");
     let produce = http(&broker, "POST /topics/in", &[session, kind, evil], b"key=&value=1").await;
-    produce.refused(403, "web page");
+    produce.rejected(403, "web page");
     let produce = http(&broker, "POST /topics/in", &[session, kind], b"key=&value=1").await;
     assert_eq!(produce.status, 303, "{produce:?}");
     // Other paths take no cookies: they are for programs.
-    http(&broker, "GET /topics/in/records", &[session], b"").await.refused(401, "needs a token");
+    http(&broker, "GET /topics/in/records", &[session], b"")
+        .await
+        .rejected(401, "requires a token");
 }
 
 #[tokio::test]
@@ -105,10 +107,10 @@ async fn a_read_only_console_changes_nothing_and_it_can_be_off() {
     let kind = ("content-type", "application/x-www-form-urlencoded");
     let headers = [("cookie", cookie.as_str()), kind];
     let produce = http(&broker, "POST /topics/in", &headers, b"key=&value=1").await;
-    produce.refused(403, "read-only");
+    produce.rejected(403, "read-only");
     assert_eq!(http(&broker, "GET /topics/in", &headers, b"").await.status, 200);
     let broker = start("off").await;
-    http(&broker, "GET /", &[], b"").await.refused(404, "nothing is at this path");
+    http(&broker, "GET /", &[], b"").await.rejected(404, "path not found");
 }
 
 #[tokio::test]

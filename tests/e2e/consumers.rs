@@ -123,8 +123,8 @@ async fn a_deployment_keeps_its_cursor_when_it_is_paused_resumed_and_replaced() 
     broker.run("module resume c").await.ok();
     broker.settled("c").await;
 
-    let refused = broker.try_deploy("c", World::Consumer, &component, "--from earliest").await;
-    refused.refused(1, "from");
+    let rejected = broker.try_deploy("c", World::Consumer, &component, "--from earliest").await;
+    rejected.rejected(1, "from");
     let second = broker.deploy("c", World::Consumer, &component, "--config tag=v2").await;
     assert_eq!((second.version, second.start[0].offset.0), (2, 3), "the cursor is kept");
     broker.produce("in", &["3 done"]).await;
@@ -136,7 +136,7 @@ async fn a_deployment_keeps_its_cursor_when_it_is_paused_resumed_and_replaced() 
     let delete = ["module", "delete", "c"];
     assert_ne!(broker.logmill(&delete).await.code, Some(0), "deleting needs --yes in a script");
     broker.run("module delete c --yes").await.ok();
-    broker.run("module describe c").await.refused(1, "c");
+    broker.run("module describe c").await.rejected(1, "c");
     assert_eq!(broker.values("out").await.len(), 4, "its topics stay");
 }
 
@@ -189,7 +189,7 @@ async fn a_module_whose_init_fails_fails_its_deployment_with_the_reason() {
         assert!(failed.reason.is_some_and(|why| why.contains("scripted init failure")));
         assert_eq!(failed.lanes[0].cursor.0, 0);
     } else {
-        result.refused(1, "scripted init failure");
+        result.rejected(1, "scripted init failure");
     }
     broker.deploy("c", World::Consumer, &component, "--on in --out out --config init=ok").await;
     broker.settled("c").await;

@@ -39,7 +39,7 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
     broker
         .logmill(&verify)
         .await
-        .refused(1, "is in use by a running broker; stop it, or inspect a backup");
+        .rejected(1, "is in use by a running broker; stop it, or inspect a backup");
     let (_, _, data) = broker.terminate().await;
     PROGRAM.run(&verify).await.ok();
     let dump = PROGRAM.run(&["inspect", "dump", &dir, "--topic", "t"]).await.ok();
@@ -47,7 +47,7 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
 
     let file = file_name(&damage(data.path(), b"this one rots"));
     let broker = Broker::start_on(PROGRAM, &data).await;
-    let read = broker.run("consume t").await.refused(1, "read on from 2");
+    let read = broker.run("consume t").await.rejected(1, "resume from offset 2");
     assert!(read.stdout.contains("first") && !read.stdout.contains("last"), "{}", read.stdout);
     assert!(read.stderr.starts_with("error: corrupt: "), "{}", read.stderr);
     let read = broker.run("consume t --from 2").await.ok();
@@ -55,23 +55,23 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
     broker.run("produce t more").await.ok();
     let (backup, says) = (DataDir::new(), format!("{file} is corrupt at byte "));
     let to = backup.path().to_str().unwrap();
-    let refused = broker.logmill(&["backup", to]).await.refused(1, &says);
-    assert!(refused.stderr.contains("inspect repair --accept-loss"), "{}", refused.stderr);
+    let rejected = broker.logmill(&["backup", to]).await.rejected(1, &says);
+    assert!(rejected.stderr.contains("inspect repair --accept-loss"), "{}", rejected.stderr);
     let status: Value = broker.run("status -o json").await.json_line();
     let place = &status["corrupt"][0];
     assert!(place["file"].as_str().unwrap().ends_with(&file), "{place}");
     assert_eq!(place["lost"][0], serde_json::json!({"topic":"t","partition":0,"from":1,"to":2}));
     let (_, _, data) = broker.terminate().await;
 
-    let found = PROGRAM.run(&verify).await.refused(3, ": 1; restore from a backup, or accept");
+    let found = PROGRAM.run(&verify).await.rejected(3, ": 1; restore from a backup, or accept");
     assert!(found.stdout.contains(&format!("{file} at byte ")), "{}", found.stdout);
     let found = PROGRAM.run(&["inspect", "verify", &dir, "-o", "json"]).await;
     let reports: Vec<Value> = found.json();
     let findings = reports.iter().flat_map(|it| it["findings"].as_array().unwrap());
     assert_eq!(findings.count(), 1);
-    PROGRAM.run(&["inspect", "repair", &dir]).await.refused(2, "--accept-loss");
+    PROGRAM.run(&["inspect", "repair", &dir]).await.rejected(2, "--accept-loss");
     let repaired = PROGRAM.run(&["inspect", "repair", &dir, "--accept-loss"]).await.ok();
-    let says = "lost: t/0 from offset 1 to before 2";
+    let says = "lost: t/0 from offset 1 to 2 (exclusive)";
     assert!(repaired.stdout.contains(says), "{}", repaired.stdout);
     let found = PROGRAM.run(&verify).await.ok().stdout;
     assert!(found.contains(&format!("accepted: journal/{file} at byte ")), "{found}");
@@ -159,14 +159,14 @@ async fn a_lane_is_halted_at_a_corrupt_batch_and_continues_after_it_once_the_los
     let halted = halted(&broker, "m", "in").await;
     assert_eq!((halted.cursor.0, halted.lost.unwrap().to.0), (2, 3));
     assert_eq!(lane(&broker, "m", "other").await.state, LaneState::Running);
-    let why = "in/0 is corrupt from offset 2 to before 3, at byte ";
+    let why = "in/0 is corrupt from offset 2 to 3 (exclusive), at byte ";
     for shown in [["module", "describe", "m"].as_slice(), &["status"]] {
         let shown = broker.logmill(shown).await.ok().stdout;
         let says = [why, file.as_str(), "inspect repair --accept-loss"];
         assert!(says.iter().all(|it| shown.contains(it)), "{shown}");
     }
-    broker.run("consume in --from 2").await.refused(1, why);
-    broker.run("trace in 0 2").await.refused(1, why);
+    broker.run("consume in --from 2").await.rejected(1, why);
+    broker.run("trace in 0 2").await.rejected(1, why);
     let (_, _, data) = broker.terminate().await;
 
     let dir = data.path().to_str().unwrap();
@@ -196,8 +196,8 @@ async fn a_corrupt_dead_letter_is_skipped_unless_it_was_redriven_then_it_halts_i
     damage(data.path(), b"1 reject");
 
     let broker = Broker::start_on(PROGRAM, &data).await;
-    let says = "m.dlq/0 is corrupt from offset 1 to before 2";
-    broker.run("dlq show m").await.refused(1, says);
+    let says = "m.dlq/0 is corrupt from offset 1 to 2 (exclusive)";
+    broker.run("dlq show m").await.rejected(1, says);
     let report: Value = broker.run("dlq redrive m -o json").await.json_line();
     assert_eq!(report["redriven"], 2, "a corrupt dead letter is not redriven: {report}");
     let (_, _, data) = broker.terminate().await;
@@ -206,7 +206,8 @@ async fn a_corrupt_dead_letter_is_skipped_unless_it_was_redriven_then_it_halts_i
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("module resume m").await.ok();
     let why = halted(&broker, "m", "in").await.waiting.unwrap();
-    let says = "corrupt: the dead letter of offset 2: m.dlq/0 is corrupt from offset 2 to before 3";
+    let says =
+        "corrupt: the dead letter of offset 2: m.dlq/0 is corrupt from offset 2 to 3 (exclusive)";
     assert!(why.starts_with(says), "{why}");
 }
 
@@ -323,8 +324,8 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("module resume m").await.ok();
     let why = halted(&broker, "m", "in").await.waiting.unwrap();
-    assert!(why.contains("_cursors/0 is corrupt from offset 0 to before 1"), "{why}");
-    broker.run("module reset m --to earliest --yes").await.refused(1, &why);
+    assert!(why.contains("_cursors/0 is corrupt from offset 0 to 1 (exclusive)"), "{why}");
+    broker.run("module reset m --to earliest --yes").await.rejected(1, &why);
     let (_, _, data) = broker.terminate().await;
     let dir = data.path().to_str().unwrap();
     PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
@@ -352,18 +353,18 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
 async fn inspect_reports_why_it_can_t_read_a_directory() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    broker.run("backup /proc/none").await.refused(1, "choose a directory that the broker");
+    broker.run("backup /proc/none").await.rejected(1, "choose a directory that the broker");
     let (_, _, data) = broker.terminate().await;
     let dir = data.path().to_str().unwrap();
     let dump = |topic| ["inspect", "dump", dir, "--topic", topic];
-    PROGRAM.run(&dump("nope")).await.refused(1, "topic nope never existed in ");
+    PROGRAM.run(&dump("nope")).await.rejected(1, "topic nope never existed in ");
     PROGRAM.run(&dump("_catalog")).await.ok();
     for entry in std::fs::read_dir(data.path().join("journal")).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
     let says = "it has views/state, but no journal file";
-    PROGRAM.run(&["inspect", "verify", dir]).await.refused(1, says);
-    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.refused(1, says);
+    PROGRAM.run(&["inspect", "verify", dir]).await.rejected(1, says);
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
 }
 
 #[tokio::test]
@@ -380,7 +381,7 @@ async fn inspect_works_on_a_read_only_disk() {
     let dump = PROGRAM.run(&["inspect", "dump", dir, "--topic", "t"]).await.ok();
     assert!(dump.stdout.contains("t/0 0: hello"), "{}", dump.stdout);
     let says = "Read-only file system (os error 30); mount it writable";
-    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.refused(1, says);
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
 }
 
 /// The journal files, oldest first.
@@ -432,7 +433,7 @@ async fn a_loss_in_the_catalog_is_reported_with_its_consequences() {
     let dir = data.path().to_str().unwrap();
     let verify = ["inspect", "verify", dir];
     let found =
-        PROGRAM.run(&verify).await.refused(3, "restore from a backup, or restore the missing");
+        PROGRAM.run(&verify).await.rejected(3, "restore from a backup, or restore the missing");
     assert!(found.stderr.contains(PRICE) && found.stdout.contains(UNKNOWN), "{found:?}");
     let reports: Vec<Value> = PROGRAM.run(&[&verify[..], &["-o", "json"]].concat()).await.json();
     let findings = reports.iter().flat_map(|it| it["findings"].as_array().unwrap());
@@ -441,30 +442,29 @@ async fn a_loss_in_the_catalog_is_reported_with_its_consequences() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     assert!(broker.stderr().contains(UNKNOWN), "{}", broker.stderr());
     let shown = broker.run("status").await.ok().stdout;
-    let says = ["lost: _catalog/0 from offset 0 to before 1: topics", UNKNOWN, PRICE];
+    let says = ["lost: _catalog/0 from offset 0 to 1 (exclusive): topics", UNKNOWN, PRICE];
     assert!(says.iter().all(|it| shown.contains(it)), "{shown}");
     let status: Value = broker.run("status -o json").await.json_line();
     let places: Vec<&Value> = status["corrupt"].as_array().unwrap().iter().collect();
     assert_eq!(lost(&places), found, "both name the same");
     for asked in [&["consume", "old"][..], &["produce", "old", "x"], &["topic", "describe", "old"]]
     {
-        let says =
-            "can't tell whether topic old exists: the catalog is corrupt; run `logmill status`";
-        broker.logmill(asked).await.refused(1, says);
+        let says = "cannot determine whether topic old exists: the catalog is corrupt; run `logmill status`";
+        broker.logmill(asked).await.rejected(1, says);
     }
-    let says = "can't tell whether deployment m exists";
-    broker.run("module describe m").await.refused(1, says);
-    broker.run("topic create old").await.refused(1, UNKNOWN);
+    let says = "cannot determine whether deployment m exists";
+    broker.run("module describe m").await.rejected(1, says);
+    broker.run("topic create old").await.rejected(1, UNKNOWN);
     broker.run("produce new x").await.ok();
     broker.terminate().await;
 
     std::fs::remove_file(&journal(&data)[0]).unwrap();
-    let found = PROGRAM.run(&verify).await.refused(3, PRICE);
+    let found = PROGRAM.run(&verify).await.rejected(3, PRICE);
     assert!(found.stdout.contains("entries 1 to ") && found.stdout.contains(UNKNOWN), "{found:?}");
     let repaired = PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
     assert!(repaired.stdout.contains(UNKNOWN), "{}", repaired.stdout);
     let broker = Broker::start_on(PROGRAM, &data).await;
-    broker.run("consume old").await.refused(1, "topic old does not exist");
+    broker.run("consume old").await.rejected(1, "topic old does not exist");
     broker.run("consume new").await.ok();
 }
 
@@ -475,7 +475,7 @@ async fn a_lost_topic_that_only_the_snapshot_has_is_reported_and_accepted() {
     let data = two_files().await;
     std::fs::remove_file(&journal(&data)[0]).unwrap();
     let dir = data.path().to_str().unwrap();
-    let found = PROGRAM.run(&["inspect", "verify", dir]).await.refused(3, PRICE);
+    let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, PRICE);
     assert!(found.stdout.contains("lost: old/0 from offset 0 to"), "{}", found.stdout);
     let repaired = PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
     assert!(repaired.stdout.contains("lost: old/0 from offset 0 to"), "{}", repaired.stdout);
@@ -545,9 +545,9 @@ async fn a_foreign_file_is_reported_by_name_without_suggesting_a_repair() {
         let path = data.path().join(foreign);
         std::fs::write(&path, "notes").unwrap();
         let advice = "no broker can start on it, even after a repair";
-        let found = PROGRAM.run(&["inspect", "verify", dir]).await.refused(3, advice);
+        let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, advice);
         assert!(found.stdout.contains(says), "{}", found.stdout);
-        PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.refused(1, says);
+        PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
         std::fs::remove_file(&path).unwrap();
     }
     let name = "00000000000000000900-00000000000000000007.journal";
@@ -563,7 +563,7 @@ async fn a_foreign_file_is_reported_by_name_without_suggesting_a_repair() {
 
 /// The newest file is missing with its index: only the snapshot proves that it existed.
 #[tokio::test]
-async fn a_start_is_refused_if_entries_before_the_snapshot_are_missing() {
+async fn a_start_is_rejected_if_entries_before_the_snapshot_are_missing() {
     let data = two_files().await;
     let newest = journal(&data)[1].clone();
     std::fs::remove_file(newest.with_extension("index")).unwrap();
@@ -576,7 +576,7 @@ async fn a_start_is_refused_if_entries_before_the_snapshot_are_missing() {
     let found = PROGRAM
         .run(&["inspect", "verify", dir])
         .await
-        .refused(3, "restore from a backup, or restore the");
+        .rejected(3, "restore from a backup, or restore the");
     assert!(found.stdout.contains("the number is unknown"), "{found:?}");
     PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
     PROGRAM.run(&["inspect", "verify", dir]).await.ok();
@@ -586,7 +586,7 @@ async fn a_start_is_refused_if_entries_before_the_snapshot_are_missing() {
 
 /// Modules remain, but the log is missing.
 #[tokio::test]
-async fn a_directory_with_modules_and_without_a_journal_is_refused() {
+async fn a_directory_with_modules_and_without_a_journal_is_rejected() {
     let data = two_files().await;
     for dir in ["journal", "views"] {
         std::fs::remove_dir_all(data.path().join(dir)).unwrap();

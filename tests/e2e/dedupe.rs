@@ -43,23 +43,23 @@ async fn a_key_is_stored_once_within_the_window_also_after_kills_and_again_after
     assert!(!produce(&broker, "fifth", "a").await.2);
     assert_eq!(broker.values("t").await.len(), 5);
     let args = ["topic", "alter", "t", "--dedupe-window", "5m", "--compact"];
-    broker.logmill(&args).await.refused(1, "dedupe-window does not go with compact");
+    broker.logmill(&args).await.rejected(1, "dedupe-window cannot be combined with compact");
 }
 
 #[tokio::test]
-async fn a_record_with_an_empty_idempotency_key_is_refused() {
+async fn a_record_with_an_empty_idempotency_key_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --dedupe-window 5m").await.ok();
     for order in ["chair", "desk", "lamp"] {
         let args = ["produce", "t", order, "--idempotency-key", ""];
-        broker.logmill(&args).await.refused(2, "give each record its own key");
+        broker.logmill(&args).await.rejected(2, "give each record its own key");
         let args = ["produce", "t", order, "--header", "idempotency-key="];
-        broker.logmill(&args).await.refused(1, "has an empty idempotency-key header");
+        broker.logmill(&args).await.rejected(1, "has an empty idempotency-key header");
     }
     let file = "produce t --file - --format ndjson --idempotency-key-from /id";
     let args: Vec<&str> = file.split(' ').collect();
     let lines = "{\"id\":\" \"}\n{\"id\":null}\n{\"id\":null}\n{\"id\":\"\"}\n";
-    let result = broker.logmill_with_stdin(&args, lines.as_bytes()).await.refused(1, "line 4");
+    let result = broker.logmill_with_stdin(&args, lines.as_bytes()).await.rejected(1, "line 4");
     assert!(result.stderr.contains("3 records were produced before it"), "{result}");
     assert_eq!(broker.values("t").await.len(), 3);
 }

@@ -18,7 +18,7 @@ fn logmill(runtime_dir: &Path, args: &[&str]) -> Command {
 }
 
 async fn status(runtime_dir: &Path) -> CommandResult {
-    CommandResult::of(&mut logmill(runtime_dir, &["status"]), b"").await
+    CommandResult::run(&mut logmill(runtime_dir, &["status"]), b"").await
 }
 
 /// Starts a broker on an explicit port, like a user's own broker.
@@ -37,28 +37,29 @@ async fn serve(runtime_dir: &Path, data: &str) -> Child {
 async fn commands_find_the_users_broker() {
     let dir = tempfile::tempdir().unwrap();
     let user = dir.path();
-    status(user).await.refused(1, "no broker found: start one");
+    status(user).await.rejected(1, "no broker found: start one");
     let mut first = serve(user, "first").await;
     status(user).await.ok();
     let mut other_token = logmill(user, &["status"]);
-    let warned = CommandResult::of(other_token.env("LOGMILL_TOKEN", "other"), b"").await.ok();
+    let warned = CommandResult::run(other_token.env("LOGMILL_TOKEN", "other"), b"").await.ok();
     assert!(warned.stderr.contains("LOGMILL_TOKEN is ignored"), "{warned}");
     let mut second = serve(user, "second").await;
-    let several =
-        status(user).await.refused(1, "you are running several brokers; select one with --connect");
+    let several = status(user)
+        .await
+        .rejected(1, "you are running several brokers; select one with --connect");
     let named = several.stderr.split([' ', ',']).map(str::trim).filter(|it| it.ends_with(".json"));
     for file in named {
-        CommandResult::of(&mut logmill(user, &["status", "--connect", file]), b"").await.ok();
+        CommandResult::run(&mut logmill(user, &["status", "--connect", file]), b"").await.ok();
     }
     // A data directory works as well.
-    CommandResult::of(&mut logmill(user, &["status", "--connect", "second"]), b"").await.ok();
+    CommandResult::run(&mut logmill(user, &["status", "--connect", "second"]), b"").await.ok();
     let nowhere = ["status", "--connect", "second/journal"];
-    let result = CommandResult::of(&mut logmill(user, &nowhere), b"").await;
-    result.refused(1, "this directory has no connection.json; give a broker's data directory");
+    let result = CommandResult::run(&mut logmill(user, &nowhere), b"").await;
+    result.rejected(1, "this directory has no connection.json; specify a broker's data directory");
     first.kill().await.unwrap();
     status(user).await.ok();
     second.kill().await.unwrap();
-    status(user).await.refused(1, "does not run any more at 127.0.0.1:");
+    status(user).await.rejected(1, "is no longer running at 127.0.0.1:");
     let again = serve(user, "first").await;
     status(user).await.ok();
     drop(again);

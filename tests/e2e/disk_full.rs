@@ -67,7 +67,7 @@ async fn resumed(broker: &Broker, topic: &str) -> Duration {
     until("records are taken in again", async || {
         match producer.send(record("k", "again")).await.unwrap().wait().await {
             Ok(_) => Some(()),
-            Err(Error::Refused { code: ErrorCode::DiskFull, .. }) => None,
+            Err(Error::Rejected { code: ErrorCode::DiskFull, .. }) => None,
             Err(error) => panic!("{error}"),
         }
     })
@@ -85,7 +85,7 @@ fn take_the_rest(path: &Path) {
 
 #[tokio::test]
 #[ignore = "needs the permission to mount"]
-async fn a_full_disk_refuses_records_but_not_cursors_until_a_topic_is_deleted() {
+async fn a_full_disk_rejects_records_but_not_cursors_until_a_topic_is_deleted() {
     let data = DataDir::on_small_disk(DISK_BYTES);
     let component = guest("scripted").await;
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
@@ -106,8 +106,8 @@ async fn a_full_disk_refuses_records_but_not_cursors_until_a_topic_is_deleted() 
     assert!(status.contains("disk full: "), "{status}");
     assert_eq!(get(&broker, "/readyz").await, (200, "ready; the disk is full\n".to_owned()));
     assert!(get(&broker, "/metrics").await.1.contains("logmill_disk_level 1"));
-    broker.run("produce t v").await.refused(1, "disk full; ");
-    broker.run("topic create more").await.refused(1, "disk full; ");
+    broker.run("produce t v").await.rejected(1, "disk full; ");
+    broker.run("topic create more").await.rejected(1, "disk full; ");
     broker.run("consume t").await.ok();
 
     broker.run("module resume c").await.ok();
@@ -157,8 +157,8 @@ async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
         (level(&broker).await == "critical").then_some(())
     })
     .await;
-    broker.run("produce t v").await.refused(1, "disk full; ");
-    broker.run("module resume c").await.refused(1, "disk full; ");
+    broker.run("produce t v").await.rejected(1, "disk full; ");
+    broker.run("module resume c").await.rejected(1, "disk full; ");
     broker.run("topic delete unused --yes").await.ok();
     assert_eq!(read_all(&broker.client().await, "t").await.len(), acked);
     let data = broker.kill().await;
@@ -244,7 +244,7 @@ async fn a_broker_restarts_repeatedly_on_a_full_disk_and_can_delete_a_topic() {
     }
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     drop(others);
-    broker.run("produce t v").await.refused(1, "disk full; ");
+    broker.run("produce t v").await.rejected(1, "disk full; ");
     broker.run("topic delete big --yes").await.ok();
     let took = resumed(&broker, "t").await;
     eprintln!("records were taken in again {took:?} after the topic was deleted");

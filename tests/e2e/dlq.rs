@@ -98,7 +98,8 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
     let dead_letters = read(&broker, "c.dlq").await;
     let (first, second) = dead_letters.split_at(5);
     for (before, after) in first.iter().zip(second) {
-        let [before, after] = [before, after].map(|it| DeadLetter::of(&it.record).unwrap());
+        let [before, after] =
+            [before, after].map(|it| DeadLetter::from_record(&it.record).unwrap());
         assert_eq!((before.history.len(), after.history.len()), (0, 1));
         assert!(after.history[0].contains(&after.reason), "{:?}", after.history);
         assert_eq!(DeadLetter { history: Vec::new(), ..after }, before);
@@ -137,7 +138,7 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
 async fn only_matching_dead_letters_are_redriven() {
     let broker = with_dead_letters(&["reject", "fail", "retry"], 9, "").await;
     deploy(&broker, "--config fixed=yes").await;
-    broker.run("dlq redrive c --reason nonsense").await.refused(2, "rejected, retry, error");
+    broker.run("dlq redrive c --reason nonsense").await.rejected(2, "rejected, retry, error");
     assert_eq!(redrive(&broker, "--reason error").await["redriven"], 3);
     let settled = broker.described("c", |it| it.counts.done == 3).await;
     assert_eq!(settled.counts.dead_lettered, 9);
@@ -154,10 +155,10 @@ async fn only_matching_dead_letters_are_redriven() {
     broker
         .run("dlq redrive c --offset 99")
         .await
-        .refused(1, "offset 99 of c.dlq/0 is not a dead letter");
-    broker.run("dlq redrive c --offset 0 --partition 1").await.refused(2, "partitions 0 to 0");
-    broker.run("dlq redrive nosuch").await.refused(1, "deployment nosuch does not exist");
-    broker.run("dlq redrive c --rate 0/s").await.refused(2, "bad rate");
+        .rejected(1, "offset 99 of c.dlq/0 is not a dead letter");
+    broker.run("dlq redrive c --offset 0 --partition 1").await.rejected(2, "partitions 0 to 0");
+    broker.run("dlq redrive nosuch").await.rejected(1, "deployment nosuch does not exist");
+    broker.run("dlq redrive c --rate 0/s").await.rejected(2, "invalid rate");
     assert_eq!(open(&broker).await, 4);
 }
 
@@ -173,8 +174,8 @@ async fn an_offset_needs_a_partition_and_other_deployments_keep_their_dead_lette
         broker.deploy(name, World::Consumer, &component, flags).await;
         broker.described(name, |it| it.counts.dead_lettered == 9).await;
     }
-    broker.run("dlq redrive c --offset 0").await.refused(2, "has 3 partitions");
-    broker.run("dlq edit c 0 --value-file nosuch").await.refused(1, "can't read nosuch");
+    broker.run("dlq redrive c --offset 0").await.rejected(2, "has 3 partitions");
+    broker.run("dlq edit c 0 --value-file nosuch").await.rejected(1, "cannot read nosuch");
     assert_eq!(redrive(&broker, "").await["redriven"], 9);
     let settled = broker.described("c", |it| it.counts.dead_lettered == 18).await;
     assert_eq!(lag(&settled), 0);
@@ -200,7 +201,7 @@ async fn an_edited_dead_letter_replaces_the_original() {
     assert_eq!((statuses(&broker).await, open(&broker).await), (expected.into(), 2));
     let shown: Vec<Value> = broker.run("dlq show c -o json").await.ok().json();
     assert_eq!(shown[1]["dlq"]["edited_from"], 0);
-    broker.run(&edit).await.refused(1, "it is already purged");
+    broker.run(&edit).await.rejected(1, "it is already purged");
 
     assert_eq!(redrive(&broker, "--offset 2").await["redriven"], 1);
     broker.described("c", |it| it.counts.done == 1).await;
@@ -211,19 +212,19 @@ async fn an_edited_dead_letter_replaces_the_original() {
     let large = "x".repeat(1 << 20);
     std::io::Write::write_all(&mut file, large.as_bytes()).unwrap();
     let edit = format!("dlq edit c 1 --value-file {}", file.path().display());
-    broker.run(&edit).await.refused(1, "record too large");
+    broker.run(&edit).await.rejected(1, "record too large");
     file.as_file().set_len(5).unwrap();
     broker
         .run(&edit.replace(" 1 ", " 9 "))
         .await
-        .refused(1, "offset 9 of c.dlq/0: it is not a dead letter");
+        .rejected(1, "offset 9 of c.dlq/0: it is not a dead letter");
     assert_eq!(open(&broker).await, 1);
 }
 
 #[tokio::test]
 async fn purged_dead_letters_are_neither_counted_nor_redriven() {
     let broker = with_dead_letters(&["reject", "fail"], 6, "").await;
-    broker.run("dlq purge c").await.refused(2, "--yes");
+    broker.run("dlq purge c").await.rejected(2, "--yes");
     let purged: Value = broker.json("dlq purge c --reason error --yes").await;
     assert_eq!(purged, json!({"deployment": "c", "purged": 3, "not_open": 0}));
     assert_eq!(open(&broker).await, 3);
@@ -258,7 +259,7 @@ async fn a_paused_deployment_accepts_redriven_records_up_to_its_limit() {
     let result = broker.run("dlq redrive c -o json").await;
     let report: Value = result.json_line();
     assert_eq!((report["redriven"].as_u64(), report["left"].as_u64()), (Some(5), Some(7)));
-    result.refused(1, "letters left: 7: c is paused");
+    result.rejected(1, "letters left: 7: c is paused");
     let paused = broker.describe("c").await;
     assert_eq!((paused.lanes[0].parked, open(&broker).await), (5, 7));
     assert_eq!(broker.values("out").await.len(), 0);
@@ -287,7 +288,7 @@ async fn dead_letters_that_can_t_be_redriven_are_skipped_with_the_reason() {
     let report = redrive(&broker, "").await;
     assert_eq!((report["redriven"].as_u64(), report["skipped"].as_u64()), (Some(0), Some(3)));
     assert_eq!(report["reasons"], json!({"topic in is no longer a source of c": 3}));
-    broker.run("dlq redrive c --offset 1").await.refused(1, "topic in is no longer a source of c");
+    broker.run("dlq redrive c --offset 1").await.rejected(1, "topic in is no longer a source of c");
     assert_eq!(open(&broker).await, 3);
 
     // Once the topic is a source again from its beginning, they are the deployment's own dead
@@ -299,5 +300,5 @@ async fn dead_letters_that_can_t_be_redriven_are_skipped_with_the_reason() {
 
     let component = guest("scripted").await;
     broker.deploy("f", World::Filter, &component, "--on in").await;
-    broker.run("dlq redrive f").await.refused(1, "only consumers and queues have dead letters");
+    broker.run("dlq redrive f").await.rejected(1, "only consumers and queues have dead letters");
 }

@@ -61,7 +61,7 @@ async fn after_a_failed_sync_nothing_is_acknowledged_or_synced_again() {
     }
     let (exit, data) = broker.exit().await;
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
-    for says in ["durable", "Input/output error", "start again"] {
+    for says in ["failed to sync", "Input/output error", "and restart"] {
         assert!(exit.stderr.contains(says), "{}", exit.stderr);
     }
     let trace = std::fs::read_to_string(&trace).unwrap();

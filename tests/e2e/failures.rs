@@ -146,7 +146,7 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
 }
 
 #[tokio::test]
-async fn a_failing_router_refuses_only_batches_of_its_own_topic() {
+async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
     let component = guest(HOSTILE).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -163,9 +163,9 @@ async fn a_failing_router_refuses_only_batches_of_its_own_topic() {
         ("reserved", "invalid-output"),
     ] {
         let sent = producer.send(record("k", format!("0 {offence}"))).await.unwrap();
-        let refused = sent.wait().await.unwrap_err();
-        let Error::Refused { code, index, text, .. } = &refused else { panic!("{refused}") };
-        assert_eq!((*code, *index), (ErrorCode::RouterRefused, Some(0)), "{offence}");
+        let rejected = sent.wait().await.unwrap_err();
+        let Error::Rejected { code, index, text, .. } = &rejected else { panic!("{rejected}") };
+        assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(0)), "{offence}");
         assert!(text.contains(reason), "{offence}: {text}");
     }
     broker.logmill(&["produce", "other", "0 loop"]).await.ok();
@@ -181,7 +181,7 @@ async fn a_failing_filter_ends_only_its_own_subscription() {
     broker.produce("t", &["0 loop"]).await;
     broker.deploy("f", World::Filter, &component, "--on t --deadline 200ms").await;
     broker.running("f").await;
-    broker.run("consume t --filter f").await.refused(1, "deadline");
+    broker.run("consume t --filter f").await.rejected(1, "deadline");
     assert_eq!(read_all(&broker.client().await, "t").await.len(), 1);
 }
 

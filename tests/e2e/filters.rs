@@ -43,7 +43,7 @@ async fn a_slow_filter_still_returns_all_records_of_a_batch() {
     let records: Vec<_> = (0..RECORDS).map(|n| record("", format!("{n} {}", word(n)))).collect();
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
-    let batch = RecordBatch::of(&records).unwrap();
+    let batch = RecordBatch::from_records(&records).unwrap();
     producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
     broker.deploy("fizz", World::Filter, &component, "--on t --config keep=fizz").await;
     broker.running("fizz").await;
@@ -69,13 +69,13 @@ async fn a_filter_that_fails_ends_that_subscription_with_the_reason() {
     let result = broker.run("consume t --filter f -o json").await;
     let read: Vec<serde_json::Value> = result.json();
     assert_eq!(read.len(), 1, "what came before the failure is shown: {result}");
-    let result = result.refused(1, "filter failed");
+    let result = result.rejected(1, "filter failed");
     assert!(result.stderr.contains("offset 1") && result.stderr.contains("scripted"), "{result}");
     assert_eq!(offsets(&broker, "").await, [0, 1, 2]);
 }
 
 #[tokio::test]
-async fn a_missing_filter_or_one_of_another_topic_is_refused() {
+async fn a_missing_filter_or_one_of_another_topic_is_rejected() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -84,6 +84,6 @@ async fn a_missing_filter_or_one_of_another_topic_is_refused() {
     broker.running("f").await;
     for filter in ["f", "nobody"] {
         let result = broker.logmill(&["consume", "t", "--filter", filter]).await;
-        result.refused(1, filter);
+        result.rejected(1, filter);
     }
 }

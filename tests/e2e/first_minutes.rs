@@ -29,7 +29,7 @@ async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
         }
     }
     cargo.envs(variables.iter().copied()).env("CARGO_TERM_COLOR", "never");
-    let result = CommandResult::of(cargo.current_dir(repository()), b"").await.ok();
+    let result = CommandResult::run(cargo.current_dir(repository()), b"").await.ok();
     // Later lines come from the program, which may build modules.
     let build = result.stderr.lines().take_while(|line| !line.contains("Finished"));
     for compiled in build.filter(|line| line.contains("Compiling")) {
@@ -56,7 +56,7 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
     let url = format!("file://{}", store.path().display());
     let other_broker = [("LOGMILL_STORE", url.as_str()), ("LOGMILL_HTTP", "127.0.0.1:7461")];
     let mut bench = logmill(store.path(), "logmill bench produce --records 100");
-    CommandResult::of(bench.env_remove("LOGMILL_FREE_PORTS").envs(other_broker), b"").await.ok();
+    CommandResult::run(bench.env_remove("LOGMILL_FREE_PORTS").envs(other_broker), b"").await.ok();
     let result = cargo("cargo run -- demo", &other_broker).await;
     assert_eq!(store.path().read_dir().unwrap().count(), 0, "the other broker's store was used");
     for shown in [
@@ -100,7 +100,7 @@ async fn the_commands_of_the_readme_work() {
     // The shell turns the quotes into an argument with a single space.
     let blank = r#"logmill produce shout.in " ""#;
     let mut produce = logmill(dir, blank.trim_end_matches(r#"" ""#));
-    CommandResult::of(produce.arg(" "), b"").await.ok();
+    CommandResult::run(produce.arg(" "), b"").await.ok();
     run(dir, "logmill dlq ls").await;
     logmill_tests::until("the blank name is a dead letter", async || {
         let dead = run(dir, "logmill dlq show shout").await;
@@ -113,8 +113,8 @@ async fn the_commands_of_the_readme_work() {
     assert!(replay.stdout.contains("; 0 differences"), "{replay}");
     let bench = run(dir, "logmill bench produce --records 100000").await;
     assert!(bench.stdout.contains("raw disk"), "{bench}");
-    let second = CommandResult::of(&mut logmill(dir, "logmill dev"), b"").await;
-    second.refused(1, "a broker already runs for this directory");
+    let second = CommandResult::run(&mut logmill(dir, "logmill dev"), b"").await;
+    second.rejected(1, "a broker is already running for this directory");
     assert!(dev.interrupt().await.success());
 
     // On another path and free ports.
@@ -143,8 +143,8 @@ async fn dev_runs_an_example_shows_its_outcomes_and_repeats_its_input() {
     dev.shows(&["triage", "48 done", "4 dead-lettered", "56 duplicates", "lag 0"]).await;
     run(dir.path(), "logmill module describe triage").await;
     assert!(dev.interrupt().await.success());
-    let result = CommandResult::of(&mut logmill(dir.path(), "logmill topic ls"), b"").await;
-    result.refused(1, "no broker found");
+    let result = CommandResult::run(&mut logmill(dir.path(), "logmill topic ls"), b"").await;
+    result.rejected(1, "no broker found");
 }
 
 /// The data of `dev` is temporary, so the next topic is a new one.
@@ -242,7 +242,7 @@ fn logmill(dir: &Path, line: &str) -> Command {
 }
 
 pub(crate) async fn run(dir: &Path, line: &str) -> CommandResult {
-    CommandResult::of(&mut logmill(dir, line), b"").await.ok()
+    CommandResult::run(&mut logmill(dir, line), b"").await.ok()
 }
 
 /// Outside of the repository, only with the files in the program itself.
@@ -257,7 +257,7 @@ async fn a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
         PROGRAM.run(&["module", "new", path, "--world", world]).await.ok();
         let mut test = Command::new(env!("CARGO"));
         test.arg("test").current_dir(&project).env_remove("CARGO_TARGET_DIR");
-        let tested = CommandResult::of(&mut test, b"").await.ok();
+        let tested = CommandResult::run(&mut test, b"").await.ok();
         assert!(tested.stdout.contains("test result: ok"), "{tested}");
         PROGRAM.run(&["module", "build", path]).await.ok();
         PROGRAM.run(&["module", "check", path]).await.ok();

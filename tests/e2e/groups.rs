@@ -114,7 +114,7 @@ async fn a_member_that_is_gone_is_replaced_and_commits_by_hand_are_kept() {
     broker.create_topic("orders", 8).await;
     produce(&broker, 0..50).await;
     let client = broker.client().await;
-    let mut gone = client.subscribe(options().commit_by_hand()).await.unwrap();
+    let mut gone = client.subscribe(options().manual_commit()).await.unwrap();
     let mut offsets = BTreeMap::new();
     for number in 0..20 {
         let it = within("a record", gone.next()).await.unwrap().unwrap();
@@ -161,11 +161,11 @@ async fn a_group_is_listed_reset_and_deleted() {
     until("it is a member", async || (!group(&broker).await.members.is_empty()).then_some(()))
         .await;
     let says = "group mailers has members";
-    broker.run("group reset mailers --topic orders --from latest --yes").await.refused(1, says);
-    broker.run("group delete mailers --yes").await.refused(1, says);
+    broker.run("group reset mailers --topic orders --from latest --yes").await.rejected(1, says);
+    broker.run("group delete mailers --yes").await.rejected(1, says);
     member.close().await;
     broker.run("group delete mailers --yes").await.ok();
-    broker.run("group describe mailers").await.refused(1, "group mailers does not exist");
+    broker.run("group describe mailers").await.rejected(1, "group mailers does not exist");
 }
 
 #[tokio::test]
@@ -178,7 +178,7 @@ async fn added_partitions_get_lanes_and_members() {
     broker.deploy("m", logmill_client::World::Consumer, &component, "--on orders --out out").await;
     broker.running("m").await;
     broker.run("topic alter orders --partitions 8").await.ok();
-    broker.run("topic alter orders --partitions 4").await.refused(1, "they can't be removed");
+    broker.run("topic alter orders --partitions 4").await.rejected(1, "cannot remove partitions");
     produce(&broker, 0..100).await;
     let mut seen = Vec::new();
     while seen.len() < 100 {
@@ -188,8 +188,8 @@ async fn added_partitions_get_lanes_and_members() {
     assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 8);
     assert_eq!(broker.settled("m").await.lanes.len(), 8);
     broker.deploy("m", logmill_client::World::Consumer, &component, "--order key").await;
-    let says = "keep state or the order of keys: m";
-    broker.run("topic alter orders --partitions 9").await.refused(1, says);
+    let says = "rely on keyed state or per-key order: m";
+    broker.run("topic alter orders --partitions 9").await.rejected(1, says);
     broker.run("topic alter orders --partitions 9 --yes").await.ok();
     member.close().await;
 }

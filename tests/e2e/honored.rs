@@ -1,6 +1,6 @@
 //! Input is honored or rejected, never ignored.
 
-use logmill_tests::{Broker, CommandResult, HttpAnswer, guest, http, read_all, sqs};
+use logmill_tests::{Broker, CommandResult, HttpResponse, guest, http, read_all, sqs};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -34,14 +34,14 @@ async fn a_setting_that_is_removed_from_the_project_file_returns_to_its_default(
 async fn the_setup_of_a_project_is_run_or_skipped_explicitly() {
     let broker = Broker::start(PROGRAM).await;
     let settings = "setup = ['topic create extra']\n[deploy]\non = ['in']";
-    deploy(&broker, settings, "").await.refused(2, "`setup`");
+    deploy(&broker, settings, "").await.rejected(2, "`setup`");
     for (flag, exists) in [("--skip-setup", false), ("--run-setup", true)] {
         deploy(&broker, settings, flag).await.ok();
         assert_eq!(broker.has_topic("extra").await, exists);
     }
 }
 
-async fn post(broker: &Broker, query: &str, headers: &[(&str, &str)]) -> HttpAnswer {
+async fn post(broker: &Broker, query: &str, headers: &[(&str, &str)]) -> HttpResponse {
     let bearer = format!("Bearer {}", broker.token());
     let headers = [headers, &[("authorization", &bearer)]].concat();
     http(broker, &format!("POST /topics/t/records?{query}"), &headers, br#"{"value":"v"}"#).await
@@ -74,19 +74,22 @@ async fn input_that_cannot_be_honored_changes_nothing() {
     let list = ("content-type", "application/x-ndjson");
     for (query, header, error) in [
         ("header=deliver-at=1", Some(list), "deliver-at has no effect"),
-        ("header=idempotency-key=k", Some(list), "a list has its keys"),
+        ("header=idempotency-key=k", Some(list), "a list must set keys"),
         ("", Some(("deliver-at", "noon")), "RFC 3339"),
         ("", Some(("ttl", "soon")), "ttl must be"),
         ("", Some(("content-encoding", "gzip")), "not supported"),
-        ("header=idempotency-key=a", Some(("idempotency-key", "b")), "twice"),
-        ("key=a&key=b", None, "twice"),
-        ("key=a&key-from=/value", None, "choose one"),
-        ("key=%FF", None, "not UTF-8"),
+        ("header=idempotency-key=a", Some(("idempotency-key", "b")), "duplicate"),
+        ("key=a&key=b", None, "duplicate"),
+        ("key=a&key-from=/value", None, "mutually exclusive"),
+        ("key=%FF", None, "must be UTF-8"),
     ] {
-        post(&broker, query, header.as_slice()).await.refused(400, error);
+        post(&broker, query, header.as_slice()).await.rejected(400, error);
     }
-    broker.run("produce t v --header ttl=soon").await.refused(1, "ttl must be");
-    broker.run("topic alter t --partitions 2 --on-full reject").await.refused(1, "retention-bytes");
+    broker.run("produce t v --header ttl=soon").await.rejected(1, "ttl must be");
+    broker
+        .run("topic alter t --partitions 2 --on-full reject")
+        .await
+        .rejected(1, "retention-bytes");
     let topic = broker.admin().await.topic("t".parse().unwrap()).await.unwrap();
     assert_eq!((topic.partitions.len(), topic.partitions[0].records()), (1, 0));
 }
@@ -113,7 +116,7 @@ async fn a_fifo_queue_removes_exactly_the_duplicates() {
     let broker = Broker::start(PROGRAM).await;
     let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true", "DeduplicationScope": "messageGroup"}});
     broker.create_topic("q.fifo", 1).await;
-    sqs(&broker, "CreateQueue", &create).await.refused(400, "--dedupe-window");
+    sqs(&broker, "CreateQueue", &create).await.rejected(400, "--dedupe-window");
     broker.run("topic alter q.fifo --dedupe-window 5m").await.ok();
     assert_eq!(sqs(&broker, "CreateQueue", &create).await.status, 200);
     let mut ids = Vec::new();

@@ -1,7 +1,7 @@
 //! Records over HTTP: as `curl` sends them, as events, and as signed webhooks; and what careless and hostile clients do.
 
 use logmill_tests::golden::hmac_sha256;
-use logmill_tests::{Broker, DataDir, HttpAnswer, Setup, example, get, http, until, within};
+use logmill_tests::{Broker, DataDir, HttpResponse, Setup, example, get, http, until, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use crate::PROGRAM;
 
 /// Sends a request with the broker's own token.
-async fn ask(broker: &Broker, request: &str, headers: &[(&str, &str)], body: &str) -> HttpAnswer {
+async fn ask(broker: &Broker, request: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
     let token = format!("Bearer {}", broker.token());
     let headers = [&[("authorization", token.as_str())], headers].concat();
     http(broker, request, &headers, body.as_bytes()).await
@@ -66,30 +66,30 @@ async fn a_request_needs_a_token_with_the_right() {
         (with(token.as_str()), "GET /topics/orders/records".to_owned(), 403, "consume"),
         (with("Bearer wrong"), post("orders"), 401, "unknown token"),
         (with("Basic eDp4"), post("orders"), 401, "Bearer TOKEN"),
-        (Vec::new(), post("orders"), 401, "needs a token"),
-        (Vec::new(), "GET /topics/orders/records".to_owned(), 401, "needs a token"),
+        (Vec::new(), post("orders"), 401, "requires a token"),
+        (Vec::new(), "GET /topics/orders/records".to_owned(), 401, "requires a token"),
         // Who has no rights does not learn which topics exist.
-        (Vec::new(), post("none"), 401, "needs a token"),
+        (Vec::new(), post("none"), 401, "requires a token"),
     ] {
-        http(&broker, &request, &token, b"v").await.refused(status, says);
+        http(&broker, &request, &token, b"v").await.rejected(status, says);
     }
     broker.run("token revoke shop --yes").await.ok();
     let revoked = http(&broker, &post("orders"), &with(&token), b"v").await;
-    revoked.refused(401, "unknown token");
+    revoked.rejected(401, "unknown token");
 }
 
 #[tokio::test]
-async fn other_web_pages_and_hosts_are_refused() {
+async fn other_web_pages_and_hosts_are_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let address = broker.connection().http.clone().unwrap();
     let own = format!("http://{address}");
     let post = "POST /topics/t/records";
-    ask(&broker, post, &[("origin", &own)], "v").await.refused(200, "offset");
-    ask(&broker, post, &[("origin", "http://evil.example")], "v").await.refused(403, "web page");
-    ask(&broker, post, &[("origin", "null")], "v").await.refused(403, "web page");
+    ask(&broker, post, &[("origin", &own)], "v").await.rejected(200, "offset");
+    ask(&broker, post, &[("origin", "http://evil.example")], "v").await.rejected(403, "web page");
+    ask(&broker, post, &[("origin", "null")], "v").await.rejected(403, "web page");
     let rebound = ask(&broker, post, &[("host", "evil.example:7461")], "v").await;
-    rebound.refused(403, "evil.example");
+    rebound.rejected(403, "evil.example");
     // Monitors may use any name.
     let health = http(&broker, "GET /healthz", &[("host", "broker.example")], b"").await;
     assert_eq!(health.status, 200);
@@ -111,15 +111,15 @@ async fn bad_requests_say_what_to_change() {
         ("GET /topics/t/records?partition=0&from=x", "", 400, "position"),
         ("GET /nothing", "", 404, "/healthz"),
     ] {
-        ask(&broker, request, &[], body).await.refused(status, says);
+        ask(&broker, request, &[], body).await.rejected(status, says);
     }
     let ndjson = ("content-type", "application/x-ndjson");
     let lines = "{\"value\":\"1\"}\n{\"valve\":\"2\"}";
-    ask(&broker, post, &[ndjson], lines).await.refused(400, "line 2");
+    ask(&broker, post, &[ndjson], lines).await.rejected(400, "line 2");
     let huge = "x".repeat(1024 * 1024 + 1);
-    ask(&broker, post, &[], &huge).await.refused(413, "at most");
+    ask(&broker, post, &[], &huge).await.rejected(413, "the limit is");
     let lies = ask(&broker, post, &[("content-length", "99999999999")], "v").await;
-    lies.refused(413, "at most");
+    lies.rejected(413, "the limit is");
     assert!(broker.values("t").await.is_empty(), "nothing was stored");
 }
 
@@ -138,13 +138,13 @@ async fn endless_bodies_and_silent_clients_block_nobody() {
     let (mut reader, mut writer) = endless.split();
     let mut answer = [0; 12];
     let forever = async { while writer.write_all(chunk.as_bytes()).await.is_ok() {} };
-    let refused = async {
+    let rejected = async {
         tokio::select! {
             read = reader.read_exact(&mut answer) => drop(read.unwrap()),
             () = async { forever.await; std::future::pending().await } => {}
         }
     };
-    within("the endless body is refused", refused).await;
+    within("the endless body is refused", rejected).await;
     assert_eq!(&answer, b"HTTP/1.1 413");
     let mut silent = Vec::new();
     for _ in 0..100 {
@@ -156,10 +156,10 @@ async fn endless_bodies_and_silent_clients_block_nobody() {
         silent.push(stream);
     }
     assert_eq!(get(&broker, "/readyz").await.0, 200);
-    ask(&broker, "POST /topics/t/records", &[], "v").await.refused(200, "offset");
+    ask(&broker, "POST /topics/t/records", &[], "v").await.rejected(200, "offset");
 }
 
-async fn deliver(broker: &Broker, line: &Value, key: &str) -> HttpAnswer {
+async fn deliver(broker: &Broker, line: &Value, key: &str) -> HttpResponse {
     let body = line["payload"].to_string();
     let signature = format!("sha256={:x}", hmac_sha256(key.as_bytes(), &body));
     let headers = [
@@ -180,7 +180,7 @@ async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
     let data = DataDir::new();
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("topic create github.events --dedupe-window 1h").await.ok();
-    deliver(&broker, &lines[0], "s3cret").await.refused(401, "--webhook-secret");
+    deliver(&broker, &lines[0], "s3cret").await.rejected(401, "--webhook-secret");
     std::fs::write(data.path().join("secret"), "s3cret\n").unwrap();
     let secret = format!("github:file:{}", data.path().join("secret").display());
     broker.run(&format!("topic alter github.events --webhook-secret {secret}")).await.ok();
@@ -190,7 +190,7 @@ async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
             false
         );
     }
-    deliver(&broker, &lines[0], "guessed").await.refused(401, "signature refused");
+    deliver(&broker, &lines[0], "guessed").await.rejected(401, "invalid signature");
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     assert_eq!(
         deliver(&broker, &lines[0], "s3cret").await.json::<Value>(200)[0]["duplicate"],
@@ -212,7 +212,7 @@ async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
     std::process::Command::new("chmod").arg("600").arg(&other).status().unwrap();
     let flags = vec!["--secrets-key".to_owned(), other.display().to_string()];
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::on(&data) }).await;
-    deliver(&broker, &lines[0], "s3cret").await.refused(500, "its log says why");
+    deliver(&broker, &lines[0], "s3cret").await.rejected(500, "see the broker's log");
     let says_why = async || broker.stderr().contains("--secrets-key").then_some(());
     until("its log says why", says_why).await;
 }

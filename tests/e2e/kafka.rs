@@ -120,7 +120,7 @@ async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow admin").await.ok();
     let mut kcat_in = kcat(&broker, &["-P", "-t", "_in", "-K:", "-H", "a=1", "-H", "a=2"]);
-    let produced = CommandResult::of(&mut kcat_in, b"k:k done\n").await;
+    let produced = CommandResult::run(&mut kcat_in, b"k:k done\n").await;
     assert_eq!(produced.code, Some(0), "{produced}");
     let record = &read_all(&broker.client().await, "_in").await[0].record;
     assert_eq!(record.headers, [Header::new("a", &b"1"[..]), Header::new("a", &b"2"[..])]);
@@ -129,7 +129,7 @@ async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
     broker.deploy("m", logmill_client::World::Consumer, &guest("hostile").await, flags).await;
     broker.settled("m").await;
     let format = ["-C", "-t", "_in", "-o", "beginning", "-e", "-q", "-f", "%k|%s|%h|%o\\n"];
-    let consumed = CommandResult::of(&mut kcat(&broker, &format), b"").await;
+    let consumed = CommandResult::run(&mut kcat(&broker, &format), b"").await;
     assert_eq!(consumed.stdout, "k|k done|a=1,a=2|0\n", "{consumed}");
 }
 
@@ -139,18 +139,18 @@ async fn a_client_without_a_right_gets_the_protocols_error() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
     let mut denied = kcat(&broker, &["-L", "-t", "orders"]);
-    let denied = CommandResult::of(&mut denied, b"").await;
+    let denied = CommandResult::run(&mut denied, b"").await;
     assert!(denied.stdout.contains("Topic authorization failed"), "{denied}");
     let created: Value = broker.json("token create shop --allow consume").await;
     let password = format!("sasl.password={}", created["token"].as_str().unwrap());
     let mut sasl = vec!["-X", "security.protocol=sasl_plaintext", "-X", "sasl.mechanism=PLAIN"];
     sasl.extend(["-X", "sasl.username=shop", "-X", &password, "-L", "-t", "orders"]);
-    let allowed = CommandResult::of(&mut kcat(&broker, &sasl), b"").await;
+    let allowed = CommandResult::run(&mut kcat(&broker, &sasl), b"").await;
     assert!(allowed.stdout.contains("topic \"orders\" with 1 partitions"), "{allowed}");
     // The broker's own certificate: only its authority is unknown to kcat.
     sasl[1] = "security.protocol=sasl_ssl";
     sasl.extend(["-X", "enable.ssl.certificate.verification=false"]);
-    let over_tls = CommandResult::of(&mut kcat(&broker, &sasl), b"").await;
+    let over_tls = CommandResult::run(&mut kcat(&broker, &sasl), b"").await;
     assert!(over_tls.stdout.contains("topic \"orders\" with 1 partitions"), "{over_tls}");
 }
 
@@ -226,7 +226,7 @@ async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
     let mut kcat = kcat(&broker, &flags);
     let values: Vec<String> = (0..14).map(|it| it.to_string().repeat(450_000)).collect();
     for _ in 0..2 {
-        let produced = CommandResult::of(&mut kcat, values.join("\n").as_bytes()).await;
+        let produced = CommandResult::run(&mut kcat, values.join("\n").as_bytes()).await;
         assert_eq!((produced.code, &produced.stderr[..]), (Some(0), ""), "{}", produced.stderr);
     }
     assert_eq!(broker.values("orders").await, [&values[..], &values].concat());

@@ -34,7 +34,7 @@ async fn test(dir: &Path, flags: &[&str]) -> logmill_tests::CommandResult {
 async fn results_are_compared_with_the_expected_ones_and_a_backoff_takes_no_time() {
     let lines = ["0 count a", "1 count a flaky", "2 once k", "3 once k", "4 count a fail"];
     let dir = project(&lines, "").await;
-    test(dir.path(), &[]).await.refused(3, "5 results of m differ");
+    test(dir.path(), &[]).await.rejected(3, "5 results of m differ");
     test(dir.path(), &["--update"]).await.ok();
     let shown = test(dir.path(), &[]).await.ok().stdout;
     assert!(shown.contains("m: 5 records, 5 results as expected"), "{shown}");
@@ -55,8 +55,8 @@ async fn results_are_compared_with_the_expected_ones_and_a_backoff_takes_no_time
         (&"a 2".into(), vec!["retry".into(), "dead-letter".into()])
     );
     std::fs::write(&path, written.replace("a 2", "a 3")).unwrap();
-    let refused = test(dir.path(), &[]).await.refused(3, "1 result of m differ");
-    assert!(refused.stdout.contains("m, line 2:"), "{}", refused.stdout);
+    let rejected = test(dir.path(), &[]).await.rejected(3, "1 result of m differ");
+    assert!(rejected.stdout.contains("m, line 2:"), "{}", rejected.stdout);
 }
 
 #[tokio::test]

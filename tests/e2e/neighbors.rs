@@ -91,7 +91,7 @@ async fn what_clients_have_asked_for_ends_when_they_are_gone() {
 #[tokio::test]
 async fn large_requests_block_nobody() {
     is_served_during(&[Attack::Traces], MEMORY).await;
-    is_served_during(&[Attack::UnreadAnswers], MEMORY / 3).await;
+    is_served_during(&[Attack::UnreadResponses], MEMORY / 3).await;
     is_served_during(&[Attack::UnreadSubscriptions], MEMORY / 2).await;
 }
 

@@ -61,7 +61,7 @@ impl Operator {
 
     /// The options of an application.
     fn options(&self, broker: &Broker, token: &str) -> ConnectOptions {
-        let trust = Trust::roots_of_pem(self.authority.pem().as_bytes()).unwrap();
+        let trust = Trust::from_pem(self.authority.pem().as_bytes()).unwrap();
         ConnectOptions::new(named(broker).strip_prefix("quic://").unwrap(), trust, token)
     }
 }
@@ -75,12 +75,12 @@ fn named(broker: &Broker) -> String {
 async fn logmill(variables: &[(&str, &str)], args: &[&str]) -> CommandResult {
     let mut command = PROGRAM.command();
     command.env("LOGMILL_TOKEN", TOKEN).envs(variables.iter().copied()).args(args);
-    CommandResult::of(&mut command, b"").await
+    CommandResult::run(&mut command, b"").await
 }
 
 /// Reloads the broker, and waits until its log has this message this many times.
 async fn reload(broker: &Broker, says: &str, times: usize) {
-    broker.ask_to_reload();
+    broker.send_sighup();
     until("the broker has read its files again", async || {
         (broker.stderr().matches(says).count() == times).then_some(())
     })
@@ -115,7 +115,7 @@ async fn clients_continue_after_a_certificate_is_renewed() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_authority_or_name_is_refused_with_a_suggestion() {
+async fn a_certificate_of_another_authority_or_name_is_rejected_with_a_suggestion() {
     let (operator, other) = (Operator::new(), Operator::new());
     let broker = operator.start().await;
     let (ca, other) = (operator.path("ca.pem"), other.path("ca.pem"));
@@ -124,26 +124,26 @@ async fn a_certificate_of_another_authority_or_name_is_refused_with_a_suggestion
     let way_out = "with --ca FILE or LOGMILL_CA";
     for connect in [&named, &copy, &broker.connection().path] {
         let args = ["--connect", connect, "--ca", &other, "topic", "ls"];
-        logmill(&[], &args).await.refused(1, way_out);
+        logmill(&[], &args).await.rejected(1, way_out);
     }
     for connect in [&named, &copy] {
-        logmill(&[], &["--connect", connect, "topic", "ls"]).await.refused(1, way_out);
+        logmill(&[], &["--connect", connect, "topic", "ls"]).await.rejected(1, way_out);
     }
     let address = named.replace("localhost", "127.0.0.1");
     let args = ["--connect", &address, "--ca", &ca, "topic", "ls"];
-    logmill(&[], &args).await.refused(1, "not valid for name \"127.0.0.1\"");
+    logmill(&[], &args).await.rejected(1, "not valid for name \"127.0.0.1\"");
 }
 
 #[tokio::test]
 async fn a_connection_file_without_a_token_says_where_to_set_it() {
     let operator = Operator::new();
     let broker = operator.start().await;
-    broker.run("topic ls").await.refused(1, "it has no token; set LOGMILL_TOKEN");
+    broker.run("topic ls").await.rejected(1, "it has no token; set LOGMILL_TOKEN");
     logmill(&[("LOGMILL_CONNECT", &broker.connection().path)], &["topic", "ls"]).await.ok();
 }
 
 #[tokio::test]
-async fn a_removed_token_is_refused_and_its_connections_are_closed() {
+async fn a_removed_token_is_rejected_and_its_connections_are_closed() {
     let operator = Operator::new();
     operator.accept(&["leaves", "stays"]);
     let broker = operator.start().await;
@@ -153,7 +153,7 @@ async fn a_removed_token_is_refused_and_its_connections_are_closed() {
     let mut reading = leaves.subscribe(logmill_client::SubscribeOptions::new(topic)).await.unwrap();
 
     operator.accept(&["stays", "comes"]);
-    broker.ask_to_reload();
+    broker.send_sighup();
     let end = within("the subscription ends", async {
         loop {
             if let Some(Err(error)) = reading.next().await {
@@ -162,8 +162,8 @@ async fn a_removed_token_is_refused_and_its_connections_are_closed() {
         }
     });
     assert_eq!(end.await.code(), Some(ErrorCode::Unauthenticated));
-    let refused = Client::connect(operator.options(&broker, "leaves")).await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::Unauthenticated), "{refused}");
+    let rejected = Client::connect(operator.options(&broker, "leaves")).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::Unauthenticated), "{rejected}");
     stays.admin().status().await.unwrap();
     Client::connect(operator.options(&broker, "comes")).await.unwrap();
 }
@@ -174,8 +174,8 @@ async fn an_invalid_new_file_is_reported_in_the_log_and_ignored() {
     let broker = operator.start().await;
     let key_of_another = fs::read(Operator::new().path("broker.key")).unwrap();
     for (times, (name, content, says)) in [
-        ("broker.pem", &b"no PEM"[..], "holds no PEM certificate"),
-        ("broker.key", &key_of_another, "can't be used with the private key in"),
+        ("broker.pem", &b"no PEM"[..], "contains no PEM certificate"),
+        ("broker.key", &key_of_another, "cannot be used with the private key in"),
         ("tokens", b"sesame\n", "line 1"),
         ("tokens", b"", "sha256sum"),
     ]
@@ -185,7 +185,7 @@ async fn an_invalid_new_file_is_reported_in_the_log_and_ignored() {
         let path = operator.path(name);
         let good = fs::read(&path).unwrap();
         fs::write(&path, content).unwrap();
-        reload(&broker, "certificate and tokens not reloaded", times + 1).await;
+        reload(&broker, "failed to reload certificate and tokens", times + 1).await;
         let log = broker.stderr();
         let line = log.lines().last().unwrap();
         assert!(line.contains("ERROR") && line.contains(&path) && line.contains(says), "{line}");
@@ -211,8 +211,10 @@ async fn clients_on_other_machines_need_files_and_the_error_says_which_flags() {
     let data = DataDir::new();
     let args = ["serve", "--data", data.path().to_str().unwrap(), "--listen", "0.0.0.0:0"];
     let result = PROGRAM.run(&args).await;
-    result
-        .refused(1, "add --tls-cert FILE --tls-key FILE --token-file FILE, or listen on 127.0.0.1");
+    result.rejected(
+        1,
+        "add --tls-cert FILE --tls-key FILE --token-file FILE, or listen on 127.0.0.1",
+    );
 }
 
 #[tokio::test]

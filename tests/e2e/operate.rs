@@ -43,7 +43,7 @@ async fn sh(root: &Path, script: &str, broker: Option<&Broker>) -> CommandResult
     let path = format!("{}:{}", root.join("bin").display(), std::env::var("PATH").unwrap());
     sh.current_dir(root).env("PATH", path).env("PROGRAM", PROGRAM.path());
     sh.env("MAINPID", broker.map(|broker| broker.id().to_string()).unwrap_or_default());
-    CommandResult::of(&mut sh, b"").await.ok()
+    CommandResult::run(&mut sh, b"").await.ok()
 }
 
 #[tokio::test]

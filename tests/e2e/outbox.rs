@@ -55,7 +55,7 @@ async fn a_webhook_sends_each_record_signed_until_it_is_accepted() {
     // The dead letter says why, and is sent again.
     let dead: Value = broker.run("dlq show w -o json").await.ok().json_line();
     assert_eq!((&dead["value"], &dead["dlq"]["reason"]), (&json!("gone"), &json!("rejected")));
-    assert_eq!(dead["dlq"]["detail"], "the receiver answered 410: no such hook");
+    assert_eq!(dead["dlq"]["detail"], "the receiver responded with 410: no such hook");
     broker.run("dlq redrive w").await.ok();
     assert_eq!(receiver.received(11).await[10].body, "gone");
 
@@ -76,7 +76,7 @@ async fn a_webhook_sends_what_its_filter_selects_and_none_goes_to_a_private_addr
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
     for (line, code, says) in [
-        ("create x --on in --url ftp://example.com/", 1, "neither http nor https"),
+        ("create x --on in --url ftp://example.com/", 1, "scheme must be http or https"),
         ("create x --on in --url http://u:pw@example.com/", 1, "user name or password"),
         ("create x --on in --url http://127.0.0.1:1/", 1, "--allow-private"),
         ("create x --on in --url http://localhost/", 1, "is not a public address"),
@@ -85,7 +85,7 @@ async fn a_webhook_sends_what_its_filter_selects_and_none_goes_to_a_private_addr
         ("create x --url http://example.com/", 2, "--on"),
         ("rotate x", 1, "x does not exist"),
     ] {
-        broker.run(&format!("webhook {line}")).await.refused(code, says);
+        broker.run(&format!("webhook {line}")).await.rejected(code, says);
     }
     let component = guest("scripted").await;
     broker.deploy("f", World::Filter, &component, "--on in --config keep=keep").await;
@@ -105,7 +105,7 @@ async fn a_webhook_sends_the_records_for_which_its_expression_is_true() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
     let bad = "webhook create x --on in --url http://example.com/ --where value.";
-    broker.run(bad).await.refused(1, "expression");
+    broker.run(bad).await.rejected(1, "expression");
     webhook(&broker, &receiver, "--where value.total>10").await;
     for total in [5, 20, 7, 30] {
         broker.run(&format!("produce in {{\"total\":{total}}}")).await.ok();
@@ -201,10 +201,10 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_record
     let of = |reason: &str| dead.iter().find(|it| it["dlq"]["reason"] == reason).unwrap();
     let detail = of("not-granted")["dlq"]["detail"].as_str().unwrap();
     assert!(detail.contains("a.com:80 is not granted; deploy with --allow-http"), "{detail}");
-    let refused = of("rejected");
-    assert_eq!(refused["dlq"]["detail"], "the receiver answered 422: bad order");
-    assert_eq!(refused["dlq"]["source"]["topic"], "_requests");
-    assert!(refused["headers"].to_string().contains(&url), "{refused}");
+    let rejected = of("rejected");
+    assert_eq!(rejected["dlq"]["detail"], "the receiver responded with 422: bad order");
+    assert_eq!(rejected["dlq"]["source"]["topic"], "_requests");
+    assert!(rejected["headers"].to_string().contains(&url), "{rejected}");
     broker.run("dlq redrive c --reason rejected").await.ok();
     let received = receiver.received(3).await;
     assert_eq!((&received[2].body, received[2].key()), (&received[1].body, received[1].key()));
@@ -227,7 +227,7 @@ async fn grants_are_checked_at_deploy() {
         ("--allow-http a.com --secret t=hunter2", "use env:VARIABLE or file:PATH"),
     ] {
         let flags = format!("--on in {flags}");
-        broker.try_deploy("c", World::Consumer, &component, &flags).await.refused(1, says);
+        broker.try_deploy("c", World::Consumer, &component, &flags).await.rejected(1, says);
     }
 }
 

@@ -65,7 +65,7 @@ async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashe
     let shop = async |args: &[&str]| {
         let mut python = Command::new(require("python3"));
         python.arg(&script).args(args).current_dir(dir.path()).stdin(Stdio::null());
-        CommandResult::of(&mut python, b"").await
+        CommandResult::run(&mut python, b"").await
     };
     shows(dir.path(), "logmill topic ls", &["orders"]).await;
     shop(&["order", "desk"]).await.ok();

@@ -19,19 +19,19 @@ async fn a_misspelled_value_pointer_deletes_nothing() {
     };
     let users = "{\"user_id\":1,\"profile\":{}}\n{\"user_id\":2,\"profile\":{}}\n";
     produce("/profile", users).await.ok();
-    let result = produce("/profil", users).await.refused(1, "line 1 has no value at /profil");
+    let result = produce("/profil", users).await.rejected(1, "line 1 has no value at /profil");
     assert!(result.stderr.contains("0 records were produced before it"), "{result}");
     assert_eq!(count(&broker, "users").await, 2);
     // Only an explicit null is a tombstone, and lines before an invalid one are produced.
     let lines = "{\"user_id\":1,\"profile\":null}\n{\"user_id\":2}\n";
-    let result = produce("/profile", lines).await.refused(1, "line 2 has no value at /profile");
+    let result = produce("/profile", lines).await.rejected(1, "line 2 has no value at /profile");
     assert!(result.stderr.contains("1 record was produced before it"), "{result}");
     let read = read_all(&broker.client().await, "users").await;
     let last = read.last().map(|it| (it.record.key.clone(), it.record.value.clone()));
     assert_eq!(last, Some((Some("1".into()), None)));
     let record = ["produce", "users", "--file=-", "--format=record"];
     let result = broker.logmill_with_stdin(&record, b"{\"key\":\"2\"}\n").await;
-    result.refused(1, "missing field `value`");
+    result.rejected(1, "missing field `value`");
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn lines_without_a_key_are_counted_in_the_summary() {
 }
 
 #[tokio::test]
-async fn a_pointer_without_any_match_is_refused_before_producing() {
+async fn a_pointer_without_any_match_is_rejected_before_producing() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let file = example("data/github-webhooks.jsonl");
@@ -61,7 +61,7 @@ async fn a_pointer_without_any_match_is_refused_before_producing() {
         ("--idempotency-key-from", "/id"),
     ] {
         let args = ["produce", "t", "--file", file.to_str().unwrap(), flag, pointer];
-        let result = broker.logmill(&args).await.refused(1, "none of the first 329 lines has /");
+        let result = broker.logmill(&args).await.rejected(1, "none of the first 329 lines has /");
         assert!(result.stderr.contains(pointer.trim_start_matches("event=")), "{result}");
     }
     assert_eq!(count(&broker, "t").await, 0);

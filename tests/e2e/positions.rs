@@ -52,14 +52,14 @@ async fn times_limit_what_is_read_of_all_partitions() {
     assert_eq!(consumed(&broker, "--from -0ms").await, []);
     assert_eq!(consumed(&broker, "--from @1970-01-01T01:00:00+01:00").await, all);
     for (flags, code, says) in [
-        ("--from 1", 2, "t has 2 partitions; choose the one of the offset with --partition"),
-        ("--to 1", 2, "with --partition"),
+        ("--from 1", 2, "t has 2 partitions; an offset requires --partition"),
+        ("--to 1", 2, "requires --partition"),
         ("--from @2026-07-01T12:00:00", 2, "a time with its zone"),
-        ("--to -15m", 2, "bad end"),
+        ("--to -15m", 2, "invalid end position"),
     ] {
         let mut args = vec!["consume", "t"];
         args.extend(flags.split_whitespace());
-        broker.logmill(&args).await.refused(code, says);
+        broker.logmill(&args).await.rejected(code, says);
     }
     let one: Vec<_> = all.iter().filter(|it| (it.0, it.1) == (1, 1)).copied().collect();
     assert_eq!(consumed(&broker, "--partition 1 --from 1 --to 2").await, one);

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use logmill_client::{Answer, WorkerOptions};
+use logmill_client::{Disposition, WorkerOptions};
 use logmill_tests::{Broker, pause, record, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -40,8 +40,8 @@ async fn a_person_can_work_through_a_queue_by_hand() {
     let lease = first["lease"]["id"].as_str().unwrap();
     broker.run(&format!("queue extend mails {lease} 5m")).await.ok();
     broker.run(&format!("queue ack mails {lease}")).await.ok();
-    broker.run(&format!("queue ack mails {lease}")).await.refused(1, "the lease has ended");
-    broker.run("queue ack mails x").await.refused(2, "bad lease");
+    broker.run(&format!("queue ack mails {lease}")).await.rejected(1, "the lease has expired");
+    broker.run("queue ack mails x").await.rejected(2, "invalid lease");
     for _ in 0..2 {
         let next: Value = broker.json("queue receive mails").await;
         let lease = next["lease"]["id"].as_str().unwrap();
@@ -64,7 +64,7 @@ async fn a_person_can_work_through_a_queue_by_hand() {
     let _: Value = broker.json("queue receive mails --wait 10s").await;
     broker.run("queue ls").await.ok();
     broker.run("queue delete mails --yes").await.ok();
-    broker.run("queue receive mails").await.refused(1, "does not exist");
+    broker.run("queue receive mails").await.rejected(1, "does not exist");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn workers_share_the_records_and_a_panic_is_a_failed_attempt() {
                         "the first attempt fails"
                     );
                     done.send(number).await.unwrap();
-                    Answer::Ack
+                    Disposition::Ack
                 }
             };
             let options = WorkerOptions::new("mails".parse().unwrap()).concurrency(5);
@@ -118,7 +118,7 @@ async fn a_command_that_can_t_be_run_costs_no_attempt() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create mails --on jobs --max-attempts 1").await.ok();
     produce(&broker, 1).await;
-    broker.run("queue work mails -- no-such-program").await.refused(1, "no-such-program");
+    broker.run("queue work mails -- no-such-program").await.rejected(1, "no-such-program");
     let next: Value = broker.json("queue receive mails --wait 10s").await;
     assert_eq!(next["lease"]["attempt"], 1);
 }

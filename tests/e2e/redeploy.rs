@@ -42,7 +42,7 @@ async fn a_deploy_changes_only_the_given_settings() {
     assert_eq!(third.changed, changed);
     assert_eq!(config(&broker).await, ["tag=us", "new=1"]);
     let unknown = broker.try_deploy("c", World::Consumer, &component, "--unset region").await;
-    unknown.refused(1, "can't unset region: its config has tag, new");
+    unknown.rejected(1, "cannot unset region: its config has tag, new");
     // The list of topics is always complete.
     let fourth = deploy("--on other --out a --out b=out").await;
     let names: Vec<&str> = fourth.changed.iter().map(|it| it.setting.as_str()).collect();

@@ -84,7 +84,7 @@ async fn a_fixed_version_shows_what_it_changes_before_it_changes_it() {
     broker
         .run("replay m --from earliest")
         .await
-        .refused(3, "it would give 2 records another verdict and 1 record another output");
+        .rejected(3, "it would give 2 records another verdict and 1 record another output");
     // The version before decides as it did.
     let (differences, _) = replay(&broker, "--from earliest --version 1").await;
     assert_eq!(differences.len(), 0);
@@ -99,7 +99,7 @@ async fn a_live_replay_handles_only_what_failed_and_closes_its_dead_letters() {
     let broker = handled("scripted", &values).await;
     let component = guest("scripted").await;
     broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
-    broker.run("replay m --from earliest --mode live").await.refused(2, "add --yes");
+    broker.run("replay m --from earliest --mode live").await.rejected(2, "add --yes");
     let (_, summary) = replay(&broker, "--from earliest --mode live --yes").await;
     assert_eq!((&summary["records"], &summary["skipped"]), (&json!(3), &json!(2)), "{summary}");
     let expected = ["0 done", "1 reject", "3 fail", "4 fail"];
@@ -221,7 +221,7 @@ async fn slow_replays_neither_block_others_nor_their_own_end() {
     broker
         .run("replay m --from earliest --mode live --yes")
         .await
-        .refused(1, "is live on some of these records");
+        .rejected(1, "is live on some of these records");
     for replay in slow.iter().chain(&others) {
         broker.run(&format!("replay cancel {replay}")).await.ok();
     }
@@ -318,8 +318,8 @@ async fn a_replay_that_can_not_be_made_says_why_and_changes_nothing() {
         ("replay show 5", "there is no replay 5"),
         ("replay cancel 5", "there is no replay 5"),
     ] {
-        broker.run(line).await.refused(1, says);
+        broker.run(line).await.rejected(1, says);
     }
-    broker.run("replay m").await.refused(2, "--from");
+    broker.run("replay m").await.rejected(2, "--from");
     assert_eq!(broker.run("replay ls -o json").await.ok().stdout, "");
 }

@@ -49,14 +49,14 @@ async fn resetting_a_cursor_back_repeats_records_and_forward_skips_them() {
 }
 
 #[tokio::test]
-async fn an_invalid_reset_is_refused_with_the_reason() {
+async fn an_invalid_reset_is_rejected_with_the_reason() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 2).await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out").await;
     broker.running("m").await;
     for (flags, code, says) in [
-        ("m --to 0 --yes", 1, "name the topic and the partition"),
+        ("m --to 0 --yes", 1, "specify the topic and the partition"),
         ("m --to 7 --partition 0 --yes", 1, "offset out of range: 7"),
         ("m --to earliest --topic other --yes", 1, "has no such lane"),
         ("m --to earliest --partition 9 --yes", 1, "has no such lane"),
@@ -67,7 +67,7 @@ async fn an_invalid_reset_is_refused_with_the_reason() {
     ] {
         let line = format!("module reset {flags}");
         let args: Vec<&str> = line.split_whitespace().collect();
-        broker.logmill(&args).await.refused(code, says);
+        broker.logmill(&args).await.rejected(code, says);
     }
     assert_eq!(broker.running("m").await.lanes[0].cursor.0, 0);
 }

@@ -51,17 +51,17 @@ async fn a_policy_can_be_created_altered_and_shown() {
         assert!(shown.contains(line), "{line}: {shown}");
     }
     for (line, code, says) in [
-        ("topic create u --retention-time 0s", 2, "a limit of 0 would keep nothing"),
-        ("topic create u --retention-time -7d", 2, "bad time"),
-        ("topic create u --on-full reject", 2, "reject needs retention-bytes"),
+        ("topic create u --retention-time 0s", 2, "retention limits must be greater than 0"),
+        ("topic create u --retention-time -7d", 2, "invalid duration"),
+        ("topic create u --on-full reject", 2, "reject requires retention-bytes"),
         ("topic create u --compact --retention-bytes 1MiB --on-full reject", 2, "tombstones"),
-        ("topic alter t --retention-bytes 0", 1, "a limit of 0 would keep nothing"),
-        ("topic alter t --on-full reject", 1, "reject needs retention-bytes"),
-        ("topic alter t --partitions 0", 1, "they can't be removed"),
+        ("topic alter t --retention-bytes 0", 1, "retention limits must be greater than 0"),
+        ("topic alter t --on-full reject", 1, "reject requires retention-bytes"),
+        ("topic alter t --partitions 0", 1, "cannot remove partitions"),
         ("topic alter t", 2, "nothing to change"),
         ("topic alter none --compact", 1, "topic none does not exist"),
     ] {
-        broker.run(line).await.refused(code, says);
+        broker.run(line).await.rejected(code, says);
     }
     assert!(!broker.has_topic("u").await);
 }
@@ -75,8 +75,8 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     starts_at(&broker, "t", 3).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
     for _ in 0..2 {
-        let says = "offset out of range: 0 is missing, the partition has 3 to";
-        broker.run("consume t --from 0").await.refused(1, says);
+        let says = "offset out of range: requested 0, valid range is 3 to";
+        broker.run("consume t --from 0").await.rejected(1, says);
     }
     let (status, _, data) = broker.terminate().await;
     assert!(status.success());
@@ -84,10 +84,7 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     broker.produce("t", &["d"]).await;
     let read = broker.json::<Value>("consume t").await;
     assert_eq!((&read["offset"], &read["value"]), (&json!(3), &json!("d")));
-    broker
-        .run("consume t --from 2")
-        .await
-        .refused(1, "the partition has 3 to 4; read from earliest");
+    broker.run("consume t --from 2").await.rejected(1, "valid range is 3 to 4; read from earliest");
 }
 
 #[tokio::test]
@@ -137,7 +134,7 @@ async fn a_queue_that_lost_records_is_halted_and_still_answers_its_workers() {
     starts_at(&broker, "t", 2).await;
     broker.described("q", |it| it.lanes[0].state == LaneState::Lost).await;
     let lease = leased["lease"]["id"].as_str().unwrap();
-    broker.run(&format!("queue ack q {lease}")).await.refused(1, "");
+    broker.run(&format!("queue ack q {lease}")).await.rejected(1, "");
     let none = broker.run("queue receive q").await.ok();
     assert!(none.stdout.contains("no record"), "{none:?}");
 }
@@ -150,7 +147,7 @@ async fn a_full_topic_rejects_records_until_it_has_room() {
     loop {
         let result = broker.run("produce t 0123456789").await;
         if result.code != Some(0) {
-            result.refused(1, "topic full: partition 0 of t has");
+            result.rejected(1, "topic full: partition 0 of t has");
             break;
         }
         taken += 1;

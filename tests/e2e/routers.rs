@@ -12,7 +12,7 @@ async fn values(client: &Client, topic: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_record_without_a_route_is_kept_or_refused_depending_on_the_deployment() {
+async fn a_record_without_a_route_is_kept_or_rejected_depending_on_the_deployment() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -30,12 +30,12 @@ async fn a_record_without_a_route_is_kept_or_refused_depending_on_the_deployment
     broker.running("r").await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let batch = ["3 to a", "4 none"].map(|value| record("k", value));
-    let batch = logmill_client::RecordBatch::of(&batch).unwrap();
-    let refused = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
-    let Error::Refused { code, index, retryable, no_side_effects, .. } = &refused else {
-        panic!("{refused}");
+    let batch = logmill_client::RecordBatch::from_records(&batch).unwrap();
+    let rejected = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
+    let Error::Rejected { code, index, retryable, no_side_effects, .. } = &rejected else {
+        panic!("{rejected}");
     };
-    assert_eq!((*code, *index), (ErrorCode::RouterRefused, Some(1)));
+    assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)));
     assert_eq!((*retryable, *no_side_effects), (false, true));
     assert_eq!(values(&client, "t").await.len(), 3, "a refused batch is nowhere");
     assert_eq!(values(&client, "a").await.len(), 1);
@@ -62,19 +62,19 @@ async fn all_routers_of_a_topic_apply_in_the_order_of_their_names() {
 }
 
 #[tokio::test]
-async fn a_paused_router_refuses_records_with_a_retryable_error() {
+async fn a_paused_router_rejects_records_with_a_retryable_error() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     broker.deploy("r", World::Router, &component, "--on t --out a").await;
     broker.running("r").await;
     broker.run("module pause r").await.ok();
-    broker.logmill(&["produce", "t", "0 to a"]).await.refused(1, "router not ready");
+    broker.logmill(&["produce", "t", "0 to a"]).await.rejected(1, "router not ready");
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
-    let refused = producer.send(record("k", "0 to a")).await.unwrap().wait().await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::RouterNotReady));
-    assert!(refused.is_retryable() && refused.has_no_side_effects(), "{refused:?}");
+    let rejected = producer.send(record("k", "0 to a")).await.unwrap().wait().await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::RouterNotReady));
+    assert!(rejected.is_retryable() && rejected.has_no_side_effects(), "{rejected:?}");
     assert!(values(&client, "t").await.is_empty());
 
     broker.run("module resume r").await.ok();
@@ -84,7 +84,7 @@ async fn a_paused_router_refuses_records_with_a_retryable_error() {
 }
 
 #[tokio::test]
-async fn a_failing_router_refuses_the_batch_with_a_reason_and_an_index() {
+async fn a_failing_router_rejects_the_batch_with_a_reason_and_an_index() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -94,10 +94,10 @@ async fn a_failing_router_refuses_the_batch_with_a_reason_and_an_index() {
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     for (second, says) in [("1 fail", "scripted"), ("1 to nowhere", "not-granted")] {
         let batch = ["0 to a", second].map(|value| record("k", value));
-        let batch = logmill_client::RecordBatch::of(&batch).unwrap();
-        let refused = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
-        let Error::Refused { code, index, text, .. } = &refused else { panic!("{refused}") };
-        assert_eq!((*code, *index), (ErrorCode::RouterRefused, Some(1)), "{second}");
+        let batch = logmill_client::RecordBatch::from_records(&batch).unwrap();
+        let rejected = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
+        let Error::Rejected { code, index, text, .. } = &rejected else { panic!("{rejected}") };
+        assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)), "{second}");
         assert!(text.contains(says), "{second}: {text}");
     }
     assert!(values(&client, "t").await.is_empty() && values(&client, "a").await.is_empty());

@@ -39,21 +39,21 @@ async fn a_delayed_record_comes_later_once_or_not_at_all_if_it_was_canceled() {
     has(&broker, "t", &["now", "third"]).await;
     for id in [first, third] {
         let line = format!("schedule cancel {id}");
-        broker.run(&line).await.refused(3, "doesn't wait any more");
-        broker.run(&format!("schedule describe {id}")).await.refused(1, "does not wait any more");
+        broker.run(&line).await.rejected(3, "is no longer pending");
+        broker.run(&format!("schedule describe {id}")).await.rejected(1, "is no longer pending");
     }
     let left = broker.run("schedule ls").await.ok().stdout;
     assert!(left.contains(&second) && left.lines().count() == 2, "{left}");
 }
 
 #[tokio::test]
-async fn what_can_not_be_delayed_is_refused() {
+async fn what_can_not_be_delayed_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     for (line, code, says) in [
         ("produce t v --delay 366d", 1, "at most 365 days"),
         ("produce t v --deliver-at 2400-01-01T00:00:00Z", 1, "at most 365 days"),
-        ("produce t v --deliver-at tomorrow", 2, "add its zone"),
+        ("produce t v --deliver-at tomorrow", 2, "include a time zone"),
         ("produce t v --delay 5", 2, "--delay"),
         ("produce t v --delay 5m --deliver-at 2100-01-01T00:00:00Z", 2, "cannot be used with"),
         ("produce t --file f --delay 5m", 2, "cannot be used with"),
@@ -61,22 +61,22 @@ async fn what_can_not_be_delayed_is_refused() {
         ("produce t v --delay 5m --partition 1", 1, "partitions 0 to 0"),
         ("produce t v --delay 5m --header dlq-reason=x", 1, "reserved"),
         ("produce none v --delay 5m", 1, "topic none does not exist"),
-        ("schedule cancel x", 2, "bad schedule id"),
-        ("schedule cancel 99-99", 3, "doesn't wait any more"),
-        ("topic create u --ttl 0s", 2, "would let nothing be handled"),
+        ("schedule cancel x", 2, "invalid schedule id"),
+        ("schedule cancel 99-99", 3, "is no longer pending"),
+        ("topic create u --ttl 0s", 2, "ttl must be greater than 0"),
         ("cron delete c --yes", 1, "`logmill cron ls` lists them"),
     ] {
-        broker.run(line).await.refused(code, says);
+        broker.run(line).await.rejected(code, says);
     }
     let cron = async |expression: &str, flags: &[&str]| {
         let args = ["cron", "create", "c", "--on", "t", expression, "v"];
         broker.logmill(&[&args, flags].concat()).await
     };
-    cron("0 0 30 2 *", &[]).await.refused(1, "has no next time");
-    cron("every day", &[]).await.refused(1, "'*/5 * * * *'");
-    cron("* * * * *", &["--timezone", "Mars"]).await.refused(1, "Europe/Vienna");
+    cron("0 0 30 2 *", &[]).await.rejected(1, "never matches");
+    cron("every day", &[]).await.rejected(1, "'*/5 * * * *'");
+    cron("* * * * *", &["--timezone", "Mars"]).await.rejected(1, "Europe/Vienna");
     cron("0 3 * * *", &[]).await.ok();
-    cron("0 3 * * *", &[]).await.refused(1, "delete it first");
+    cron("0 3 * * *", &[]).await.rejected(1, "delete it first");
     let record = Record { value: Some(vec![0; 300 << 10].into()), ..Record::default() };
     let (topic, deliver) = ("t".parse().unwrap(), DeliverAt::Delay(5));
     let large = ScheduleRequest { topic, partition: None, record, deliver };

@@ -69,10 +69,10 @@ async fn the_topics_of_all_shards_are_used_like_those_of_one() {
     let names: Vec<_> = names.iter().map(|it| it.name.as_str()).collect();
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
     let apart = broker.run("topic create counts --shard 2").await;
-    apart.refused(1, "topic counts already exists");
+    apart.rejected(1, "topic counts already exists");
     broker.run("topic delete t2 --yes").await.ok();
-    broker.run("topic describe t2").await.refused(1, "does not exist");
-    broker.run("topic create t1 --shard 0").await.refused(1, "already exists");
+    broker.run("topic describe t2").await.rejected(1, "does not exist");
+    broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");
     let again: Value = broker.json("topic create t2").await;
     assert_eq!((&again["shard"], count(&client, "t2").await), (&json!(0), 0));
 }
@@ -146,7 +146,7 @@ async fn of_several_topics_with_one_name_only_one_is_created() {
 async fn kcat(broker: &Broker, args: &str, input: &str) -> CommandResult {
     let mut command = Command::new(require("kcat"));
     command.args(["-b", broker.connection().kafka.as_deref().unwrap()]).args(args.split(' '));
-    within("kcat ends", CommandResult::of(&mut command, input.as_bytes())).await
+    within("kcat ends", CommandResult::run(&mut command, input.as_bytes())).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,7 +230,7 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     assert_eq!(count(&client, "moving").await, all.len(), "none lost, none twice");
     assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
     assert!(of_group == all, "the group read {} of {sent} records", of_group.len());
-    broker.run("topic move moving --shard 0").await.refused(1, "it is in shard 0 already");
+    broker.run("topic move moving --shard 0").await.rejected(1, "it is already in shard 0");
 }
 
 #[tokio::test]

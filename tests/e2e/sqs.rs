@@ -22,7 +22,7 @@ async fn run(broker: &Broker, scenario: &str, flags: &str) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/sqs/client.py");
     let mut command = Command::new(python);
     command.args([script, scenario]).args(access(broker, flags).await).kill_on_drop(true);
-    let result = CommandResult::of(&mut command, b"").await;
+    let result = CommandResult::run(&mut command, b"").await;
     assert_eq!(result.code, Some(0), "{result}");
 }
 
@@ -51,7 +51,7 @@ async fn a_message_that_fails_too_often_is_a_dead_letter_that_can_be_moved_back(
 
 #[tokio::test]
 #[ignore = "needs boto3"]
-async fn a_queue_that_was_refused_or_deleted_leaves_nothing_to_the_next_of_its_name() {
+async fn a_queue_that_was_rejected_or_deleted_leaves_nothing_to_the_next_of_its_name() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "refused_queue", "app --allow admin").await;
 }
@@ -112,7 +112,7 @@ async fn celery_runs_tasks_and_retries_them() {
     let log = std::fs::File::create(broker.data().path().join("celery.log")).unwrap();
     let mut worker = start(&worker).stdout(Stdio::null()).stderr(log).spawn().unwrap();
     for task in ["tasks.succeed", "tasks.retried"] {
-        let called = CommandResult::of(&mut start(&["call", task]), b"").await;
+        let called = CommandResult::run(&mut start(&["call", task]), b"").await;
         assert_eq!(called.code, Some(0), "{called}");
     }
     let lines = || std::fs::read_to_string(&done).unwrap_or_default();

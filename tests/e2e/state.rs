@@ -122,13 +122,13 @@ async fn state_is_listed_by_lane_and_page() {
     assert_eq!(state(&broker, "get k0007 --topic b").await, k7[1..]);
     let printed = broker.run("module state r get k0007").await.ok();
     assert_eq!(printed.stdout, "a/1  k0007  1\nb/1  k0007  1\n");
-    let refused = async |args: &[&str], says: &str| {
+    let rejected = async |args: &[&str], says: &str| {
         let args: Vec<&str> = ["module", "state"].iter().chain(args).copied().collect();
-        broker.logmill(&args).await.refused(1, says);
+        broker.logmill(&args).await.rejected(1, says);
     };
-    refused(&["r", "get", "k0007", "--partition", "7"], "has no key \"k0007\"").await;
-    refused(&["r", "ls", "--topic", "c"], "topic c does not exist").await;
-    refused(&["q", "ls"], "deployment q does not exist").await;
+    rejected(&["r", "get", "k0007", "--partition", "7"], "has no key \"k0007\"").await;
+    rejected(&["r", "ls", "--topic", "c"], "topic c does not exist").await;
+    rejected(&["q", "ls"], "deployment q does not exist").await;
 }
 
 #[tokio::test]

@@ -51,7 +51,7 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
         "module rollback a.m",
         "replay a.m --version 1 --from earliest --mode shadow",
     ] {
-        tenant.run(line).await.refused(1, "no right to deploy on topic b.pay");
+        tenant.run(line).await.rejected(1, "lacks the deploy right on topic b.pay");
     }
     assert!(broker.admin().await.replays().await.unwrap().is_empty());
 }
@@ -77,17 +77,19 @@ async fn topics_with_derived_names_need_rights() {
     tenant
         .try_deploy("b.orders", World::Consumer, &module, "--on a.in")
         .await
-        .refused(1, "b.orders.dlq");
+        .rejected(1, "b.orders.dlq");
     for line in [
         "queue create b.orders --on a.in",
         "webhook create b.orders --on a.in --url https://example.com",
     ] {
-        tenant.run(line).await.refused(1, "b.orders.dlq");
+        tenant.run(line).await.rejected(1, "b.orders.dlq");
     }
     let suffix = broker.with_token("eu", "--allow admin --topic *-eu").await;
-    sqs(&suffix, "CreateQueue", &json!({"QueueName": "jobs-eu"})).await.refused(403, "jobs-eu.dlq");
+    sqs(&suffix, "CreateQueue", &json!({"QueueName": "jobs-eu"}))
+        .await
+        .rejected(403, "jobs-eu.dlq");
     suffix.deploy("m", World::Consumer, &module, "--on in-eu --dlq dead-eu").await;
-    suffix.run("replay m --from earliest --mode shadow").await.refused(1, "dead-eu.replay-");
+    suffix.run("replay m --from earliest --mode shadow").await.rejected(1, "dead-eu.replay-");
 }
 
 #[tokio::test]
@@ -101,12 +103,14 @@ async fn secrets_and_private_access_are_bound_to_approved_hosts() {
             client.try_deploy(name, World::Consumer, &module, flags).await
         };
         deploy(&tenant, "--on a.in --allow-http evil.example").await.ok();
-        deploy(&broker, grant).await.refused(1, "evil.example");
+        deploy(&broker, grant).await.rejected(1, "evil.example");
         deploy(&broker, &format!("--allow-http old.example {grant}")).await.ok();
         deploy(&broker, "--allow-http api.example").await.ok();
-        tenant.run(&format!("module rollback {name}")).await.refused(1, "no right to admin");
+        tenant.run(&format!("module rollback {name}")).await.rejected(1, "lacks the admin right");
         for host in ["evil.example", "api.example:8080"] {
-            deploy(&tenant, &format!("--allow-http {host}")).await.refused(1, "no right to admin");
+            deploy(&tenant, &format!("--allow-http {host}"))
+                .await
+                .rejected(1, "lacks the admin right");
         }
         deploy(&tenant, &format!("--allow-http api.example {grant} --max-attempts 2")).await.ok();
     }
@@ -134,7 +138,10 @@ async fn a_group_with_foreign_members_or_offsets_is_denied() {
             intruder.call(Api::LeaveGroup, 0, &leave).await.get_i16(),
             GROUP_AUTHORIZATION_FAILED
         );
-        tenant.run(&format!("consume a.in --group {group}")).await.refused(1, "no right");
+        tenant
+            .run(&format!("consume a.in --group {group}"))
+            .await
+            .rejected(1, "lacks the consume right");
     }
 }
 
@@ -173,7 +180,7 @@ async fn a_named_producer_of_foreign_topics_cannot_be_fenced() {
 async fn a_reset_needs_rights_on_the_dead_letter_topic() {
     let (broker, tenant) = start().await;
     broker.deploy("a.m", World::Consumer, &guest("scripted").await, "--on a.in --dlq b.dead").await;
-    tenant.run("module reset a.m --to earliest --yes").await.refused(1, "topic b.dead");
+    tenant.run("module reset a.m --to earliest --yes").await.rejected(1, "topic b.dead");
 }
 
 #[tokio::test]

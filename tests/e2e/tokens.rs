@@ -73,7 +73,7 @@ async fn a_revoked_token_ends_its_connections_and_survives_no_restart() {
     assert_eq!(ended.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     assert_eq!(connect(&broker, token).await.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
-    broker.run("token revoke shop --yes").await.refused(1, "token shop does not exist");
+    broker.run("token revoke shop --yes").await.rejected(1, "token shop does not exist");
 }
 
 #[tokio::test]

@@ -72,9 +72,12 @@ async fn each_attempt_has_its_verdict_and_the_positions_of_its_outputs_also_afte
     let shown = broker.run("trace in 0 5").await.ok().stdout;
     assert!(shown.contains("m v1 attempt 2: dead-letter (error)"), "{shown}");
     assert!(shown.contains("wrote m.dlq/0@2"), "{shown}");
-    broker.run("trace in 0 7").await.refused(1, "offset out of range: 7");
-    broker.run("trace in 1 0").await.refused(1, "partitions 0 to 0, not 1");
-    broker.run("trace other 0 0").await.refused(1, "topic other does not exist");
+    broker.run("trace in 0 7").await.rejected(1, "offset out of range: 7");
+    broker
+        .run("trace in 1 0")
+        .await
+        .rejected(1, "partition 1 does not exist; topic in has partitions 0 to 0");
+    broker.run("trace other 0 0").await.rejected(1, "topic other does not exist");
 }
 
 #[tokio::test]

@@ -45,9 +45,9 @@ async fn a_rollback_activates_an_earlier_version_which_continues_with_the_next_r
     let records: Vec<Value> =
         versions(&broker).await.iter().map(|it| it["records"].clone()).collect();
     assert_eq!(records, [1, 4]);
-    broker.run("module rollback m").await.refused(1, "m has no version before 1");
-    broker.run("module rollback m --to 7").await.refused(1, "m has no version 7");
-    broker.run("module diff m 1 7").await.refused(1, "m has no version 7");
+    broker.run("module rollback m").await.rejected(1, "m has no version before 1");
+    broker.run("module rollback m --to 7").await.rejected(1, "m has no version 7");
+    broker.run("module diff m 1 7").await.rejected(1, "m has no version 7");
     // A deploy after it is a new version.
     let component = guest("scripted").await;
     let next = broker.deploy("m", World::Consumer, &component, "--config tag=y").await;
@@ -63,7 +63,10 @@ async fn limits_change_at_once_and_have_to_fit_the_machine() {
     assert_eq!((described.active_version, described.limits.deadline_ms), (2, 3000));
     broker.produce("in", &["4 done"]).await;
     assert_eq!(broker.settled("m").await.state, DeploymentStatus::Running);
-    broker.run("module limits m --memory 1KiB").await.refused(1, "memory is 64 KiB to 4 GiB");
+    broker
+        .run("module limits m --memory 1KiB")
+        .await
+        .rejected(1, "memory must be between 64 KiB and 4 GiB");
     let component = guest("scripted").await;
     for number in 0..=100 {
         assert!(number < 100, "400 GiB fit this machine");
@@ -78,13 +81,13 @@ async fn limits_change_at_once_and_have_to_fit_the_machine() {
 }
 
 #[tokio::test]
-async fn a_deploy_that_would_change_outcomes_is_refused_when_it_is_checked() {
+async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
     let broker = two_versions().await;
     let component = guest("scripted").await;
     let deploy =
         async |flags: &str| broker.try_deploy("m", World::Consumer, &component, flags).await;
-    let refused = deploy("--config tag=z --check-last 1h").await;
-    refused.refused(
+    let rejected = deploy("--config tag=z --check-last 1h").await;
+    rejected.rejected(
         3,
         "m was not deployed; --yes deploys it anyway: it would give 2 records another output",
     );

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use logmill_engine::clock;
-use logmill_model::{Answer, World};
+use logmill_model::{Disposition, World};
 use logmill_tests::golden::{
     Credentials, Manifest, SECRET, Store, kafka_record, post_delivery, produce, settle_next,
 };
@@ -136,7 +136,7 @@ async fn add_consumers(broker: &Broker) {
 async fn add_queue(broker: &Broker) {
     broker.run("queue create mailer --on mails --lease 1m --max-attempts 3 --order key").await.ok();
     produce(broker, "mails", "k", &["sent", "rejected", "waiting"]).await;
-    for answer in [Answer::Ack, Answer::Reject { reason: "no address".to_owned() }] {
+    for answer in [Disposition::Ack, Disposition::Reject { reason: "no address".to_owned() }] {
         settle_next(broker, answer).await;
     }
 }

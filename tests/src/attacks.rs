@@ -23,8 +23,8 @@ pub use tcp::{Abuse, Protocol};
 const TOPIC: &str = "attacked";
 /// Partitions of a topic that makes the list of topics long.
 const PARTITIONS: u32 = 4000;
-/// How long refused attackers wait.
-const AGAIN: Duration = Duration::from_millis(100);
+/// The delay before a rejected attacker retries.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// One kind of attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +37,9 @@ pub enum Attack {
     Loops,
     /// 20 traces at a time.
     Traces,
-    /// 250 requests for a long list that nobody reads.
-    UnreadAnswers,
-    /// 4 clients with 250 subscriptions that nobody reads.
+    /// 250 requests for a long list, whose responses are never read.
+    UnreadResponses,
+    /// 4 clients with 250 subscriptions that are never read.
     UnreadSubscriptions,
     /// 16 uploads that send one byte per second.
     SlowUploads,
@@ -63,7 +63,7 @@ impl Attack {
         Self::NoHello,
         Self::Loops,
         Self::Traces,
-        Self::UnreadAnswers,
+        Self::UnreadResponses,
         Self::UnreadSubscriptions,
         Self::SlowUploads,
         Self::IdleHttp,
@@ -86,8 +86,8 @@ impl Attack {
                 let producer =
                     broker.client().await.producer(TOPIC.parse().unwrap()).await.unwrap();
                 let value = format!("k done {}", "x".repeat(900));
-                let batch = RecordBatch::of(&vec![record("k", value); 1000]).unwrap();
-                // The first ones are no longer in the broker's memory.
+                let batch = RecordBatch::from_records(&vec![record("k", value); 1000]).unwrap();
+                // Enough that the first batches are evicted from the broker's memory.
                 for _ in 0..150 {
                     producer.send_batch(0, batch.clone()).await.unwrap().wait().await.unwrap();
                 }
@@ -100,7 +100,7 @@ impl Attack {
                     broker.settled("traced").await;
                 }
             }
-            Self::UnreadAnswers | Self::Tcp(Protocol::Kafka, Abuse::UnreadLists) => {
+            Self::UnreadResponses | Self::Tcp(Protocol::Kafka, Abuse::UnreadLists) => {
                 for number in 0..20 {
                     broker.create_topic(&format!("long-{number}"), PARTITIONS).await;
                 }
@@ -143,7 +143,7 @@ impl Attack {
                 Self::Unfinished(bytes) => {
                     tasks.spawn(repeat(broker, first, move |raw| unfinished(raw, bytes)))
                 }
-                Self::UnreadAnswers => tasks.spawn(repeat(broker, first, unread_answers)),
+                Self::UnreadResponses => tasks.spawn(repeat(broker, first, unread_responses)),
                 Self::UnreadSubscriptions => {
                     tasks.spawn(repeat(broker, first, unread_subscriptions))
                 }
@@ -151,7 +151,7 @@ impl Attack {
                 Self::Tcp(protocol, abuse) => {
                     tasks.spawn(tcp::attack(broker, protocol, abuse, first))
                 }
-                Self::NoHello => tasks.spawn(say_nothing(broker, first)),
+                Self::NoHello => tasks.spawn(stay_silent(broker, first)),
                 Self::Loops => tasks.spawn(produce_loops(broker, format!("loops-{number}"))),
                 Self::Traces => tasks.spawn(trace(broker)),
                 Self::IdleHttp => tasks.spawn(stay_idle(broker)),
@@ -177,7 +177,7 @@ impl Attack {
     /// The number of concurrent attackers.
     fn attackers(self) -> usize {
         match self {
-            Self::UnreadAnswers => 1,
+            Self::UnreadResponses => 1,
             Self::EndlessInits => 3,
             Self::UnreadSubscriptions => 4,
             Self::Loops => 5,
@@ -191,14 +191,14 @@ impl Attack {
     }
 }
 
-async fn say_nothing(broker: Connector, first: mpsc::Sender<()>) {
+async fn stay_silent(broker: Connector, first: mpsc::Sender<()>) {
     let mut first = Some(first);
     loop {
         let raw = RawConnection::connect(broker.connection(), logmill_wire::ALPN).await;
         drop(first.take());
         match raw {
             Ok(raw) => drop(raw.connection.closed().await),
-            Err(_) => pause(AGAIN).await,
+            Err(_) => pause(RETRY_DELAY).await,
         }
     }
 }
@@ -224,7 +224,7 @@ async fn stay_idle(broker: Connector) {
         if let Ok(mut stream) = TcpStream::connect(&address).await {
             let _ = stream.read_u8().await;
         }
-        pause(AGAIN).await;
+        pause(RETRY_DELAY).await;
     }
 }
 
@@ -258,7 +258,7 @@ async fn repeat<T, F: Future<Output = T>>(
     let mut first = Some(first);
     loop {
         let Ok(raw) = RawConnection::connect(broker.connection(), logmill_wire::ALPN).await else {
-            pause(AGAIN).await;
+            pause(RETRY_DELAY).await;
             continue;
         };
         if raw.try_hello(broker.token()).await.is_none() {
@@ -292,7 +292,7 @@ async fn unfinished(raw: Arc<RawConnection>, bytes: usize) -> JoinSet<()> {
     streams
 }
 
-async fn unread_answers(raw: Arc<RawConnection>) -> Vec<RawStream> {
+async fn unread_responses(raw: Arc<RawConnection>) -> Vec<RawStream> {
     let frame =
         Frame::Open(StreamKind::Control, Request::TopicLs(ops::TopicLs).to_bytes().unwrap());
     let mut streams = Vec::new();

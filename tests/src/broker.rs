@@ -96,7 +96,7 @@ impl Broker {
     pub async fn start_with(program: Program, setup: Setup) -> Self {
         match Self::try_start(program, setup).await {
             Ok(broker) => broker,
-            Err(exit) => panic!("the broker ended with {}: {}", exit.status, exit.stderr),
+            Err(exit) => panic!("the broker exited with {}: {}", exit.status, exit.stderr),
         }
     }
 
@@ -125,7 +125,7 @@ impl Broker {
             }
             false
         };
-        if !within("the broker becomes ready or ends", ready).await {
+        if !within("the broker becomes ready or exits", ready).await {
             let status = child.wait().await.unwrap();
             captured.await.unwrap();
             return Err(Exit { status, stderr: joined(&stderr) });
@@ -149,7 +149,7 @@ impl Broker {
         command.arg("serve").arg("--data").arg(data);
         // The same tests with the log on an object store.
         if std::env::var_os("LOGMILL_TEST_STORE").is_some()
-            && !setup.flags.iter().any(|it| it == "--store")
+            && !setup.flags.iter().any(|flag| flag == "--store")
         {
             command.arg("--store").arg(format!("file://{}", data.join("bucket").display()));
         }
@@ -187,7 +187,11 @@ impl Broker {
 
     /// Kills it with `kill -9`.
     pub async fn kill(mut self) -> DataDir {
-        assert!(self.child.try_wait().unwrap().is_none(), "it ended by itself: {}", self.stderr());
+        assert!(
+            self.child.try_wait().unwrap().is_none(),
+            "the broker exited unexpectedly: {}",
+            self.stderr()
+        );
         self.child.kill().await.unwrap();
         self.data.clone()
     }
@@ -221,12 +225,12 @@ impl Broker {
     }
 
     /// Sends it SIGTERM.
-    pub fn ask_to_stop(&self) {
+    pub fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
     /// Sends it SIGHUP, to reload its certificate and tokens.
-    pub fn ask_to_reload(&self) {
+    pub fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }
 
@@ -253,7 +257,7 @@ impl Broker {
 
     /// Waits until the broker exits by itself.
     pub async fn exit(mut self) -> (Exit, DataDir) {
-        let status = within("it ends", self.child.wait()).await.unwrap();
+        let status = within("the broker exits", self.child.wait()).await.unwrap();
         within("its stderr is read", self.exited()).await;
         (Exit { status, stderr: self.stderr() }, self.data.clone())
     }
@@ -261,7 +265,7 @@ impl Broker {
     /// Sends it SIGTERM, and returns its exit status and how long it took to stop.
     pub async fn terminate(self) -> (ExitStatus, Duration, DataDir) {
         let started = Instant::now();
-        self.ask_to_stop();
+        self.send_sigterm();
         let (exit, data) = self.exit().await;
         (exit.status, started.elapsed(), data)
     }

@@ -44,12 +44,17 @@ impl Cluster {
     pub async fn owner_of(&self, shard: u16) -> usize {
         until("a broker owns the shard", async || {
             for broker in self.brokers.values() {
-                let Some(cluster) = described(broker).await else { continue };
-                let owner =
-                    cluster.brokers.into_iter().find(|it| it.shards.contains(&ShardId(shard)));
-                let address = owner.map(|it| it.address);
-                let is_owner = |it: &Broker| Some(&it.connection().address) == address.as_ref();
-                if let Some((number, _)) = self.brokers.iter().find(|(_, it)| is_owner(it)) {
+                let Some(cluster) = describe_cluster(broker).await else { continue };
+                let owner = cluster
+                    .brokers
+                    .into_iter()
+                    .find(|member| member.shards.contains(&ShardId(shard)));
+                let address = owner.map(|member| member.address);
+                let is_owner =
+                    |candidate: &Broker| Some(&candidate.connection().address) == address.as_ref();
+                if let Some((number, _)) =
+                    self.brokers.iter().find(|(_, candidate)| is_owner(candidate))
+                {
                     return Some(*number);
                 }
             }
@@ -72,6 +77,6 @@ impl Cluster {
     }
 }
 
-async fn described(broker: &Broker) -> Option<ClusterDescription> {
+async fn describe_cluster(broker: &Broker) -> Option<ClusterDescription> {
     broker.try_client().await.ok()?.admin().cluster().await.ok()
 }

@@ -81,7 +81,7 @@ impl Connector {
     ) -> CommandResult {
         let mut command = self.program.command();
         command.env("LOGMILL_CONNECT", &self.connection.path).args(args);
-        CommandResult::of(&mut command, stdin).await
+        CommandResult::run(&mut command, stdin).await
     }
 
     /// Runs a `logmill` command line against it, whose words have no spaces.

@@ -61,7 +61,9 @@ impl DataDir {
     pub fn copy_of_log(&self) -> Self {
         let copy = self.copy();
         for path in files(copy.path()) {
-            if path.extension().is_some_and(|it| it == "index") || path.ends_with("views/state") {
+            if path.extension().is_some_and(|extension| extension == "index")
+                || path.ends_with("views/state")
+            {
                 std::fs::remove_file(path).unwrap();
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// busy; passing tests never wait for it.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Awaits `future`, and panics after [`DEADLINE`].
 #[track_caller]
@@ -23,12 +23,12 @@ pub fn within<T>(what: &str, future: impl Future<Output = T>) -> impl Future<Out
 
 /// Polls until there is a value, and panics after [`DEADLINE`].
 #[track_caller]
-pub fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
+pub fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
     within(what, async move {
-        let mut interval = tokio::time::interval(LOOK_EVERY);
+        let mut interval = tokio::time::interval(POLL_INTERVAL);
         loop {
             interval.tick().await;
-            if let Some(found) = look().await {
+            if let Some(found) = poll().await {
                 return found;
             }
         }

@@ -49,14 +49,16 @@ impl Connector {
 
     /// Waits until a deployment is running.
     pub async fn running(&self, name: &str) -> DeploymentDescription {
-        self.described(name, |it| it.state == DeploymentStatus::Running).await
+        self.described(name, |deployment| deployment.state == DeploymentStatus::Running).await
     }
 
     /// Waits until every record of its sources has an outcome.
     pub async fn settled(&self, name: &str) -> DeploymentDescription {
-        self.described(name, |it| {
-            let lag: u64 = it.lanes.iter().map(|lane| lane.lag).sum();
-            it.state == DeploymentStatus::Running && !it.lanes.is_empty() && lag == 0
+        self.described(name, |deployment| {
+            let lag: u64 = deployment.lanes.iter().map(|lane| lane.lag).sum();
+            deployment.state == DeploymentStatus::Running
+                && !deployment.lanes.is_empty()
+                && lag == 0
         })
         .await
     }
@@ -80,7 +82,7 @@ impl Connector {
     pub async fn has_topic(&self, topic: &str) -> bool {
         match self.admin().await.topic(topic.parse().unwrap()).await {
             Ok(_) => true,
-            Err(Error::Refused { code: ErrorCode::UnknownTopic, .. }) => false,
+            Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => false,
             Err(error) => panic!("{error}"),
         }
     }

@@ -77,7 +77,7 @@ pub async fn outputs(broker: &Broker, deployment: &str) -> HashMap<Output, usize
                 topic: topic.clone(),
                 key: read.record.key.as_deref().map(text),
                 value: read.record.value.as_deref().map(text),
-                headers: headers.map(|it| (it.name.clone(), text(&it.value))).collect(),
+                headers: headers.map(|header| (header.name.clone(), text(&header.value))).collect(),
             };
             *found.entry(output).or_default() += 1;
         }

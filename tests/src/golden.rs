@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use bytes::Bytes;
 use logmill_client::LeasedRecord;
-use logmill_model::{Answer, QueuePoll, Timestamp};
+use logmill_model::{Disposition, QueuePoll, Timestamp};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -150,11 +150,11 @@ pub async fn produce(broker: &Connector, topic: &str, key: &str, values: &[&str]
 }
 
 /// Leases the next record of the queue `mailer`, settles it, and returns its value.
-pub async fn settle_next(broker: &Connector, answer: Answer) -> String {
+pub async fn settle_next(broker: &Connector, answer: Disposition) -> String {
     let admin = broker.admin().await;
     let poll = QueuePoll::new("mailer".parse().unwrap());
     let reply = admin.poll_queue(QueuePoll { wait_ms: 20_000, ..poll.clone() }).await.unwrap();
-    let leased = LeasedRecord::all_of(reply.records.unwrap()).unwrap().remove(0);
+    let leased = LeasedRecord::decode_all(reply.records.unwrap()).unwrap().remove(0);
     admin
         .poll_queue(QueuePoll { answers: vec![(leased.lease, answer)], max: 0, ..poll })
         .await

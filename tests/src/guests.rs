@@ -58,8 +58,8 @@ fn build_python() -> PathBuf {
         .arg(&component)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "componentize-py: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "componentize-py: {stderr}");
     component
 }
 

@@ -9,7 +9,7 @@ use crate::{Connector, within};
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
-pub struct HttpAnswer {
+pub struct HttpResponse {
     /// Its status.
     pub status: u16,
     /// Its status line and headers.
@@ -18,7 +18,7 @@ pub struct HttpAnswer {
     pub body: String,
 }
 
-impl HttpAnswer {
+impl HttpResponse {
     /// Checks the status, and parses each line of the body as JSON.
     #[track_caller]
     #[must_use]
@@ -29,16 +29,16 @@ impl HttpAnswer {
 
     /// Checks status and text of an error.
     #[track_caller]
-    pub fn refused(&self, status: u16, says: &str) {
+    pub fn rejected(&self, status: u16, expected: &str) {
         assert_eq!(self.status, status, "{self:?}");
-        assert!(self.body.contains(says), "it does not say {says:?}: {self:?}");
+        assert!(self.body.contains(expected), "the body does not contain {expected:?}: {self:?}");
     }
 }
 
 /// Returns status and body of `GET path`.
 pub async fn get(broker: &Connector, path: &str) -> (u16, String) {
-    let answer = http(broker, &format!("GET {path}"), &[], b"").await;
-    (answer.status, answer.body)
+    let response = http(broker, &format!("GET {path}"), &[], b"").await;
+    (response.status, response.body)
 }
 
 /// The value of a series such as `name{label="value"}`; 0 if it does not exist.
@@ -50,7 +50,7 @@ pub async fn metric(broker: &Connector, series: &str) -> u64 {
 }
 
 /// Sends a request to the SQS API with the connector's token.
-pub async fn sqs(broker: &Connector, operation: &str, body: &Value) -> HttpAnswer {
+pub async fn sqs(broker: &Connector, operation: &str, body: &Value) -> HttpResponse {
     let target = format!("AmazonSQS.{operation}");
     let bearer = format!("Bearer {}", broker.token());
     let headers = [("x-amz-target", target.as_str()), ("authorization", &bearer)];
@@ -63,9 +63,9 @@ pub async fn http(
     request: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> HttpAnswer {
+) -> HttpResponse {
     let address = broker.connection().http.clone().expect("the broker speaks HTTP");
-    let has = |name: &str| headers.iter().any(|(it, _)| *it == name);
+    let has = |name: &str| headers.iter().any(|(key, _)| *key == name);
     let mut head = format!("{request} HTTP/1.1\r\nconnection: close\r\n");
     if !has("host") {
         head += &format!("host: {address}\r\n");
@@ -82,16 +82,16 @@ pub async fn http(
             let _ = writer.write_all(format!("{head}\r\n").as_bytes()).await;
             let _ = writer.write_all(body).await;
         };
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let receive = async {
-            // The same: then the answer is before the reset.
-            let _ = reader.read_to_end(&mut answer).await;
+            // In that case the response precedes the connection reset.
+            let _ = reader.read_to_end(&mut response).await;
         };
         tokio::join!(send, receive);
-        String::from_utf8(answer).unwrap()
+        String::from_utf8(response).unwrap()
     };
-    let answer = within("an answer over HTTP", exchange).await;
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let response = within("an HTTP response", exchange).await;
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    HttpAnswer { status: status.expect("a status"), head: head.to_owned(), body: body.to_owned() }
+    HttpResponse { status: status.expect("a status"), head: head.to_owned(), body: body.to_owned() }
 }

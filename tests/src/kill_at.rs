@@ -77,7 +77,7 @@ pub fn wrap(storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
     let Ok(text) = std::env::var(VARIABLE) else { return storage };
     let kill_at = serde_json::from_str(&text).expect("the step to die at is well-formed");
     let armed = Path::new(&storage.place()).join(ARMED);
-    let steps = Arc::new(Steps { kill_at, armed, met: AtomicU64::new(0) });
+    let steps = Arc::new(Steps { kill_at, armed, count: AtomicU64::new(0) });
     Arc::new(KillingStorage { storage, steps })
 }
 
@@ -85,7 +85,7 @@ pub fn wrap(storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
 struct Steps {
     kill_at: KillAt,
     armed: PathBuf,
-    met: AtomicU64,
+    count: AtomicU64,
 }
 
 impl Steps {
@@ -96,10 +96,10 @@ impl Steps {
         (any || *chosen == step)
             && path.starts_with(prefix.as_str())
             && (*from == CountFrom::Start || self.armed.exists())
-            && self.met.fetch_add(1, Ordering::Relaxed) + 1 == *nth
+            && self.count.fetch_add(1, Ordering::Relaxed) + 1 == *nth
     }
 
-    fn meet(&self, step: Step, path: &str) {
+    fn check(&self, step: Step, path: &str) {
         if self.is_last(step, path) {
             die(step, path);
         }
@@ -145,7 +145,7 @@ impl Storage for KillingStorage {
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
-        self.steps.meet(Step::Create, dir);
+        self.steps.check(Step::Create, dir);
         self.storage.create_dir(dir)
     }
 
@@ -154,7 +154,7 @@ impl Storage for KillingStorage {
     }
 
     fn create(&self, path: &str) -> io::Result<Arc<dyn StorageFile>> {
-        self.steps.meet(Step::Create, path);
+        self.steps.check(Step::Create, path);
         Ok(self.file(path, self.storage.create(path)?))
     }
 
@@ -163,17 +163,17 @@ impl Storage for KillingStorage {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.steps.meet(Step::Rename, from);
+        self.steps.check(Step::Rename, from);
         self.storage.rename(from, to)
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        self.steps.meet(Step::Remove, path);
+        self.steps.check(Step::Remove, path);
         self.storage.remove(path)
     }
 
     fn sync_dir(&self, dir: &str, site: SyncSite) -> io::Result<()> {
-        self.steps.meet(Step::Sync, dir);
+        self.steps.check(Step::Sync, dir);
         self.storage.sync_dir(dir, site)
     }
 }
@@ -206,17 +206,17 @@ impl StorageFile for KillingFile {
     }
 
     fn preallocate(&self, end: u64) -> io::Result<()> {
-        self.steps.meet(Step::Preallocate, &self.path);
+        self.steps.check(Step::Preallocate, &self.path);
         self.file.preallocate(end)
     }
 
     fn truncate(&self, bytes: u64) -> io::Result<()> {
-        self.steps.meet(Step::Truncate, &self.path);
+        self.steps.check(Step::Truncate, &self.path);
         self.file.truncate(bytes)
     }
 
     fn sync(&self, site: SyncSite) -> io::Result<()> {
-        self.steps.meet(Step::Sync, &self.path);
+        self.steps.check(Step::Sync, &self.path);
         self.file.sync(site)
     }
 }
@@ -236,7 +236,7 @@ mod tests {
     fn only_matching_steps_are_counted() {
         let path = "journal/".to_owned();
         let kill_at = KillAt { step: Step::Sync, path, nth: 2, from: CountFrom::Start };
-        let steps = Steps { kill_at, armed: PathBuf::new(), met: AtomicU64::new(0) };
+        let steps = Steps { kill_at, armed: PathBuf::new(), count: AtomicU64::new(0) };
         assert!(!steps.is_last(Step::Sync, "journal/a"));
         assert!(!steps.is_last(Step::Write, "journal/a"));
         assert!(!steps.is_last(Step::Sync, "segments/a"));

@@ -39,7 +39,7 @@ pub struct Sent {
 #[must_use]
 pub fn batch(id: BatchId) -> RecordBatch {
     let (producer, number) = id;
-    let mut rng = Rng::of_seed(producer << 32 | number);
+    let mut rng = Rng::from_seed(producer << 32 | number);
     let mut builder = BatchBuilder::default();
     for index in 0..rng.between(1, 20) {
         let filler = "x".repeat(usize::try_from(rng.between(0, 300)).unwrap());
@@ -88,7 +88,7 @@ pub async fn produce(
                 Fate::Acked(offset)
             }
             Err(error) if error.has_no_side_effects() => {
-                assert!(error.is_retryable(), "batch {batch:?} was refused: {error}");
+                assert!(error.is_retryable(), "batch {batch:?} was rejected: {error}");
                 return;
             }
             Err(_) => Fate::Unknown,
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is stored twice")]
-    fn a_doubled_batch_is_found() {
+    fn a_duplicated_batch_is_found() {
         let mut ledger = ledger();
         ledger.check_batch(0, Offset(0), &batch((1, 1)));
         ledger.check_batch(0, Offset(9), &batch((1, 1)));
@@ -247,6 +247,6 @@ mod tests {
     fn an_altered_batch_is_found() {
         let mut altered = records(&batch((1, 1)));
         altered.push(Record::default());
-        ledger().check_batch(0, Offset(0), &RecordBatch::of(&altered).unwrap());
+        ledger().check_batch(0, Offset(0), &RecordBatch::from_records(&altered).unwrap());
     }
 }

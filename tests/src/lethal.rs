@@ -18,7 +18,7 @@ const OVERFLOW: &str = "overflow";
 /// Crashes the process if the record is lethal, or blocks its call forever.
 pub fn strike(message: &Message) {
     let value = message.record.value.as_deref().unwrap_or_default();
-    let has = |text: &str| value.windows(text.len()).any(|it| it == text.as_bytes());
+    let has = |text: &str| value.windows(text.len()).any(|window| window == text.as_bytes());
     let is = |variable| std::env::var(variable).is_ok_and(|text| has(&text));
     if is(VARIABLE) {
         if has(OVERFLOW) {

@@ -31,12 +31,12 @@ pub struct Quality {
 #[derive(Debug)]
 pub struct Link {
     options: ConnectOptions,
-    way: Arc<Way>,
+    network: Arc<Network>,
     _tasks: JoinSet<()>,
 }
 
 #[derive(Debug)]
-struct Way {
+struct Network {
     quality: Quality,
     rng: Mutex<Rng>,
     is_cut: AtomicBool,
@@ -56,7 +56,7 @@ impl Link {
         let file = broker.connection();
         let trust = Trust::Fingerprint(file.fingerprint);
         let options = ConnectOptions::new(address.to_string(), trust, broker.token());
-        let way = Arc::new(Way {
+        let network = Arc::new(Network {
             quality,
             rng: Mutex::new(rng),
             is_cut: AtomicBool::new(false),
@@ -66,8 +66,8 @@ impl Link {
         });
         let mut tasks = JoinSet::new();
         let broker = file.address.parse().unwrap();
-        tasks.spawn(carry(Arc::new(front), broker, Arc::clone(&way)));
-        Self { options, way, _tasks: tasks }
+        tasks.spawn(forward(Arc::new(front), broker, Arc::clone(&network)));
+        Self { options, network, _tasks: tasks }
     }
 
     /// The options to connect over the link.
@@ -78,23 +78,23 @@ impl Link {
 
     /// Drops all packets, or stops doing so.
     pub fn set_cut(&self, is_cut: bool) {
-        self.way.is_cut.store(is_cut, Ordering::Relaxed);
+        self.network.is_cut.store(is_cut, Ordering::Relaxed);
     }
 
     /// Gives each client a new source address, as in NAT rebinding.
     pub fn change_addresses(&self) {
-        self.way.moves.fetch_add(1, Ordering::Relaxed);
+        self.network.moves.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Waits until a client connects from a new socket.
     pub async fn newcomer(&self) {
-        let mut sockets = self.way.sockets.subscribe();
+        let mut sockets = self.network.sockets.subscribe();
         // This fails if the link was dropped.
         let _ = sockets.changed().await;
     }
 }
 
-impl Way {
+impl Network {
     /// Forwards a packet after its delay, unless it is lost.
     fn send(self: &Arc<Self>, packet: &[u8], from: &Arc<UdpSocket>, to: SocketAddr) {
         let Quality { loss, delay, jitter } = self.quality;
@@ -113,32 +113,32 @@ impl Way {
 }
 
 /// Forwards packets both ways, with a socket towards the broker for each client socket.
-async fn carry(front: Arc<UdpSocket>, broker: SocketAddr, way: Arc<Way>) {
+async fn forward(front: Arc<UdpSocket>, broker: SocketAddr, network: Arc<Network>) {
     let (mut clients, mut back) = (HashMap::new(), JoinSet::new());
     let mut packet = vec![0; PACKET_BYTES_MAX];
     loop {
         let Ok((length, client)) = front.recv_from(&mut packet).await else { continue };
         if !clients.contains_key(&client) {
-            way.sockets.send_modify(|sockets| *sockets += 1);
+            network.sockets.send_modify(|sockets| *sockets += 1);
         }
-        let moves = way.moves.load(Ordering::Relaxed);
+        let moves = network.moves.load(Ordering::Relaxed);
         if clients.get(&client).is_none_or(|(_, at)| *at != moves) {
             let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
             clients.insert(client, (Arc::clone(&socket), moves));
-            let (front, way) = (Arc::clone(&front), Arc::clone(&way));
+            let (front, network) = (Arc::clone(&front), Arc::clone(&network));
             back.spawn(async move {
                 let mut packet = vec![0; PACKET_BYTES_MAX];
                 loop {
                     if let Ok((length, _)) = socket.recv_from(&mut packet).await {
-                        way.send(&packet[..length], &front, client);
+                        network.send(&packet[..length], &front, client);
                     }
                 }
             });
         }
         if packet[0].is_multiple_of(16) {
-            // An attacker can repeat what it sees. It may be lost.
-            let _ = way.copier.send_to(&packet[..length], broker).await;
+            // Simulates a replay attack. The copy may be lost.
+            let _ = network.copier.send_to(&packet[..length], broker).await;
         }
-        way.send(&packet[..length], &clients[&client].0, broker);
+        network.send(&packet[..length], &clients[&client].0, broker);
     }
 }

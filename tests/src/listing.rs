@@ -26,7 +26,7 @@ pub async fn listing(client: &Client) -> String {
     }
     let deployments = until("the modules are compiled", async || {
         let all = admin.deployments().await.unwrap();
-        all.iter().all(|it| it.state != DeploymentStatus::Compiling).then_some(all)
+        all.iter().all(|deployment| deployment.state != DeploymentStatus::Compiling).then_some(all)
     })
     .await;
     for deployment in deployments {
@@ -48,16 +48,17 @@ async fn write_topic(client: &Client, topic: &TopicDescription, text: &mut Strin
     let _ = writeln!(text, "  retention time {time:?}, bytes {bytes:?}");
     let (compact, on_full) = (policy.compact, policy.on_full.as_str());
     let _ = writeln!(text, "  compact {compact}, on full {on_full}");
-    for it in &topic.partitions {
-        let _ = writeln!(text, "  partition {} from {} to {}", it.partition, it.start, it.end);
-        let read = read(client, topic, it.partition, (it.start, it.end));
+    for partition in &topic.partitions {
+        let (index, start, end) = (partition.partition, partition.start, partition.end);
+        let _ = writeln!(text, "  partition {index} from {start} to {end}");
+        let read = read(client, topic, index, start, end);
         let mut read = within("a partition is read", read).await;
         if policy.compact {
             read = last_values(read);
         }
-        for it in read {
-            match it {
-                Read::Record(it) => write_record(&it, text),
+        for entry in read {
+            match entry {
+                Read::Record(record) => write_record(&record, text),
                 Read::Corrupt(from, to) => _ = writeln!(text, "    {from} to {to}: corrupt"),
             }
         }
@@ -73,7 +74,8 @@ async fn read(
     client: &Client,
     topic: &TopicDescription,
     partition: u32,
-    (mut next, end): (Offset, Offset),
+    mut next: Offset,
+    end: Offset,
 ) -> Vec<Read> {
     let mut read = Vec::new();
     while next < end {
@@ -109,9 +111,9 @@ async fn corrupt_until(
     assert_eq!(error.code(), Some(ErrorCode::Corrupt), "{error}");
     let corrupt = client.admin().status().await.unwrap().corrupt;
     let mut lost = corrupt.iter().flat_map(|place| &place.lost);
-    let found = lost.find(|it| {
-        let is_of_partition = it.topic == topic.name.as_str() && it.partition == partition;
-        is_of_partition && it.from <= offset && offset < it.to
+    let found = lost.find(|range| {
+        let is_same_partition = range.topic == topic.name.as_str() && range.partition == partition;
+        is_same_partition && range.from <= offset && offset < range.to
     });
     found.unwrap_or_else(|| panic!("{corrupt:?} does not include {error}")).to
 }
@@ -120,22 +122,23 @@ async fn corrupt_until(
 fn last_values(read: Vec<Read>) -> Vec<Read> {
     let mut last = BTreeMap::new();
     let mut rest = Vec::new();
-    for it in read {
-        match it {
-            Read::Record(it) if it.record.value.is_some() => {
-                last.insert(it.record.key.clone(), it);
+    for entry in read {
+        match entry {
+            Read::Record(consumed) if consumed.record.value.is_some() => {
+                last.insert(consumed.record.key.clone(), consumed);
             }
-            Read::Record(it) => _ = last.remove(&it.record.key),
-            Read::Corrupt(..) => rest.push(it),
+            Read::Record(consumed) => _ = last.remove(&consumed.record.key),
+            Read::Corrupt(..) => rest.push(entry),
         }
     }
     rest.extend(last.into_values().map(Read::Record));
     rest
 }
 
-fn write_record(it: &ConsumedRecord, text: &mut String) {
-    let record = &it.record;
-    let _ = write!(text, "    {} at {} made {}", it.offset, it.append_ts, record.create_ts);
+fn write_record(consumed: &ConsumedRecord, text: &mut String) {
+    let record = &consumed.record;
+    let _ =
+        write!(text, "    {} at {} made {}", consumed.offset, consumed.append_ts, record.create_ts);
     let _ = write!(text, ": {} = {}", shown(record.key.as_ref()), shown(record.value.as_ref()));
     for header in &record.headers {
         let _ = write!(text, " [{} = {}]", header.name, shown(Some(&header.value)));
@@ -153,39 +156,48 @@ fn shown(bytes: Option<&Bytes>) -> String {
     }
 }
 
-fn write_deployment(it: &DeploymentDescription, text: &mut String) {
-    let (name, world, version) = (&it.name, it.world, it.active_version);
+fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
+    let (name, world, version) = (&deployment.name, deployment.world, deployment.active_version);
     let _ = writeln!(text, "deployment {name}, {world}, version {version}");
-    let reason = it.reason.as_deref().unwrap_or("none");
-    let _ = writeln!(text, "  {}, reason {reason}", it.state.as_str());
-    let _ = writeln!(text, "  digest {}", it.digest);
-    let sources: Vec<_> = it.sources.iter().map(ToString::to_string).collect();
-    let outputs = it.settings.out.iter().map(|it| format!("{}={}", it.name(), it.topic));
+    let reason = deployment.reason.as_deref().unwrap_or("none");
+    let _ = writeln!(text, "  {}, reason {reason}", deployment.state.as_str());
+    let _ = writeln!(text, "  digest {}", deployment.digest);
+    let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
+    let outputs =
+        deployment.settings.out.iter().map(|grant| format!("{}={}", grant.name(), grant.topic));
     let (sources, outputs) = (sources.join(" "), outputs.collect::<Vec<_>>().join(" "));
     let _ = writeln!(text, "  from {sources}; to {outputs}");
-    let _ = writeln!(text, "  config {:?}", it.settings.config);
-    let (attempts, backoff) = (it.settings.max_attempts, &it.settings.backoff);
-    let _ = writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {}", it.settings.dlq);
-    let _ = writeln!(text, "  begun at {}, unrouted {:?}", it.settings.from, it.settings.unrouted);
+    let _ = writeln!(text, "  config {:?}", deployment.settings.config);
+    let (attempts, backoff) = (deployment.settings.max_attempts, &deployment.settings.backoff);
     let _ =
-        writeln!(text, "  memory {}, deadline {}", it.limits.memory_bytes, it.limits.deadline_ms);
-    for lane in &it.lanes {
+        writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {}", deployment.settings.dlq);
+    let _ = writeln!(
+        text,
+        "  begun at {}, unrouted {:?}",
+        deployment.settings.from, deployment.settings.unrouted
+    );
+    let _ = writeln!(
+        text,
+        "  memory {}, deadline {}",
+        deployment.limits.memory_bytes, deployment.limits.deadline_ms
+    );
+    for lane in &deployment.lanes {
         write_lane(lane, text);
     }
-    let it = it.counts;
+    let counts = deployment.counts;
     let _ = writeln!(
         text,
         "  done {}, outputs {}, retried {}, dead-lettered {}, dropped {}, errors {}, trapped {}, \
          timed out {}, lost {}",
-        it.done,
-        it.outputs,
-        it.retried,
-        it.dead_lettered,
-        it.dropped,
-        it.errors,
-        it.trapped,
-        it.timed_out,
-        it.lost
+        counts.done,
+        counts.outputs,
+        counts.retried,
+        counts.dead_lettered,
+        counts.dropped,
+        counts.errors,
+        counts.trapped,
+        counts.timed_out,
+        counts.lost
     );
 }
 

@@ -43,9 +43,9 @@ impl Neighbor {
         let (admin, name) = (self.client.admin(), || "honest".parse().unwrap());
         let mut took = Vec::new();
         for _ in 0..times {
-            let asked = Instant::now();
+            let started = Instant::now();
             admin.pause(name()).await.unwrap();
-            took.push(asked.elapsed());
+            took.push(started.elapsed());
             admin.resume(name()).await.unwrap();
         }
         took.sort_unstable();
@@ -54,14 +54,18 @@ impl Neighbor {
 
     /// Sends records for this long at this rate, or as fast as it can. Latencies count from when a record was due.
     /// Returns them and the outputs per second.
-    pub async fn send_steadily(&mut self, rate: Option<f64>, lasts: Duration) -> (Latencies, f64) {
+    pub async fn send_steadily(
+        &mut self,
+        rate: Option<f64>,
+        duration: Duration,
+    ) -> (Latencies, f64) {
         let started = Instant::now();
         let (sent, mut unacknowledged) = mpsc::channel(1 << 16);
         let (acknowledged, mut unread) = mpsc::channel(1 << 16);
         let producer = &self.producer;
         let send = async move {
             let mut records = 0.0;
-            while started.elapsed() < lasts {
+            while started.elapsed() < duration {
                 let due =
                     rate.map_or(records + 100.0, |rate| started.elapsed().as_secs_f64() * rate);
                 let now = Instant::now();

@@ -89,7 +89,7 @@ impl ObjectStore {
         let curl = async |args: &[&str]| {
             let mut command = Command::new(require("curl"));
             let output = command.args(["-sf", "-m", "5", "-X"]).args(args).output().await;
-            output.is_ok_and(|it| it.status.success()).then_some(())
+            output.is_ok_and(|output| output.status.success()).then_some(())
         };
         let ready = until("the object store is ready", async || {
             curl(&["PUT", &format!("{endpoint}/{BUCKET}")]).await;

@@ -105,14 +105,14 @@ pub struct Inputs(Arc<Mutex<HashMap<u64, Input>>>);
 pub struct Sender {
     producer: Producer,
     inputs: Inputs,
-    unanswered: VecDeque<(u64, Input, DeliveryHandle)>,
+    in_flight: VecDeque<(u64, Input, DeliveryHandle)>,
 }
 
 impl Sender {
     /// Sends with this producer.
     #[must_use]
     pub fn new(producer: Producer, inputs: &Inputs) -> Self {
-        Self { producer, inputs: inputs.clone(), unanswered: VecDeque::new() }
+        Self { producer, inputs: inputs.clone(), in_flight: VecDeque::new() }
     }
 
     /// Sends an input with a unique id; false if the producer has failed.
@@ -120,22 +120,22 @@ impl Sender {
         let Ok(handle) = self.producer.send(record(key, verb.value(id))).await else {
             return false;
         };
-        self.unanswered.push_back((id, Input::new(key, verb), handle));
-        if self.unanswered.len() > IN_FLIGHT {
-            self.note_answer().await;
+        self.in_flight.push_back((id, Input::new(key, verb), handle));
+        if self.in_flight.len() > IN_FLIGHT {
+            self.await_ack().await;
         }
         true
     }
 
     /// Waits for all acks.
     pub async fn finish(mut self) {
-        while !self.unanswered.is_empty() {
-            self.note_answer().await;
+        while !self.in_flight.is_empty() {
+            self.await_ack().await;
         }
     }
 
-    async fn note_answer(&mut self) {
-        let Some((id, mut input, handle)) = self.unanswered.pop_front() else { return };
+    async fn await_ack(&mut self) {
+        let Some((id, mut input, handle)) = self.in_flight.pop_front() else { return };
         match handle.wait().await {
             Ok(ack) => input.acked = Some((ack.partition, ack.offset.0)),
             Err(error) if error.has_no_side_effects() => return,
@@ -181,9 +181,9 @@ impl Inputs {
         read(&client, &settings.dlq, |found| outcomes.add_dead_letter(&found)).await;
         let inputs = outcomes.inputs.values();
         let summary = Summary {
-            found: inputs.clone().filter(|it| it.found.is_some()).count(),
-            acked: inputs.clone().filter(|it| it.acked.is_some()).count(),
-            unknown: inputs.filter(|it| it.acked.is_none()).count(),
+            found: inputs.clone().filter(|input| input.found.is_some()).count(),
+            acked: inputs.clone().filter(|input| input.acked.is_some()).count(),
+            unknown: inputs.filter(|input| input.acked.is_none()).count(),
         };
         eprintln!("{deployment}: {summary:?}");
         let lag = described.lanes.iter().map(|lane| lane.lag).sum();
@@ -210,13 +210,13 @@ async fn read(client: &Client, topic: &TopicName, mut take: impl FnMut(Found)) {
     let mut subscriber = client.subscribe(options).await.unwrap();
     while let Some(batch) = within("the next batch", subscriber.next_batch()).await {
         let batch = batch.unwrap();
-        for it in batch.records() {
+        for consumed in batch.records() {
             take(Found {
                 topic: topic.to_string(),
-                partition: it.partition,
-                offset: it.offset.0,
+                partition: consumed.partition,
+                offset: consumed.offset.0,
                 csn: batch.envelope.csn.0,
-                record: it.record,
+                record: consumed.record,
             });
         }
     }
@@ -253,7 +253,7 @@ impl Outcomes {
         let Some(id) = self.id_of(found) else { return };
         let position = Some((found.partition, found.offset));
         let input = self.inputs.get_mut(&id);
-        if input.and_then(|it| std::mem::replace(&mut it.found, position)).is_some() {
+        if input.and_then(|input| std::mem::replace(&mut input.found, position)).is_some() {
             self.differences.push(format!("input {id} was stored twice"));
         }
     }
@@ -273,9 +273,9 @@ impl Outcomes {
         let expected = expected.map(|(reason, attempts)| {
             (reason.as_str().to_owned(), attempts, deployment, source, input.found)
         });
-        let actual = DeadLetter::of(&found.record).map(|it| {
-            let position = (it.source.partition, it.source.offset.0);
-            (it.reason, it.attempts, it.deployment, it.source.topic, Some(position))
+        let actual = DeadLetter::from_record(&found.record).map(|letter| {
+            let position = (letter.source.partition, letter.source.offset.0);
+            (letter.reason, letter.attempts, letter.deployment, letter.source.topic, Some(position))
         });
         // An input that must not have a dead letter is reported by their number.
         if expected.is_some() && actual != expected {
@@ -294,7 +294,7 @@ impl Outcomes {
         };
         let id = id.filter(|id| self.inputs.get(id).is_some_and(|input| is_same(input, *id)));
         if id.is_none() {
-            self.differences.push(format!("{} is of no input: {value}", found.position()));
+            self.differences.push(format!("{} matches no input: {value}", found.position()));
         }
         id
     }
@@ -305,7 +305,7 @@ impl Outcomes {
         let input = self.inputs.get_mut(&id)?;
         input.csn = Some(found.csn);
         let Some((_, offset)) = input.found else {
-            self.differences.push(format!("{} is of a lost input", found.position()));
+            self.differences.push(format!("{} belongs to a lost input", found.position()));
             return None;
         };
         let (partition, key) = input.group(self.order);

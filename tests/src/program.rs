@@ -59,12 +59,12 @@ impl Program {
 
     /// Runs a command without a broker.
     pub async fn run(self, args: &[impl AsRef<OsStr>]) -> CommandResult {
-        CommandResult::of(self.command().args(args), b"").await
+        CommandResult::run(self.command().args(args), b"").await
     }
 
     /// Runs a command in a directory.
     pub async fn run_in(self, dir: &Path, args: &[impl AsRef<OsStr>]) -> CommandResult {
-        CommandResult::of(self.command().current_dir(dir).args(args), b"").await
+        CommandResult::run(self.command().current_dir(dir).args(args), b"").await
     }
 }
 
@@ -84,8 +84,8 @@ pub struct CommandResult {
 }
 
 impl CommandResult {
-    /// Runs a command with this input until it ends.
-    pub async fn of(command: &mut Command, stdin: &[u8]) -> Self {
+    /// Runs a command with this input to completion.
+    pub async fn run(command: &mut Command, stdin: &[u8]) -> Self {
         let typed = format!("{:?}", command.as_std());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let started = Instant::now();
@@ -119,9 +119,9 @@ impl CommandResult {
     /// Checks that the command failed with this exit code and one line on stderr that contains
     /// `expected`.
     #[track_caller]
-    pub fn refused(self, code: i32, says: &str) -> Self {
+    pub fn rejected(self, code: i32, expected: &str) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
-        assert!(self.stderr.contains(says), "stderr does not say {says:?}: {self}");
+        assert!(self.stderr.contains(expected), "stderr does not contain {expected:?}: {self}");
         assert_eq!(self.stderr.trim_end().lines().count(), 1, "stderr is not one line: {self}");
         self
     }
@@ -148,6 +148,6 @@ impl CommandResult {
 impl std::fmt::Display for CommandResult {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { command, code, stdout, stderr, .. } = self;
-        write!(f, "{command}\nended with {code:?}\nstdout: {stdout}\nstderr: {stderr}")
+        write!(f, "{command}\nexited with {code:?}\nstdout: {stdout}\nstderr: {stderr}")
     }
 }

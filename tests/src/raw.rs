@@ -52,7 +52,7 @@ impl RawConnection {
 
     /// Sends a hello, and returns the reply.
     pub async fn hello(&self, token: &str) -> Frame {
-        self.try_hello(token).await.expect("an answer to the hello")
+        self.try_hello(token).await.expect("a reply to the hello")
     }
 
     /// Sends a hello, and returns the reply; None if the broker disconnects.

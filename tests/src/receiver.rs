@@ -126,7 +126,7 @@ impl Receiver {
     pub async fn received(&self, count: usize) -> Vec<Received> {
         let mut ledger = self.ledger.subscribe();
         let what = format!("{count} requests arrive");
-        within(&what, ledger.wait_for(|it| it.len() >= count)).await.unwrap().to_vec()
+        within(&what, ledger.wait_for(|requests| requests.len() >= count)).await.unwrap().to_vec()
     }
 }
 
@@ -147,9 +147,9 @@ async fn serve(stream: TcpStream, ledger: Ledger, decide: Arc<Decide>) {
             Reply::Reset => return,
         };
         let length = body.len();
-        let answer =
+        let response =
             format!("HTTP/1.1 {status} Status\r\n{headers}content-length: {length}\r\n\r\n{body}");
-        if stream.write_all(answer.as_bytes()).await.is_err() {
+        if stream.write_all(response.as_bytes()).await.is_err() {
             return;
         }
     }
@@ -168,7 +168,7 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Recei
         let Some((name, value)) = line.trim_end().split_once(':') else { break };
         headers.insert(name.to_lowercase(), value.trim().to_owned());
     }
-    let length = headers.get("content-length").map_or(0, |it| it.parse().unwrap());
+    let length = headers.get("content-length").map_or(0, |value| value.parse().unwrap());
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     let body = String::from_utf8_lossy(&body).into_owned();

@@ -46,6 +46,6 @@ impl Connector {
     /// The values of all records of a topic, by partition and offset.
     pub async fn values(&self, topic: &str) -> Vec<String> {
         let records = read_all(&self.client().await, topic).await;
-        records.iter().map(|it| text(&it.record).to_owned()).collect()
+        records.iter().map(|consumed| text(&consumed.record).to_owned()).collect()
     }
 }

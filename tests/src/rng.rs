@@ -14,13 +14,13 @@ impl Rng {
             Ok(seed) => seed.parse().expect("LOGMILL_SEED is a number"),
             Err(_) => fresh_seed(),
         };
-        eprintln!("to have this run again: LOGMILL_SEED={seed}");
+        eprintln!("to reproduce this run: LOGMILL_SEED={seed}");
         Self(seed)
     }
 
     /// Creates a generator with this seed.
     #[must_use]
-    pub fn of_seed(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         Self(seed)
     }
 

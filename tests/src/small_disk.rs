@@ -25,8 +25,8 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         // Lazily, because a broker may still be running.
-        if let Err(why) = run(Command::new("umount").arg("--lazy").arg(&self.0)) {
-            eprintln!("{} is still mounted: {why}", self.0.display());
+        if let Err(error) = run(Command::new("umount").arg("--lazy").arg(&self.0)) {
+            eprintln!("{} is still mounted: {error}", self.0.display());
         }
     }
 }

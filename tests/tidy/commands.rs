@@ -102,7 +102,7 @@ impl Program {
             }
             let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
             let word = &rest[..end];
-            if names.is_empty() || !word.starts_with(|it: char| it.is_ascii_lowercase()) {
+            if names.is_empty() || !word.starts_with(|c: char| c.is_ascii_lowercase()) {
                 return Ok((command, rest));
             }
             if !names.iter().any(|name| name == word) {
@@ -182,9 +182,9 @@ fn parts(text: &str) -> Vec<Part<'_>> {
 }
 
 fn flags(text: &str) -> impl Iterator<Item = &str> {
-    let words = text.split(|it: char| !(it.is_ascii_lowercase() || it == '-'));
+    let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '-'));
     words.map(|word| word.trim_end_matches('-')).filter(|word| {
-        word.strip_prefix("--").is_some_and(|name| name.starts_with(|it: char| it != '-'))
+        word.strip_prefix("--").is_some_and(|name| name.starts_with(|c: char| c != '-'))
     })
 }
 
@@ -194,7 +194,7 @@ fn gather(stream: TokenStream, with_docs: bool, texts: &mut Vec<String>) {
         match token {
             TokenTree::Group(group) => {
                 let mut inner = group.stream().into_iter();
-                let is_doc = matches!(inner.next(), Some(TokenTree::Ident(it)) if it == "doc");
+                let is_doc = matches!(inner.next(), Some(TokenTree::Ident(name)) if name == "doc");
                 if with_docs || !is_doc {
                     gather(group.stream(), with_docs, texts);
                 }
@@ -233,7 +233,7 @@ fn a_missing_flag_or_command_is_found() {
     let settings = "broker/engine/src/requests/deploy/settings.rs";
     assert!(violations(settings, "say which with --on; `logmill module ls` lists them").is_empty());
     assert!(violations("broker/cli/src/commands/dlq/selection.rs", "with --reason").is_empty());
-    for (path, text, says) in [
+    for (path, text, expected) in [
         (settings, "say which with --cat", "`logmill module deploy` has no --cat"),
         (settings, "`logmill grupp x` does it", "grupp does not exist"),
         (settings, "`logmill module reset x --from 1`", "`logmill module reset` has no --from"),
@@ -241,6 +241,6 @@ fn a_missing_flag_or_command_is_found() {
         ("broker/server/src/fault.rs", "with --file", "`logmill ` has no --file"),
     ] {
         let found = violations(path, text);
-        assert!(found.iter().any(|it| it.contains(says)), "{text}: {found:?}");
+        assert!(found.iter().any(|violation| violation.contains(expected)), "{text}: {found:?}");
     }
 }

@@ -13,13 +13,16 @@ pub(crate) fn rust_version(repository: &Repository) -> Vec<String> {
         .find_map(|line| line.strip_prefix("rust-version = "))
         .expect("the manifest has a rust-version")
         .trim_matches('"');
-    let said = rust_versions(&readme.text);
-    if said.is_empty() {
+    let stated = rust_versions(&readme.text);
+    if stated.is_empty() {
         return vec![format!("{README}: does not say that it needs Rust {version}")];
     }
-    said.into_iter()
-        .filter(|said| said != version)
-        .map(|said| format!("{README}: says Rust {said}, Cargo.toml says {version}"))
+    stated
+        .into_iter()
+        .filter(|stated| stated != version)
+        .map(|stated| {
+            format!("{README}: requires Rust {stated}, but Cargo.toml requires {version}")
+        })
         .collect()
 }
 

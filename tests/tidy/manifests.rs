@@ -132,12 +132,15 @@ pub(crate) fn edges(metadata: &Metadata) -> Vec<String> {
         }
         let dir = metadata.dir(package);
         let allowed = table.get(name).copied().unwrap_or_else(|| edges_of_dir(dir));
-        let ours = package.dependencies.iter().filter(|it| it.path.is_some());
-        let for_tests = |it: &Dependency| {
-            it.kind.as_deref() == Some("dev") && TEST_EDGES.contains(&(name, &it.name))
+        let ours = package.dependencies.iter().filter(|dependency| dependency.path.is_some());
+        let for_tests = |dependency: &Dependency| {
+            dependency.kind.as_deref() == Some("dev")
+                && TEST_EDGES.contains(&(name, &dependency.name))
         };
-        for needed in ours.filter(|it| !allowed.contains(&it.name.as_str()) && !for_tests(it)) {
-            violations.push(format!("{dir}: `{name}` may not need `{}`", needed.name));
+        for needed in ours.filter(|dependency| {
+            !allowed.contains(&dependency.name.as_str()) && !for_tests(dependency)
+        }) {
+            violations.push(format!("{dir}: `{name}` must not depend on `{}`", needed.name));
         }
     }
     violations

@@ -24,10 +24,10 @@ impl TextFile {
 
     /// Whether the whole file is test code.
     pub(crate) fn is_test(&self) -> bool {
-        let of_tests_package = self.path.starts_with("tests/")
+        let in_tests_package = self.path.starts_with("tests/")
             && !self.path.starts_with("tests/src/")
             && !self.path.starts_with("tests/guests/");
-        of_tests_package
+        in_tests_package
             || self.path.ends_with("/tests.rs")
             || (!self.path.starts_with("tests/") && self.path.contains("/tests/"))
     }

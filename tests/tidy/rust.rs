@@ -14,7 +14,7 @@ pub(crate) fn header(file: &TextFile) -> Vec<String> {
     if first.is_some_and(|line| line.starts_with("//! ")) {
         return Vec::new();
     }
-    vec![format!("{}: does not begin with `//!` and what it is for", file.path)]
+    vec![format!("{}: does not begin with `//!` and its purpose", file.path)]
 }
 
 /// The first line of the file's tests, from 1.
@@ -136,31 +136,31 @@ fn tokens(text: &str) -> TokenStream {
     text.parse().unwrap_or_default()
 }
 
-/// Calls `look` with each two adjacent tokens, at any depth.
-fn each_pair(stream: TokenStream, look: &mut dyn FnMut(&TokenTree, &TokenTree)) {
+/// Calls `visit` with each two adjacent tokens, at any depth.
+fn each_pair(stream: TokenStream, visit: &mut dyn FnMut(&TokenTree, &TokenTree)) {
     let tokens: Vec<TokenTree> = stream.into_iter().collect();
     for pair in tokens.windows(2) {
-        look(&pair[0], &pair[1]);
+        visit(&pair[0], &pair[1]);
     }
     for token in tokens {
         if let TokenTree::Group(group) = token {
-            each_pair(group.stream(), look);
+            each_pair(group.stream(), visit);
         }
     }
 }
 
 #[test]
 fn prints_and_sleeps_and_ignored_tests_are_found() {
-    let of = |path, text: &str, check: fn(&TextFile) -> Vec<String>| {
+    let count = |path, text: &str, check: fn(&TextFile) -> Vec<String>| {
         check(&TextFile::new(path, text)).len()
     };
-    assert_eq!(of("a.rs", "fn f() { g(|| { println!(\"x\") }) }", prints), 1);
-    assert_eq!(of("a.rs", "/// println!(\"x\")\nfn f() { writeln!(x) }", prints), 0);
+    assert_eq!(count("a.rs", "fn f() { g(|| { println!(\"x\") }) }", prints), 1);
+    assert_eq!(count("a.rs", "/// println!(\"x\")\nfn f() { writeln!(x) }", prints), 0);
     let sleep = "async fn f() { tokio::time::sleep(x).await }";
-    assert_eq!(of("tests/e2e/a.rs", sleep, find_sleeps), 1);
-    assert_eq!(of("a.rs", sleep, find_sleeps), 0);
+    assert_eq!(count("tests/e2e/a.rs", sleep, find_sleeps), 1);
+    assert_eq!(count("a.rs", sleep, find_sleeps), 0);
     let inline = format!("fn g() {{}}\n#[cfg(test)]\nmod tests {{ {sleep} }}");
-    assert_eq!(of("a.rs", &inline, find_sleeps), 1);
+    assert_eq!(count("a.rs", &inline, find_sleeps), 1);
     for (test, violations) in [
         ("#[test] #[ignore = \"flaky\"] fn f() {}", 1),
         ("#[test] #[ignore] fn f() {}", 1),
@@ -168,6 +168,6 @@ fn prints_and_sleeps_and_ignored_tests_are_found() {
         ("#[tokio::test] async fn f() { let Some(x) = tool() else { return }; }", 1),
         ("#[test] #[ignore = \"needs kcat\"] fn f() { g(|| return); }", 0),
     ] {
-        assert_eq!(of("a.rs", test, silent_skips), violations, "{test}");
+        assert_eq!(count("a.rs", test, silent_skips), violations, "{test}");
     }
 }

@@ -33,8 +33,9 @@ fn unfinished_line(line: &str) -> Option<String> {
     }
     let after = line.split("TODO").nth(1)?;
     let issue = after.trim_start_matches([' ', '(']);
-    let named =
-        issue.strip_prefix('#').is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit()));
+    let named = issue
+        .strip_prefix('#')
+        .is_some_and(|number| number.starts_with(|c: char| c.is_ascii_digit()));
     (!named).then(|| "TODO without an issue; write TODO(#N)".to_owned())
 }
 

@@ -32,20 +32,20 @@ pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
 /// Policy for requests that name a nonexistent topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingTopics {
-    /// The request is refused, so that a typo doesn't create a topic.
-    Refuse,
-    /// The topic is created.
+    /// Reject the request, so that a typo does not create a topic.
+    Reject,
+    /// Create the topic.
     Create,
 }
 
 /// Creates a temporary directory in `dir`.
 pub(crate) fn temporary_dir(dir: &Path, prefix: &str) -> Result<TempDir> {
     let created = tempfile::Builder::new().prefix(prefix).tempdir_in(dir);
-    created.with_context(|| format!("can't create a temporary directory in {}", dir.display()))
+    created.with_context(|| format!("cannot create a temporary directory in {}", dir.display()))
 }
 
-/// How to connect to a broker in this process.
-pub(crate) fn options_of(server: &Server) -> Result<ConnectOptions> {
+/// Returns the options for connecting to an in-process broker.
+pub(crate) fn connect_options(server: &Server) -> Result<ConnectOptions> {
     Ok(ConnectionFile::load(&server.connection().data)?.into())
 }
 
@@ -65,13 +65,13 @@ pub(crate) async fn start(
     }
     if data_dir.join(CLUSTER_FILE).exists() {
         bail!(
-            "{} belongs to a broker of a cluster; start it with `logmill serve --store URL`, or use another data directory",
+            "{} belongs to a cluster member; start it with `logmill serve --store URL`, or use another data directory",
             data_dir.display()
         );
     }
     if settings.restore_from.is_some() {
         return Err(usage(
-            "only a cluster is restored like this: `logmill serve --store URL --restore-from DIR`; for a broker on its own, run `logmill serve --data DIR` on a copy of the backup",
+            "--restore-from requires a cluster: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
         ));
     }
     let log = logmill_log::Settings {
@@ -83,7 +83,7 @@ pub(crate) async fn start(
         ..logmill_log::Settings::default()
     };
     let storage = DiskStorage::open(&data_dir)
-        .with_context(|| format!("can't use the data directory {}", data_dir.display()))?;
+        .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let storage = match &hooks.storage {
         Some(wrap) => wrap(storage),
@@ -105,7 +105,7 @@ fn options(
         data_dir: settings.data.clone(),
         create_topics: settings.create_topics,
         topics_on_demand: missing_topics == MissingTopics::Create,
-        compile_apart: true,
+        compile_in_subprocess: true,
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
         state_history: Duration::from_secs(u64::from(settings.state_history_days) * 24 * 3600),
@@ -123,9 +123,9 @@ pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> R
     let (quic, http) = (server.address(), server.http_address());
     let kafka = server.connection().kafka;
     let ready = serde_json::json!({"quic": quic, "http": http, "kafka": kafka, "data": data});
-    let of_kafka = kafka.map_or_else(String::new, |it| format!(" kafka={it}"));
+    let kafka_field = kafka.map_or_else(String::new, |address| format!(" kafka={address}"));
     let data = data.display();
-    output.show(&ready, format_args!("ready quic={quic} http={http}{of_kafka} data={data}"))
+    output.show(&ready, format_args!("ready quic={quic} http={http}{kafka_field} data={data}"))
 }
 
 /// Waits for a signal to stop: SIGTERM or SIGINT (Ctrl-C).
@@ -137,7 +137,7 @@ pub(crate) struct Stop {
 impl Stop {
     /// Installs handlers for both signals.
     pub(crate) fn on_signals() -> Result<Self> {
-        let listen = |kind| signal(kind).context("can't handle signals");
+        let listen = |kind| signal(kind).context("cannot handle signals");
         let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
         Ok(Self { terminate: listen(terminate)?, interrupt: listen(interrupt)? })
     }

@@ -169,7 +169,8 @@ pub(crate) async fn run_setup(lines: &[String], session: &mut Session) -> Result
 /// Runs one `setup` command. Arguments are split at whitespace, without quoting.
 async fn run_line(line: &str, session: &mut Session) -> Result<()> {
     let words = ["logmill"].into_iter().chain(line.split_whitespace());
-    let matches = command().try_get_matches_from(words).and_then(|it| Cli::from_arg_matches(&it));
+    let matches =
+        command().try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches));
     matches?.command.run(session).await
 }
 
@@ -236,8 +237,8 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     let (before, value) = (args[at.checked_sub(1)?].to_str()?, args[at].to_str()?);
     let works = |args: Vec<OsString>| command().try_get_matches_from(args).is_ok();
     let joined = format!("{before}={value}");
-    let of_option = [&args[..at - 1], &[OsString::from(&joined)], &args[at + 1..]].concat();
-    if before.starts_with("--") && works(of_option) {
+    let as_option_value = [&args[..at - 1], &[OsString::from(&joined)], &args[at + 1..]].concat();
+    if before.starts_with("--") && works(as_option_value) {
         return Some(format!("; if it is the value of {before}, write {joined}"));
     }
     let last = [&args[..at], &args[at + 1..], &["--".into(), value.into()]].concat();
@@ -300,14 +301,14 @@ mod tests {
             ("logmill topic create t --partition 3", "see `logmill topic create --help`"),
             ("logmill topic frobnicate", "unrecognized subcommand 'frobnicate'"),
             ("logmill consume", "required arguments were not provided: <TOPIC>"),
-            ("logmill consume a/b", "bad topic name \"a/b\""),
+            ("logmill consume a/b", "invalid topic name \"a/b\""),
             ("logmill module new x --world cat", "use consumer, router or filter"),
             ("logmill module new x --world cat", "see `logmill module new --help`"),
             ("logmill consume t --partitions 3", "a similar argument exists: '--partition'"),
             ("logmill topic create t --partitions -1", "invalid value '-1' for '--partitions <N>'"),
             ("logmill consume t -5", "unexpected argument '-5' found; see"),
-            ("logmill topic create t --retention-time -1d", "bad time \"-1d\""),
-            ("logmill consume t --from -15", "bad position \"-15\"; use earliest, latest,"),
+            ("logmill topic create t --retention-time -1d", "invalid duration \"-1d\""),
+            ("logmill consume t --from -15", "invalid position \"-15\"; use earliest, latest,"),
         ] {
             let Err(Failure::Usage(text)) = read(line) else {
                 panic!("{line} is wrong usage");

@@ -21,7 +21,7 @@ impl ConfirmFlag {
         request: impl AsyncFn(bool) -> Result<T, Error>,
     ) -> Result<T> {
         let text = match request(false).await {
-            Err(Error::Refused { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
+            Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
             result => return Ok(result?),
         };
         let consequence = ErrorCode::consequence(&text);
@@ -44,7 +44,7 @@ impl ConfirmFlag {
     /// Succeeds with the flag, or if the user confirms.
     pub(crate) fn require(self, what: &str) -> Result<()> {
         self.check(what)?;
-        if self.yes || terminal::ask(&format!("This will {what}."))? {
+        if self.yes || terminal::confirm(&format!("This will {what}."))? {
             return Ok(());
         }
         Err(anyhow!("canceled; nothing was changed"))

@@ -25,7 +25,7 @@ impl ConnectionFileGuard {
     pub(crate) fn for_user(file: &ConnectionFile) -> Result<Self> {
         let dir = logmill_client::runtime_dir();
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-        created.with_context(|| format!("can't create {}", dir.display()))?;
+        created.with_context(|| format!("cannot create {}", dir.display()))?;
         if !logmill_client::is_private_dir(&dir) {
             bail!("{} is accessible to other users", dir.display());
         }
@@ -34,7 +34,7 @@ impl ConnectionFileGuard {
 
     fn write(path: PathBuf, file: &ConnectionFile) -> Result<Self> {
         let dir = path.parent().unwrap_or(&path);
-        std::fs::create_dir_all(dir).with_context(|| format!("can't create {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         file.write(&path)?;
         Ok(Self { path, file: file.clone() })
     }

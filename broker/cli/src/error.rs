@@ -46,7 +46,7 @@ pub(crate) fn message(error: &anyhow::Error) -> Option<String> {
     }
     let mut text = String::new();
     for cause in error.chain() {
-        let cause = cause.downcast_ref().map_or_else(|| cause.to_string(), message_of);
+        let cause = cause.downcast_ref().map_or_else(|| cause.to_string(), client_message);
         if text.is_empty() {
             text = cause;
         } else if !text.contains(&cause) {
@@ -57,11 +57,11 @@ pub(crate) fn message(error: &anyhow::Error) -> Option<String> {
     Some(escaped(&lines.collect::<Vec<_>>().join(" ")).into_owned())
 }
 
-/// The text of a client's error for people: the name of its code, as documented, and the broker's
-/// message, unless that begins with the name.
-pub(crate) fn message_of(error: &logmill_client::Error) -> String {
+/// Formats a client error: the documented name of its code, then the broker's message. The name is
+/// omitted if the message already starts with it.
+pub(crate) fn client_message(error: &logmill_client::Error) -> String {
     without_index(&match error {
-        logmill_client::Error::Refused { code, text, .. }
+        logmill_client::Error::Rejected { code, text, .. }
             if text.starts_with(&code.to_string()) =>
         {
             text.clone()
@@ -75,7 +75,7 @@ pub(crate) fn message_of(error: &logmill_client::Error) -> String {
 fn without_index(text: &str) -> String {
     let mut parts = text.split("record ");
     let begin = parts.next().unwrap_or_default().to_owned();
-    parts.fold(begin, |text, part| match part.trim_start_matches(|it: char| it.is_ascii_digit()) {
+    parts.fold(begin, |text, part| match part.trim_start_matches(|c: char| c.is_ascii_digit()) {
         rest if rest.len() < part.len() => format!("{text}the record{rest}"),
         _ => format!("{text}record {part}"),
     })
@@ -91,19 +91,19 @@ mod tests {
     fn a_failure_is_one_line_with_its_causes() {
         let cause = anyhow::anyhow!("first\n  second\n\n").context("reading x");
         assert_eq!(message(&cause).unwrap(), "reading x: first second");
-        let of_others = anyhow::anyhow!("refused: \u{1b}]0;x\u{7}");
-        assert_eq!(message(&of_others).unwrap(), "refused: \\u{1b}]0;x\\u{7}");
+        let untrusted = anyhow::anyhow!("refused: \u{1b}]0;x\u{7}");
+        assert_eq!(message(&untrusted).unwrap(), "refused: \\u{1b}]0;x\\u{7}");
     }
 
     #[test]
     fn a_cause_that_the_error_includes_is_not_repeated() {
-        let error = anyhow::anyhow!("no space").context("can't write x: no space; free some");
-        assert_eq!(message(&error).unwrap(), "can't write x: no space; free some");
+        let error = anyhow::anyhow!("no space").context("cannot write x: no space; free some");
+        assert_eq!(message(&error).unwrap(), "cannot write x: no space; free some");
     }
 
     #[test]
-    fn a_refusal_names_its_code_once() {
-        let refused = |code, text: &str| logmill_client::Error::Refused {
+    fn rejection_names_its_code_once() {
+        let rejected = |code, text: &str| logmill_client::Error::Rejected {
             code,
             index: None,
             retryable: false,
@@ -116,7 +116,7 @@ mod tests {
                 "topic t already exists",
                 "topic exists: topic t already exists",
             ),
-            (ErrorCode::ModuleRefused, "module refused: no wasm", "module refused: no wasm"),
+            (ErrorCode::ModuleRejected, "module refused: no wasm", "module refused: no wasm"),
             (ErrorCode::Internal, "", "internal: "),
             (
                 ErrorCode::RecordTooLarge,
@@ -125,7 +125,7 @@ mod tests {
             ),
             (ErrorCode::BadRequest, "a record of 9 bytes", "bad request: a record of 9 bytes"),
         ] {
-            assert_eq!(message_of(&refused(code, text)), expected);
+            assert_eq!(client_message(&rejected(code, text)), expected);
         }
     }
 

@@ -39,9 +39,9 @@ pub(crate) enum Stop {
     Line { number: u64, why: BadLine },
     #[error("line {number} has more than {LINE_BYTES_MAX} bytes")]
     LongLine { number: u64 },
-    #[error("can't read line {number}: {why}")]
+    #[error("cannot read line {number}: {why}")]
     Io { number: u64, why: io::Error },
-    #[error("{} {pointers}; correct the pointer, or leave it out", none_of(*.lines))]
+    #[error("{} {pointers}; correct the pointer, or remove it", none_of(*.lines))]
     NeverFound { lines: u64, pointers: String },
 }
 
@@ -73,7 +73,7 @@ impl Records {
         if path == Path::new("-") {
             return Ok(Self::read(Box::new(io::stdin()), mapping));
         }
-        let file = File::open(path).with_context(|| format!("can't read {}", path.display()))?;
+        let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
         Ok(Self::read(Box::new(file), mapping))
     }
 
@@ -112,19 +112,19 @@ fn checked(
         return Ok(source);
     }
     let mut seen = SpooledTempFile::new(CHECKED_BYTES_IN_MEMORY);
-    let copied = Copied { from: &mut source, to: &mut seen };
+    let copied = Tee { from: &mut source, to: &mut seen };
     Reader::new(copied, mapping.clone()).check_pointers()?;
     seen.rewind().map_err(|why| Stop::Io { number: 1, why })?;
     Ok(Box::new(seen.chain(source)))
 }
 
-/// Copies everything that is read.
-struct Copied<'a, R> {
+/// A reader that tees its input into a file.
+struct Tee<'a, R> {
     from: R,
     to: &'a mut SpooledTempFile,
 }
 
-impl<R: Read> Read for Copied<'_, R> {
+impl<R: Read> Read for Tee<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let bytes = self.from.read(buffer)?;
         self.to.write_all(&buffer[..bytes])?;
@@ -139,7 +139,6 @@ struct Reader<R> {
     misses: PointerMisses,
 }
 
-/// A parsed line.
 enum Piece {
     Line(Line, usize),
     Blank,

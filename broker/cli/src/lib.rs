@@ -51,8 +51,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
     let args: Vec<_> = args.into_iter().collect();
-    // A broker starts its own program again to compile modules.
-    if let Some(compiled) = logmill_wasm::compile_if_asked(args.iter().cloned()) {
+    // A broker re-executes its own binary to compile modules.
+    if let Some(compiled) = logmill_wasm::run_if_compiler_process(args.iter().cloned()) {
         return compiled;
     }
     let Err(error) = run_command(&args, hooks) else { return ExitCode::SUCCESS };
@@ -67,7 +67,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
 fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     let cli = cli::Cli::read(args)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.context("can't start")?;
+    let runtime = runtime.context("failed to start the async runtime")?;
     let result = runtime.block_on(cli.run(hooks));
     // A thread may still be reading stdin; don't wait for it.
     runtime.shutdown_background();

@@ -22,7 +22,7 @@ pub(crate) const VARIABLE: &str = "LOGMILL_LOG";
 pub(crate) fn start(default: &str) -> Result<()> {
     let filter = match std::env::var(VARIABLE) {
         Ok(filter) if !filter.is_empty() => EnvFilter::try_new(&filter)
-            .map_err(|error| usage(format!("bad {VARIABLE} {filter:?}: {error}")))?,
+            .map_err(|error| usage(format!("invalid {VARIABLE} {filter:?}: {error}")))?,
         _ => EnvFilter::new(default),
     };
     let log = log(filter, std::io::stderr, std::io::stderr().is_terminal()).with(Warnings);

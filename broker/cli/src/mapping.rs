@@ -87,7 +87,7 @@ impl Mapping {
         let document: &RawValue = serde_json::from_slice(line)?;
         let value = match (&self.value, self.format) {
             (Some(pointer), _) => match pointer.bytes(document)? {
-                None if pointer.place(document)?.is_none() => {
+                None if pointer.range(document)?.is_none() => {
                     return Err(BadLine::NoValue(pointer.clone()));
                 }
                 value => value,
@@ -118,7 +118,7 @@ fn find_optional<'p>(
     missed: &mut Vec<&'p Pointer>,
 ) -> Result<Option<Bytes>, serde_json::Error> {
     let found = pointer.bytes(document)?;
-    if found.is_none() && pointer.place(document)?.is_none() {
+    if found.is_none() && pointer.range(document)?.is_none() {
         missed.push(pointer);
     }
     Ok(found)
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_are_skipped_where_json_is_asked() {
+    fn blank_lines_are_skipped_in_json_formats() {
         for format in [LineFormat::Ndjson, LineFormat::Record] {
             let mapping = Mapping { format, ..Mapping::default() };
             assert_eq!(record(&mapping, b" \r").unwrap(), None);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_not_json_says_where_it_goes_wrong() {
+    fn invalid_json_error_reports_column() {
         let text = |line: &[u8]| record(&webhooks(), line).unwrap_err().to_string();
         assert_eq!(text(b"{\"a\":1,}"), "is not JSON (key must be a string at column 8)");
         assert!(text(b"{} {}").contains("trailing characters"));

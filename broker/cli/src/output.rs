@@ -45,7 +45,7 @@ impl Output {
         self.text(line)
     }
 
-    /// The same with several lines.
+    /// Like [`Self::show`], for multi-line text.
     pub(crate) fn show_lines(&mut self, value: &impl Serialize, lines: impl Display) -> Result<()> {
         self.json(value)?;
         self.lines(lines)
@@ -101,7 +101,7 @@ impl Output {
 fn closed_or_failed(error: io::Error) -> anyhow::Error {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::StdoutClosed.into(),
-        _ => anyhow::Error::from(error).context("can't write to stdout"),
+        _ => anyhow::Error::from(error).context("cannot write to stdout"),
     }
 }
 
@@ -136,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn each_reader_sees_its_own_form_and_nothing_else() {
+    fn each_format_prints_only_its_own_output() {
         assert_eq!(written(OutputFormat::Text), "for people\nNAME    END\norders  3\n");
         assert_eq!(written(OutputFormat::Json), "{\"for\":\"scripts\"}\n");
     }
 
     #[test]
-    fn foreign_text_stays_on_one_line() {
+    fn untrusted_text_stays_on_one_line() {
         let shared = Shared::default();
         let mut output = Output { format: OutputFormat::Text, out: Box::new(shared.clone()) };
         output.text("reason: \u{1b}[2J\nfailed: other").unwrap();

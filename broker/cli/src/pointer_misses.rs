@@ -31,7 +31,7 @@ impl PointerMisses {
                 continue;
             }
             let pointer = pointer.to_string();
-            match self.pointers.iter_mut().find(|it| it.pointer == pointer) {
+            match self.pointers.iter_mut().find(|known| known.pointer == pointer) {
                 Some(known) => known.lines += 1,
                 None => self.pointers.push(MissedPointer { pointer, lines: 1 }),
             }
@@ -50,8 +50,8 @@ impl PointerMisses {
 
     /// The pointers without a match in any line.
     pub(crate) fn never_found(&self) -> Vec<&str> {
-        let never = self.pointers.iter().filter(|it| it.lines == self.lines);
-        never.map(|it| it.pointer.as_str()).collect()
+        let never = self.pointers.iter().filter(|missed| missed.lines == self.lines);
+        never.map(|missed| missed.pointer.as_str()).collect()
     }
 
     /// A sentence for each pointer without a match in some lines.

@@ -20,7 +20,7 @@ pub(crate) fn load(path: &Path) -> Result<Project> {
     }
     match Project::load(path) {
         Err(logmill_build::Error::NoProjectFile { .. }) if path.join("Cargo.toml").is_file() => {
-            let dir = std::path::absolute(path).context("can't find the current directory")?;
+            let dir = std::path::absolute(path).context("cannot find the current directory")?;
             let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             Ok(single(path, name, Source::Cargo))
         }
@@ -53,11 +53,11 @@ pub(crate) struct ProjectInput {
 }
 
 impl ProjectInput {
-    pub(crate) fn of(input: &Input) -> Result<Self> {
-        let pointer = |text: &Option<String>| text.as_deref().map(of_input).transpose();
+    pub(crate) fn new(input: &Input) -> Result<Self> {
+        let pointer = |text: &Option<String>| text.as_deref().map(parse_input).transpose();
         let headers = input.headers.iter();
-        let headers =
-            headers.map(|(name, text)| Ok((Header::typed_name(name).to_owned(), of_input(text)?)));
+        let headers = headers
+            .map(|(name, text)| Ok((Header::typed_name(name).to_owned(), parse_input(text)?)));
         let mapping = Mapping {
             format: LineFormat::Ndjson,
             key: pointer(&input.key)?,
@@ -66,13 +66,13 @@ impl ProjectInput {
             idempotency_key: pointer(&input.idempotency_key)?,
             fixed_headers: Vec::new(),
         };
-        Ok(Self { topic: of_input(&input.topic)?, file: input.file.clone(), mapping })
+        Ok(Self { topic: parse_input(&input.topic)?, file: input.file.clone(), mapping })
     }
 }
 
 /// Parses a value of the project's input.
-fn of_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
-    text.parse().map_err(|why| anyhow!("bad `input` in logmill.toml: {why}"))
+fn parse_input<T: FromStr<Err: Display>>(text: &str) -> Result<T> {
+    text.parse().map_err(|why| anyhow!("invalid `input` in logmill.toml: {why}"))
 }
 
 /// A component and its bytes.
@@ -89,7 +89,7 @@ pub(crate) async fn component(module: &Module) -> Result<Component> {
         .await
         .context("the build was canceled")??;
     let bytes = std::fs::read(&built.path);
-    let bytes = bytes.with_context(|| format!("can't read {}", built.path.display()))?;
+    let bytes = bytes.with_context(|| format!("cannot read {}", built.path.display()))?;
     Ok(Component { built, bytes })
 }
 
@@ -110,7 +110,7 @@ fn build(module: &Module) -> Result<Built> {
 /// Announces an installation, and prompts for confirmation on a terminal.
 fn may_install(command: &str) -> bool {
     if terminal::is_interactive() {
-        return terminal::ask(&format!("This will run `{command}`.")).unwrap_or(false);
+        return terminal::confirm(&format!("This will run `{command}`.")).unwrap_or(false);
     }
     terminal::note(&format!("running `{command}`"));
     true

@@ -10,7 +10,7 @@ pub(crate) use logmill_build::{parse_bytes, parse_ms};
 pub(crate) fn parse_assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(format!("bad assignment {text:?}; use NAME=VALUE")),
+        _ => Err(format!("invalid assignment {text:?}; use NAME=VALUE")),
     }
 }
 
@@ -19,7 +19,9 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     let number = text.strip_suffix("/s").unwrap_or(text);
     match number.parse() {
         Ok(rate) if rate > 0 => Ok(rate),
-        _ => Err(format!("bad rate {text:?}; write a number per second, as in 20000/s")),
+        _ => Err(format!(
+            "invalid rate {text:?}; must be a positive number per second, as in 20000/s"
+        )),
     }
 }
 
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_assignment_ends_its_name_at_the_first_equals_sign() {
+    fn assignment_splits_at_first_equals_sign() {
         for (text, name, value) in [("a=b", "a", "b"), ("a=", "a", ""), ("a=b=c", "a", "b=c")] {
             assert_eq!(parse_assignment(text), Ok((name.to_owned(), value.to_owned())));
         }

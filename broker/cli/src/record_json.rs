@@ -5,20 +5,20 @@ use logmill_client::ConsumedRecord;
 use logmill_model::{
     BytesJson, CronDescription, CronEntry, CronName, DeadLetter, DeadLetterStatus, DelayedRecord,
     Header, Offset, Record, RecordJson, RecordSource, ReplayDifference, ReplayOutcome,
-    ReplayOutput, ReplayVerdict, ScheduleId, StateEntry, StatePlace, Timestamp, TopicName,
+    ReplayOutput, ReplayVerdict, ScheduleId, StateEntry, StateKey, Timestamp, TopicName,
 };
 use serde::Serialize;
 
 /// A record with its position.
 #[derive(Debug, Serialize)]
-pub(crate) struct PlacedRecord<'a> {
+pub(crate) struct PositionedRecord<'a> {
     #[serde(flatten)]
     record: RecordJson<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dlq: Option<DeadLetterJson<'a>>,
 }
 
-impl<'a> PlacedRecord<'a> {
+impl<'a> PositionedRecord<'a> {
     pub(crate) fn new(topic: &'a str, consumed: &'a ConsumedRecord) -> Self {
         let ConsumedRecord { partition, offset, append_ts, record } = consumed;
         let place = (topic, *partition, *offset);
@@ -31,7 +31,6 @@ impl<'a> PlacedRecord<'a> {
     }
 }
 
-/// The cause and status of a dead letter.
 #[derive(Debug, Serialize)]
 struct DeadLetterJson<'a> {
     status: DeadLetterStatus,
@@ -61,7 +60,7 @@ struct Cause {
 #[derive(Debug, Serialize)]
 pub(crate) struct StateJson<'a> {
     #[serde(flatten)]
-    place: &'a StatePlace,
+    place: &'a StateKey,
     value: BytesJson,
 }
 
@@ -104,16 +103,18 @@ pub(crate) struct OutputJson<'a> {
 impl<'a> OutputJson<'a> {
     pub(crate) fn new(topic: &'a TopicName, record: &'a Record) -> Self {
         let Record { key, value, headers, .. } = record;
-        Self::of(topic, (key, value), headers)
+        Self::from_parts(topic, key.as_ref(), value.as_ref(), headers)
     }
 
-    fn of(
+    fn from_parts(
         topic: &'a TopicName,
-        (key, value): (&Option<Bytes>, &Option<Bytes>),
+        key: Option<&Bytes>,
+        value: Option<&Bytes>,
         headers: &'a [Header],
     ) -> Self {
-        let headers = headers.iter().map(|it| (it.name.as_str(), BytesJson(it.value.clone())));
-        let (key, value) = (key.clone().map(BytesJson), value.clone().map(BytesJson));
+        let headers =
+            headers.iter().map(|header| (header.name.as_str(), BytesJson(header.value.clone())));
+        let (key, value) = (key.cloned().map(BytesJson), value.cloned().map(BytesJson));
         Self { topic, key, value, headers: headers.collect() }
     }
 }
@@ -157,7 +158,7 @@ impl<'a> From<&'a CronDescription> for CronJson<'a> {
 
 impl<'a> From<&'a ReplayOutput> for OutputJson<'a> {
     fn from(ReplayOutput { topic, key, value, headers }: &'a ReplayOutput) -> Self {
-        Self::of(topic, (key, value), headers)
+        Self::from_parts(topic, key.as_ref(), value.as_ref(), headers)
     }
 }
 
@@ -184,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_key_of_the_state_prints_its_value_as_a_record_does() {
-        let place = StatePlace { topic: "orders".parse().unwrap(), partition: 3, key: "k".into() };
+        let place = StateKey { topic: "orders".parse().unwrap(), partition: 3, key: "k".into() };
         for (value, printed) in [(&b"v"[..], r#""v""#), (&[0xff], r#"{"base64":"/w=="}"#)] {
             let entry = StateEntry { place: place.clone(), value: Bytes::from_static(value) };
             let line = serde_json::to_string(&StateJson::from(&entry)).unwrap();
@@ -202,7 +203,7 @@ mod tests {
         let (partition, offset, record) = (3, Offset(77), Record::default());
         let consumed = ConsumedRecord { partition, offset, append_ts: Timestamp(9), record };
         let printed = serde_json::to_value(
-            PlacedRecord::new("orders", &consumed)
+            PositionedRecord::new("orders", &consumed)
                 .with_dead_letter(&dead_letter, DeadLetterStatus::Open),
         );
         assert_eq!(

@@ -16,7 +16,7 @@ pub(crate) fn format_record(record: &Record) -> String {
     line(record, text, usize::MAX)
 }
 
-/// The same with long parts cut off.
+/// Like [`format_record`], but truncates long parts.
 pub(crate) fn excerpt(record: &Record) -> String {
     line(record, excerpt_of, EXCERPT_HEADERS_MAX)
 }
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excerpt_has_the_beginning_of_what_is_long_and_its_size() {
+    fn excerpt_truncates_long_parts_and_shows_size() {
         let short = Record { key: Some("k".into()), value: Some("v".into()), ..Record::default() };
         assert_eq!(excerpt(&short), format_record(&short));
         let long = Record {

@@ -15,12 +15,12 @@ const TICK: Duration = Duration::from_millis(120);
 /// Escapes control characters, line breaks and bidirectional overrides, so that untrusted text from
 /// records, logs or errors stays on one harmless line.
 pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
-    escaped_as(text, |it| it.escape_default().to_string())
+    escaped_as(text, |c| c.escape_default().to_string())
 }
 
-/// The same for a JSON object, without changing its meaning.
+/// Like [`escaped`], for JSON text, preserving its meaning.
 pub(crate) fn escaped_json(json: &str) -> Cow<'_, str> {
-    escaped_as(json, |it| format!("\\u{:04x}", u32::from(it)))
+    escaped_as(json, |c| format!("\\u{:04x}", u32::from(c)))
 }
 
 fn escaped_as(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> {
@@ -40,8 +40,8 @@ fn escaped_as(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> {
 
 fn is_unsafe(character: char) -> bool {
     let ends_line = matches!(character, '\u{2028}' | '\u{2029}');
-    let turns = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    character.is_control() || ends_line || turns
+    let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    character.is_control() || ends_line || is_bidi_control
 }
 
 /// Whether the user can be prompted.
@@ -54,11 +54,11 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Announces an action and asks whether to continue.
-pub(crate) fn ask(what: &str) -> Result<bool> {
-    write!(io::stderr(), "{what} Continue? [y/N] ").context("can't ask")?;
+/// Announces an action and prompts for confirmation.
+pub(crate) fn confirm(what: &str) -> Result<bool> {
+    write!(io::stderr(), "{what} Continue? [y/N] ").context("cannot write the prompt")?;
     let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer).context("can't read the answer")?;
+    io::stdin().lock().read_line(&mut answer).context("cannot read the confirmation")?;
     Ok(is_yes(&answer))
 }
 
@@ -93,7 +93,7 @@ mod tests {
             ("a\u{2028}b\u{202e}c\u{2066}", "a\\u{2028}b\\u{202e}c\\u{2066}"),
         ] {
             assert_eq!(escaped(text), shown);
-            assert_eq!(escaped(&escaped(text)), shown, "what is escaped stays as it is");
+            assert_eq!(escaped(&escaped(text)), shown, "escaping is idempotent");
             let json = serde_json::to_string(text).unwrap();
             let printed = escaped_json(&json);
             assert!(!printed.contains(is_unsafe), "{printed}");

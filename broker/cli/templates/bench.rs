@@ -34,7 +34,7 @@ impl Consumer for Bench {
             "copy" => Task::Copy,
             "remember" => Task::Remember,
             "parse" => Task::Parse,
-            other => return Err(Error::new(format!("no task is named {other}"))),
+            other => return Err(Error::new(format!("unknown task {other}"))),
         }))
     }
 

@@ -1,7 +1,7 @@
-// A consumer: gives each record of its topics a verdict.
+// A consumer: returns a verdict for each record of its topics.
 //
-// The broker commits the verdict's outputs together with the progress past the record. A record that
-// can't be handled is retried, then dead-lettered.
+// The broker commits the verdict's outputs atomically with the consumer's cursor. A record that
+// cannot be handled is retried, then dead-lettered.
 
 import { write } from "logmill:module/log@0.1.0";
 
@@ -20,7 +20,7 @@ export const consumer = {
     try {
       name = decoder.decode(message.value);
     } catch {
-      throw "the value is not UTF-8"; // a failed attempt, with its text
+      throw "the value is not UTF-8"; // a failed attempt, with this reason
     }
     if (name.trim() === "") {
       return { tag: "dead-letter", val: "the name is blank" };

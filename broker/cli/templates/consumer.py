@@ -1,6 +1,6 @@
-"""A consumer: gives each record of its topics a verdict.
+"""A consumer: returns a verdict for each record of its topics.
 
-The broker commits the verdict's outputs together with the progress past the record. A record that can't be handled is
+The broker commits the verdict's outputs atomically with the consumer's cursor. A record that cannot be handled is
 retried, then dead-lettered.
 """
 
@@ -15,14 +15,14 @@ class Consumer(exports.Consumer):
     """Greets the person named in a record."""
 
     def init(self, config: list[tuple[str, str]]) -> None:
-        # Each call has another `self`, so settings are kept in the class.
+        # Each call gets a new `self`, so settings are kept in the class.
         Consumer.greeting = dict(config).get("greeting", "hello")
 
     def handle(self, message: Message) -> Verdict:
         try:
             name = (message.value or b"").decode()
         except UnicodeDecodeError as error:
-            raise Err(str(error))  # a failed attempt, with its text
+            raise Err(str(error))  # a failed attempt, with this reason
         if not name.strip():
             return Verdict_DeadLetter("the name is blank")
         log.write(Level.INFO, f"greeting {name}")

@@ -12,7 +12,7 @@ class Filter(exports.Filter):
         word = dict(config).get("word")
         if word is None:
             raise Err("the module needs the config `word`")  # the deployment fails with this text
-        Filter.word = word.encode()  # in the class, since each call has another `self`
+        Filter.word = word.encode()  # in the class, since each call gets a new `self`
 
     def matches(self, message: Message) -> bool:
         return self.word in (message.value or b"")

@@ -1,6 +1,6 @@
 // A router: copies produced records to additional topics.
 //
-// The record and its copies are committed together.
+// The record and its copies are committed atomically.
 
 const TOPICS = new Map([["order", "orders"], ["payment", "payments"]]);
 const decoder = new TextDecoder();
@@ -12,6 +12,6 @@ export const router = {
   route({ key, value, headers }) {
     const kind = new Map(headers).get("kind");
     const topic = TOPICS.get(decoder.decode(kind));
-    return topic ? [{ topic, key, value, headers }] : []; // without a copy, it is only in its own topic
+    return topic ? [{ topic, key, value, headers }] : []; // the record stays only in its source topic
   },
 };

@@ -1,6 +1,6 @@
 """A router: copies produced records to additional topics.
 
-The record and its copies are committed together.
+The record and its copies are committed atomically.
 """
 
 from wit_world import exports
@@ -18,5 +18,5 @@ class Router(exports.Router):
     def route(self, message: Message) -> list[Output]:
         topic = TOPICS.get(dict(message.headers).get("kind"))
         if topic is None:
-            return []  # it is only in its own topic
+            return []  # the record stays only in its source topic
         return [Output(topic, message.key, message.value, message.headers)]

@@ -16,7 +16,7 @@ impl Router for ByKind {
         let topic = match message.header_text("kind") {
             Some("order") => "orders",
             Some("payment") => "payments",
-            _ => return Ok(vec![]), // it is only in its own topic
+            _ => return Ok(vec![]), // the record stays only in its source topic
         };
         let (key, value, headers) = (message.key, message.value, message.headers);
         Ok(vec![Output { key, value, headers, ..Output::to(topic) }])

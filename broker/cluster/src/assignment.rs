@@ -4,9 +4,9 @@
 //! while by the observer's clock. Views may differ, so two brokers may want the same shard. The
 //! store then fences the one that opened the log first.
 //!
-//! Reads need more, since nothing refuses them. A broker that wants a shard *claims* it first. An owner that sees
-//! a claim answers no more reads, and one that sees nothing stops after [`VALID`]. So the new owner waits for
-//! that long after its claim.
+//! Fencing does not cover reads, so a broker *claims* a shard before taking it. An owner stops
+//! serving reads when it sees a claim, or at the latest after [`READ_LEASE`]. The new owner therefore
+//! waits that long after its claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,16 +15,16 @@ use logmill_log::BrokerAddress;
 use logmill_model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// How often a broker gives a sign of life.
-pub(crate) const BEAT: Duration = Duration::from_secs(1);
-/// How long an owner answers reads after it began to give its last sign of life.
-pub(crate) const VALID: Duration = Duration::from_millis(2500);
-/// Silence after which somebody claims a broker's shards.
+/// Heartbeat interval.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an owner may serve reads after starting its last heartbeat.
+pub(crate) const READ_LEASE: Duration = Duration::from_millis(2500);
+/// Time without a heartbeat after which a broker's shards are claimed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
 /// Time without a heartbeat after which a broker's shards are taken over.
 const DEAD_AFTER: Duration = Duration::from_millis(4000);
-/// How long a shard stays with its owner before it may move for balance.
-const STAY: Duration = Duration::from_secs(10);
+/// Minimum time a shard stays with its owner before it may be rebalanced.
+const REBALANCE_DELAY: Duration = Duration::from_secs(10);
 
 /// The state that a broker publishes in its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,22 +80,24 @@ impl Seen {
 
 /// Computes the plan for broker `id`. `since` holds the time it acquired each shard.
 pub(crate) fn plan(
-    (id, me): (u32, &Member),
+    id: u32,
+    me: &Member,
     others: &BTreeMap<u32, Seen>,
     since: &BTreeMap<ShardId, Duration>,
     now: Duration,
 ) -> Plan {
     let mut plan = Plan { owns: me.owns.clone(), claims: BTreeSet::new() };
-    // How many shards each broker has that can take more.
-    let able = others.iter().filter(|(_, it)| !it.is_suspect(now) && !it.member.is_leaving);
+    // Shard count of each broker that is eligible for more shards.
+    let eligible =
+        others.iter().filter(|(_, peer)| !peer.is_suspect(now) && !peer.member.is_leaving);
     let mut loads: BTreeMap<u32, usize> =
-        able.map(|(id, it)| (*id, it.member.owns.len())).collect();
+        eligible.map(|(id, peer)| (*id, peer.member.owns.len())).collect();
     if !me.is_leaving {
         loads.insert(id, me.owns.len());
     }
     for shard in me.shards.iter().copied().filter(|shard| !me.owns.contains(shard)) {
-        let owners = || others.values().filter(|it| it.member.owns.contains(&shard));
-        if owners().any(|it| !it.is_suspect(now)) {
+        let owners = || others.values().filter(|peer| peer.member.owns.contains(&shard));
+        if owners().any(|peer| !peer.is_suspect(now)) {
             continue;
         }
         let Some(next) = next_owner(shard, &loads) else { return plan };
@@ -103,14 +105,15 @@ pub(crate) fn plan(
         if next != id {
             continue;
         }
-        match owners().all(|it| it.is_dead(now)) {
+        match owners().all(|peer| peer.is_dead(now)) {
             true => plan.owns.insert(shard),
             false => plan.claims.insert(shard),
         };
     }
     // The first shard moves last because it hosts the groups.
     for shard in me.owns.iter().rev() {
-        let stays = since.get(shard).is_none_or(|since| now.saturating_sub(*since) < STAY);
+        let stays =
+            since.get(shard).is_none_or(|since| now.saturating_sub(*since) < REBALANCE_DELAY);
         let others = loads.iter().filter(|(other, _)| **other != id);
         let least = others.min_by_key(|(_, load)| **load).map(|(other, load)| (*other, *load));
         let mine = loads.get(&id).copied().unwrap_or_default();
@@ -134,8 +137,9 @@ fn next_owner(shard: ShardId, loads: &BTreeMap<u32, usize>) -> Option<u32> {
 
 /// Whether another broker claims a shard, or believes that it owns it.
 pub(crate) fn is_disputed(shard: ShardId, others: &BTreeMap<u32, Seen>, now: Duration) -> bool {
-    let wants = |it: &Seen| it.member.owns.contains(&shard) || it.member.claims.contains(&shard);
-    others.values().any(|it| !it.is_dead(now) && wants(it))
+    let wants =
+        |peer: &Seen| peer.member.owns.contains(&shard) || peer.member.claims.contains(&shard);
+    others.values().any(|peer| !peer.is_dead(now) && wants(peer))
 }
 
 #[cfg(test)]
@@ -160,24 +164,24 @@ mod tests {
     fn plan_of(id: u32, all: &[Seen]) -> Plan {
         let mut others: BTreeMap<u32, Seen> = (0..).zip(all.iter().cloned()).collect();
         let me = others.remove(&id).unwrap().member;
-        plan((id, &me), &others, &BTreeMap::new(), seconds(100.0))
+        plan(id, &me, &others, &BTreeMap::new(), seconds(100.0))
     }
 
     #[test]
-    fn the_shards_of_a_silent_broker_are_claimed_and_then_taken_by_one_other() {
+    fn shards_of_a_silent_broker_are_claimed_then_taken_by_one_peer() {
         for (silent, owned, claimed) in [(1.0, 0, 0), (2.0, 0, 2), (3.9, 0, 2), (4.1, 2, 0)] {
             let all = [seen(&[0, 3], silent), seen(&[1], 0.5), seen(&[2], 0.5)];
             let plans = [plan_of(1, &all), plan_of(2, &all)];
-            let taken: BTreeSet<_> = plans.iter().flat_map(|it| &it.owns).collect();
+            let taken: BTreeSet<_> = plans.iter().flat_map(|plan| &plan.owns).collect();
             assert_eq!(taken.len(), 2 + owned, "after {silent} s");
-            let count = plans.iter().map(|it| it.owns.len()).sum::<usize>();
-            assert_eq!(count, taken.len(), "nobody takes the same");
-            assert_eq!(plans.iter().map(|it| it.claims.len()).sum::<usize>(), claimed);
+            let count = plans.iter().map(|plan| plan.owns.len()).sum::<usize>();
+            assert_eq!(count, taken.len(), "no shard is taken twice");
+            assert_eq!(plans.iter().map(|plan| plan.claims.len()).sum::<usize>(), claimed);
         }
     }
 
     #[test]
-    fn a_released_shard_is_taken_at_once_but_not_by_a_broker_that_leaves() {
+    fn released_shard_is_taken_immediately_except_by_a_leaving_broker() {
         let mut all = [seen(&[], 0.5), seen(&[], 0.5)];
         all[0].member.is_leaving = true;
         assert_eq!(plan_of(0, &all), Plan::default());
@@ -185,17 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn shards_move_to_a_new_broker_after_a_while_but_never_the_only_one() {
+    fn rebalancing_is_delayed_and_never_moves_the_only_shard() {
         let me = seen(&[0, 1, 2], 0.0).member;
         let others = BTreeMap::from([(2, seen(&[3], 0.5))]);
-        let since = |at| shards(&[0, 1, 2]).into_iter().map(|it| (it, seconds(at))).collect();
-        assert_eq!(plan((1, &me), &others, &since(95.0), seconds(100.0)).owns.len(), 3);
-        assert_eq!(plan((1, &me), &others, &since(80.0), seconds(100.0)).owns, shards(&[0, 1]));
+        let since = |at| shards(&[0, 1, 2]).into_iter().map(|shard| (shard, seconds(at))).collect();
+        assert_eq!(plan(1, &me, &others, &since(95.0), seconds(100.0)).owns.len(), 3);
+        assert_eq!(plan(1, &me, &others, &since(80.0), seconds(100.0)).owns, shards(&[0, 1]));
         let idle = BTreeMap::from([(2, seen(&[], 0.5))]);
-        let left = plan((1, &me), &idle, &since(80.0), seconds(100.0)).owns;
-        assert_eq!(left, shards(&[0, 1]), "no more than the other takes");
+        let left = plan(1, &me, &idle, &since(80.0), seconds(100.0)).owns;
+        assert_eq!(left, shards(&[0, 1]), "releases no more than the peer will take");
         let me = Member { owns: shards(&[0]), shards: shards(&[0]), ..Member::default() };
         let others = BTreeMap::from([(2, seen(&[], 0.5))]);
-        assert_eq!(plan((1, &me), &others, &since(80.0), seconds(100.0)).owns, shards(&[0]));
+        assert_eq!(plan(1, &me, &others, &since(80.0), seconds(100.0)).owns, shards(&[0]));
     }
 }

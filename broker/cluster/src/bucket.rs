@@ -71,23 +71,26 @@ impl Bucket {
         let path = prefix.clone().join(CLUSTER);
         let found = match read(&*store, &path).await.map_err(failed)? {
             Some(found) => found,
-            None => match refuse_other_objects(&*store, &prefix, url).await {
+            None => match ensure_empty(&*store, &prefix, url).await {
                 Ok(()) => {
                     self_test::run(&store, &prefix, url).await?;
-                    found_cluster(&*store, &path, url).await?
+                    create_cluster(&*store, &path, url).await?
                 }
-                // Another broker may have founded it meanwhile.
-                Err(refused) => match read(&*store, &path).await.map_err(failed)? {
+                // Another broker may have created the cluster concurrently.
+                Err(error) => match read(&*store, &path).await.map_err(failed)? {
                     Some(found) => found,
-                    None => return Err(refused),
+                    None => return Err(error),
                 },
             },
         };
         let bad = |what: String| Error::Foreign { url: url.to_owned(), what };
         let found: Cluster = serde_json::from_slice(&found)
-            .map_err(|error| bad(format!("its {CLUSTER} can't be read: {error}")))?;
+            .map_err(|error| bad(format!("failed to parse {CLUSTER}: {error}")))?;
         if found.format > FORMAT {
-            let what = format!("its format is {}, this broker knows up to {FORMAT}", found.format);
+            let what = format!(
+                "format version is {}, but this broker supports up to {FORMAT}",
+                found.format
+            );
             return Err(bad(what));
         }
         let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
@@ -115,16 +118,16 @@ impl Bucket {
         !self.is_local
     }
 
-    pub(crate) fn path(&self, place: &str) -> Path {
-        place.split('/').fold(self.prefix.clone(), Path::join)
+    pub(crate) fn path(&self, relative: &str) -> Path {
+        relative.split('/').fold(self.prefix.clone(), Path::join)
     }
 
     pub(crate) fn shard_path(&self, shard: ShardId) -> Path {
         self.path(&format!("shards/{}/log", shard.0))
     }
 
-    /// A shard's log, for errors.
-    pub(crate) fn place_of(&self, shard: ShardId) -> String {
+    /// Describes the location of a shard's log, for error messages.
+    pub(crate) fn shard_location(&self, shard: ShardId) -> String {
         format!("shard {} in {}", shard.0, self.url)
     }
 }
@@ -144,10 +147,10 @@ pub(crate) async fn read(
 /// Connects to the store at `url`.
 fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     let bad = |what: String| Error::Url { url: url.to_owned(), what };
-    let kinds = "use s3://, gs://, az://, or file:// with the whole path of a directory";
+    let kinds = "use s3://, gs://, az://, or file:// with an absolute directory path";
     let parsed = reqwest::Url::parse(url).map_err(|_| bad(kinds.to_owned()))?;
     if parsed.scheme() == "file" {
-        let dir = parsed.to_file_path().map_err(|()| bad("it names no directory".to_owned()))?;
+        let dir = parsed.to_file_path().map_err(|()| bad("not a directory path".to_owned()))?;
         std::fs::create_dir_all(&dir).map_err(|error| bad(error.to_string()))?;
         let files = object_store::local::LocalFileSystem::new_with_prefix(&dir);
         let files = files.map_err(|error| bad(error.to_string()))?.with_fsync(true);
@@ -174,27 +177,23 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     Ok((Arc::from(store), prefix))
 }
 
-async fn refuse_other_objects(
-    store: &dyn ObjectStore,
-    prefix: &Path,
-    url: &str,
-) -> Result<(), Error> {
+async fn ensure_empty(store: &dyn ObjectStore, prefix: &Path, url: &str) -> Result<(), Error> {
     let mut objects = store.list(Some(prefix));
     while let Some(object) = objects.try_next().await.map_err(|error| Error::store(url, error))? {
         if !self_test::is_left_over(&object.location) {
-            let what = format!("it has other objects, such as {}", object.location);
+            let what = format!("it contains other objects, such as {}", object.location);
             return Err(Error::Foreign { url: url.to_owned(), what });
         }
     }
     Ok(())
 }
 
-/// Creates the cluster's id, or returns the one that another broker has created at the same time.
-async fn found_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Result<Bytes, Error> {
+/// Creates the cluster ID, or returns the one that another broker created concurrently.
+async fn create_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Result<Bytes, Error> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(|error| Error::Url {
         url: url.to_owned(),
-        what: format!("can't create an id for the cluster: {error}"),
+        what: format!("failed to generate a cluster ID: {error}"),
     })?;
     let cluster = Cluster { format: FORMAT, cluster: ClusterId(id).to_string() };
     let json = serde_json::to_vec(&cluster).expect("two plain fields");
@@ -206,7 +205,7 @@ async fn found_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Resul
         (Some(found), _) => Ok(found),
         (None, Err(error)) => Err(Error::store(url, error)),
         (None, Ok(_)) => {
-            let what = format!("{CLUSTER} was created, and can't be read");
+            let what = format!("{CLUSTER} was created but cannot be read");
             Err(Error::Unreliable { url: url.to_owned(), what })
         }
     }

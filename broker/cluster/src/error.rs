@@ -3,24 +3,26 @@
 /// A cluster storage error. Messages include the location and a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The URL names no store.
-    #[error("bad store {url}: {what}")]
+    /// The store URL is invalid.
+    #[error("invalid store {url}: {what}")]
     Url { url: String, what: String },
-    /// The store has refused a request, or has not answered.
-    #[error("can't use {url}: {}{}", reasons(.cause), advice(.cause))]
+    /// A request to the store failed or timed out.
+    #[error("cannot use {url}: {}{}", reasons(.cause), advice(.cause))]
     Store { url: String, cause: Box<object_store::Error> },
-    /// Something else is there.
-    #[error("{url} is not a cluster's place: {what}; use an empty prefix, or that of this cluster")]
+    /// The prefix contains unrelated or unsupported data.
+    #[error(
+        "{url} is not a valid cluster location: {what}; use an empty prefix or this cluster's prefix"
+    )]
     Foreign { url: String, what: String },
-    /// The data directory can't be used.
-    #[error("can't use the data directory {path}: {cause}")]
+    /// The data directory is unusable.
+    #[error("cannot use the data directory {path}: {cause}")]
     Data { path: String, cause: std::io::Error },
     /// Another process has locked the data directory.
     #[error("another broker is using {path}; stop it, or choose another data directory")]
     Locked { path: String },
     /// The data directory contains a local log, which would be ignored.
     #[error(
-        "{path} has a log of its own; use an empty data directory, and --restore-from with a backup to move records into the store"
+        "{path} contains a standalone broker's log; use an empty data directory, and --restore-from with a backup to move records into the store"
     )]
     OwnLog { path: String },
     /// The data directory belongs to another cluster.
@@ -28,15 +30,15 @@ pub enum Error {
         "{path} belongs to a broker of cluster {known}, but {url} has cluster {found}; check --store, or use an empty data directory"
     )]
     OtherCluster { path: String, url: String, known: String, found: String },
-    /// A log can't be copied into the store.
-    #[error("can't restore {path}: {cause}")]
+    /// Copying a log into the store failed.
+    #[error("cannot restore {path}: {cause}")]
     Restore { path: String, cause: String },
-    /// A backup needs a place of its own.
-    #[error("{url} has the log of a cluster already; give an empty bucket or another prefix")]
+    /// A backup can only be restored into an empty location.
+    #[error("{url} already contains a cluster's log; use an empty bucket or another prefix")]
     HasLog { url: String },
     /// The store failed the self-test.
     #[error(
-        "{url} can't hold a log: {what}; use a store that supports conditional writes (If-None-Match)"
+        "{url} cannot hold a log: {what}; use a store that supports conditional writes (If-None-Match)"
     )]
     Unreliable { url: String, what: String },
 }
@@ -70,11 +72,11 @@ fn advice(cause: &object_store::Error) -> &'static str {
     use object_store::Error as E;
     match cause {
         E::Unauthenticated { .. } | E::PermissionDenied { .. } => {
-            "; check the credentials (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for s3://) and what they may do"
+            "; check the credentials (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for s3://) and their permissions"
         }
         _ if reasons(cause).contains("NoSuchBucket") => "; create the bucket first",
         _ if reasons(cause).contains("error sending request") => {
-            "; check the network, and AWS_ENDPOINT_URL if the store is your own"
+            "; check the network, and AWS_ENDPOINT_URL for a self-hosted store"
         }
         _ => "",
     }

@@ -17,28 +17,28 @@ use crate::restore::restore;
 use crate::{Bucket, Error, Members};
 
 const FILE: &str = "cluster.json";
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// After how many tries to repeat a complaint.
-const COMPLAIN_AFTER: u32 = 15;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of attempts between repeated warnings.
+const WARN_EVERY: u32 = 15;
 
 /// The identity persisted in a data directory.
 #[derive(Serialize, Deserialize)]
-struct Known {
+struct Identity {
     cluster: String,
     broker: u32,
 }
 
-/// Opens a bucket. While the store can't be reached, tries again.
-async fn open_patiently(url: &str) -> Result<Bucket, Error> {
-    let mut tried = 0_u32;
+/// Opens a bucket, retrying while the store is unreachable.
+async fn open_with_retry(url: &str) -> Result<Bucket, Error> {
+    let mut attempts = 0_u32;
     loop {
         match Bucket::open(url).await {
             Err(error) if error.is_temporary() => {
-                if tried.is_multiple_of(COMPLAIN_AFTER) {
+                if attempts.is_multiple_of(WARN_EVERY) {
                     tracing::warn!(%error, "waiting for the store");
                 }
-                tried += 1;
-                sleep(TRY_AGAIN_AFTER).await;
+                attempts += 1;
+                sleep(RETRY_DELAY).await;
             }
             opened => return opened,
         }
@@ -65,7 +65,7 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
-    let bucket = Arc::new(open_patiently(url).await?);
+    let bucket = Arc::new(open_with_retry(url).await?);
     let cluster = bucket.cluster().to_string();
     let path = data.join(FILE);
     let known = match std::fs::read(&path) {
@@ -73,7 +73,7 @@ pub async fn join(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // Kafka clients require a positive broker ID.
             let broker = getrandom::u32().map_err(|error| failed(error.into()))? >> 1;
-            let known = Known { cluster: cluster.clone(), broker };
+            let known = Identity { cluster: cluster.clone(), broker };
             let json = serde_json::to_vec(&known).expect("two plain fields");
             std::fs::write(&path, json).map_err(failed)?;
             known

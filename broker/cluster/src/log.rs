@@ -81,8 +81,8 @@ impl Shared {
         stats.bytes += bytes;
     }
 
-    /// Merges the newest writes into fewer objects: a take-over reads the others one by one.
-    async fn merge_writes(&self) -> Result<(), slatedb::Error> {
+    /// Flushes the memtable, because a failover replays the remaining WAL objects one by one.
+    async fn flush_memtable(&self) -> Result<(), slatedb::Error> {
         self.db.flush_with_options(FlushOptions { flush_type: FlushType::MemTable }).await
     }
 

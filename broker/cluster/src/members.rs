@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Error;
-use crate::assignment::{self, BEAT, Member};
+use crate::assignment::{self, HEARTBEAT_INTERVAL, Member};
 use crate::bucket::{Bucket, read};
 use crate::ownership::boot_ms;
 
@@ -30,16 +30,16 @@ mod state;
 use contents::Known;
 use state::{State, Wanted};
 
-pub(crate) use state::newest_told;
+pub(crate) use state::last_published_csn;
 
 const DIRECTORY: &str = "brokers";
-/// How often to look while shards are on their way to another broker.
-const HURRY: Duration = Duration::from_millis(100);
-/// How long the store may be silent before clients should know.
+/// Poll interval during a shard handoff.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the store may be unresponsive before it is reported as unreachable.
 const REACHABLE: Duration = Duration::from_secs(5);
-/// After how many signs of life to repeat a complaint.
-const COMPLAIN_AFTER: u64 = 15;
-/// How long a request may take: a later one is worth more.
+/// Number of heartbeats between repeated warnings.
+const WARN_EVERY: u64 = 15;
+/// Timeout of a heartbeat round, after which a fresh round is more useful.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
 
 /// This broker's cluster membership.
@@ -50,10 +50,10 @@ pub struct Members {
     state: Mutex<State>,
     brokers: watch::Sender<Vec<BrokerView>>,
     assigned: watch::Sender<BTreeSet<ShardId>>,
-    /// The newest revision that the others can know.
-    told: watch::Sender<u64>,
-    /// The others must know something new.
-    news: Notify,
+    /// The latest revision visible to peers.
+    published: watch::Sender<u64>,
+    /// Signals that there is new state to publish.
+    changed: Notify,
     contents: Arc<Known>,
     /// Guarantees exclusive use of this broker's ID.
     _lock: Option<Box<dyn StorageLock>>,
@@ -61,8 +61,8 @@ pub struct Members {
 
 /// A broker's heartbeat object.
 #[derive(Serialize, Deserialize)]
-struct Beat {
-    /// Differs each time.
+struct Heartbeat {
+    /// Incremented on every heartbeat.
     beat: u64,
     /// The newest entry of each shard that it owns.
     #[serde(default)]
@@ -99,8 +99,8 @@ impl Members {
             state: Mutex::default(),
             brokers: watch::Sender::default(),
             assigned: watch::Sender::default(),
-            told: watch::Sender::default(),
-            news: Notify::new(),
+            published: watch::Sender::default(),
+            changed: Notify::new(),
             contents: Arc::default(),
             _lock: lock,
         };
@@ -145,7 +145,7 @@ impl Members {
         Ok(newest)
     }
 
-    async fn read(&self, path: &Path) -> Result<Option<Beat>, object_store::Error> {
+    async fn read(&self, path: &Path) -> Result<Option<Heartbeat>, object_store::Error> {
         let json = read(&*self.bucket.store(), path).await?;
         let beat = json.map(|json| serde_json::from_slice(&json)).transpose();
         beat.map_err(|error| object_store::Error::Generic {
@@ -165,10 +165,15 @@ impl Members {
             let begin = Instant::now();
             beat += 1;
             members.round(beat, &mut written).await;
-            let next = begin + if members.is_hurried() { HURRY } else { BEAT };
+            let next = begin
+                + if members.is_handoff_pending() {
+                    FAST_POLL_INTERVAL
+                } else {
+                    HEARTBEAT_INTERVAL
+                };
             tokio::select! {
                 () = sleep_until(next) => {}
-                () = members.news.notified() => {}
+                () = members.changed.notified() => {}
             }
         }
     }
@@ -180,28 +185,31 @@ impl Members {
             let state = self.lock();
             (state.me.clone(), state.revision)
         };
-        let round = async { tokio::try_join!(self.write(beat, &member, revision), self.look()) };
+        let round =
+            async { tokio::try_join!(self.write(beat, &member, revision), self.poll_peers()) };
         match timeout(REQUEST_MAX, round).await {
             Ok(Ok(((), found))) => {
                 if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
-                    // If this fails, the others still use the newer one.
-                    let deleted = timeout(BEAT, self.bucket.store().delete(&self.path(old))).await;
+                    // If this fails, peers still use the newer revision.
+                    let deleted =
+                        timeout(HEARTBEAT_INTERVAL, self.bucket.store().delete(&self.path(old)))
+                            .await;
                     if !matches!(deleted, Ok(Ok(()) | Err(object_store::Error::NotFound { .. }))) {
-                        tracing::warn!(?deleted, "can't delete an old heartbeat object");
+                        tracing::warn!(?deleted, "failed to delete an old heartbeat object");
                     }
                 }
                 self.decide(begin, &member, revision, found);
             }
-            Ok(Err(error)) => self.complain(beat, &error),
-            Err(_) => self.complain(beat, &"it takes too long"),
+            Ok(Err(error)) => self.warn_unreachable(beat, &error),
+            Err(_) => self.warn_unreachable(beat, &"request timed out"),
         }
     }
 
-    /// Says that the store doesn't work, but not each second.
-    fn complain(&self, beat: u64, why: &dyn std::fmt::Display) {
-        if self.is_reachable() || beat.is_multiple_of(COMPLAIN_AFTER) {
+    /// Logs a rate-limited warning that the store is unreachable.
+    fn warn_unreachable(&self, beat: u64, why: &dyn std::fmt::Display) {
+        if self.is_reachable() || beat.is_multiple_of(WARN_EVERY) {
             let store = self.bucket.url();
-            tracing::warn!(store, %why, "the store does not answer; records wait until it does");
+            tracing::warn!(store, %why, "the store is not responding; records wait until it recovers");
         }
     }
 
@@ -212,28 +220,28 @@ impl Members {
         revision: u64,
     ) -> Result<(), object_store::Error> {
         let newest = self.lock().newest();
-        let beat = Beat { beat, newest, member: member.clone() };
+        let beat = Heartbeat { beat, newest, member: member.clone() };
         let json = serde_json::to_vec(&beat).expect("it has only plain fields");
         self.bucket.store().put(&self.path(revision), PutPayload::from(json)).await.map(drop)
     }
 
-    async fn look(&self) -> Result<Found, object_store::Error> {
+    async fn poll_peers(&self) -> Result<Found, object_store::Error> {
         loop {
-            // To leave out a broker would be to take its shards.
-            if let Some(found) = self.look_once().await? {
+            // Retry, since omitting a broker would cause its shards to be taken over.
+            if let Some(found) = self.try_poll_peers().await? {
                 return Ok(found);
             }
         }
     }
 
-    /// None if an object was replaced between the list and its read.
-    async fn look_once(&self) -> Result<Option<Found>, object_store::Error> {
+    /// Returns `None` if an object was replaced between listing and reading it.
+    async fn try_poll_peers(&self) -> Result<Option<Found>, object_store::Error> {
         let mut objects = self.objects().await?;
         objects.remove(&self.id);
         let known = self.lock().objects.clone();
         let mut found = BTreeMap::new();
         for (id, (_, object)) in objects {
-            let is_known = known.get(&id).is_some_and(|it| it.location == object.location);
+            let is_known = known.get(&id).is_some_and(|seen| seen.location == object.location);
             let beat = if is_known { None } else { self.read(&object.location).await? };
             if !is_known && beat.is_none() {
                 return Ok(None);
@@ -243,77 +251,77 @@ impl Members {
         Ok(Some(found))
     }
 
-    /// Decides after a round that began at `begin` and has told the others this revision.
-    fn decide(&self, begin: Duration, told: &Member, revision: u64, found: Found) {
+    /// Updates the plan after a round that started at `begin` and published `revision`.
+    fn decide(&self, begin: Duration, published: &Member, revision: u64, found: Found) {
         let (state, now) = (&mut *self.lock(), now());
-        state.heard = begin;
-        let has_news = found.values().any(|(_, member)| member.is_some());
+        state.last_heartbeat = begin;
+        let has_changes = found.values().any(|(_, member)| member.is_some());
         state.see(found, now);
-        if has_news {
-            self.contents.news.notify_one();
+        if has_changes {
+            self.contents.changed.notify_one();
         }
-        state.confirm(begin, told, now);
-        let since = state.shards.iter().filter_map(|(shard, it)| Some((*shard, it.since?)));
+        state.confirm(begin, published, now);
+        let since = state.shards.iter().filter_map(|(shard, wanted)| Some((*shard, wanted.since?)));
         let since = since.collect();
-        let plan = assignment::plan((self.id, &state.me), &state.others, &since, now);
+        let plan = assignment::plan(self.id, &state.me, &state.others, &since, now);
         state.follow(plan, &self.bucket, now);
         if state.revision != revision {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
-        self.show(state, now);
-        self.told.send_replace(revision);
+        self.update_watchers(state, now);
+        self.published.send_replace(revision);
     }
 
-    /// Shows the brokers that are alive, and the shards that this one shall open.
-    fn show(&self, state: &State, now: Duration) {
-        let alive = state.others.iter().filter(|(_, it)| !it.is_dead(now));
-        let alive = alive.map(|(id, it)| (*id, &it.member)).chain([(self.id, &state.me)]);
-        let view = |(id, it): (u32, &Member)| BrokerView {
+    /// Updates the watched lists of live brokers and of shards assigned to this broker.
+    fn update_watchers(&self, state: &State, now: Duration) {
+        let alive = state.others.iter().filter(|(_, peer)| !peer.is_dead(now));
+        let alive = alive.map(|(id, peer)| (*id, &peer.member)).chain([(self.id, &state.me)]);
+        let view = |(id, member): (u32, &Member)| BrokerView {
             id,
-            address: it.address.clone(),
-            shards: it.owns.clone(),
-            is_leaving: it.is_leaving,
+            address: member.address.clone(),
+            shards: member.owns.clone(),
+            is_leaving: member.is_leaving,
             is_self: id == self.id,
         };
         let mut brokers: Vec<BrokerView> = alive.map(view).collect();
-        brokers.sort_unstable_by_key(|it| it.id);
-        let is_assigned = |it: &Wanted| it.is_announced && !it.is_moving;
-        let assigned = state.shards.iter().filter(|(_, it)| is_assigned(it));
+        brokers.sort_unstable_by_key(|broker| broker.id);
+        let is_assigned = |wanted: &Wanted| wanted.is_announced && !wanted.is_moving;
+        let assigned = state.shards.iter().filter(|(_, wanted)| is_assigned(wanted));
         let assigned: BTreeSet<ShardId> = assigned.map(|(shard, _)| *shard).collect();
         replace(&self.brokers, brokers);
         replace(&self.assigned, assigned);
     }
 
-    /// Whether shards are on their way to other brokers.
-    fn is_hurried(&self) -> bool {
+    /// Whether a shard handoff is in progress.
+    fn is_handoff_pending(&self) -> bool {
         let (state, now) = (self.lock(), now());
-        state.others.values().any(|it| it.member.is_leaving && !it.is_dead(now))
+        state.others.values().any(|peer| peer.member.is_leaving && !peer.is_dead(now))
     }
 
     /// Waits one heartbeat interval for peers to observe this broker's state.
     async fn wait_for_others(&self) {
         if self.brokers.borrow().len() > 1 {
-            tokio::time::sleep(BEAT).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
-    /// Changes what the others must know, and waits until they can.
-    async fn tell(&self, change: impl FnOnce(&mut State)) {
+    /// Applies a state change and waits until it is published.
+    async fn announce(&self, change: impl FnOnce(&mut State)) {
         let revision = {
             let mut state = self.lock();
             change(&mut state);
             state.revision += 1;
             state.revision
         };
-        self.news.notify_one();
-        // An error: nobody gives signs of life any more.
-        let _ = self.told.subscribe().wait_for(|told| *told >= revision).await;
+        self.changed.notify_one();
+        // Fails only if heartbeats have stopped.
+        let _ = self.published.subscribe().wait_for(|published| *published >= revision).await;
     }
 }
 
-/// Sets a value, and wakes up those who follow it only if it is another one.
-fn replace<T: PartialEq>(place: &watch::Sender<T>, value: T) {
-    place.send_if_modified(|old| {
+/// Sets a value and notifies receivers only if it changed.
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|old| {
         let is_new = *old != value;
         *old = value;
         is_new

@@ -24,8 +24,8 @@ pub(crate) fn boot_ms() -> u64 {
 #[derive(Debug)]
 pub struct Ownership {
     place: String,
-    right: Mutex<Right>,
-    /// Counts the changes of `right`.
+    lease: Mutex<Lease>,
+    /// Counts the changes of `lease`.
     changes: watch::Sender<u64>,
     /// The latest durable CSN, published in heartbeats.
     newest: AtomicU64,
@@ -34,8 +34,8 @@ pub struct Ownership {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Right {
-    /// Until this moment by [`boot_ms`].
+enum Lease {
+    /// Valid until this time, by [`boot_ms`].
     Until(u64),
     /// Must be verified against the store, after a pause or a dispute.
     Doubtful,
@@ -47,19 +47,19 @@ impl Ownership {
     /// Permanent ownership, for use without peers.
     #[must_use]
     pub fn alone(place: &str) -> Self {
-        Self::with(place, Right::Until(u64::MAX))
+        Self::with(place, Lease::Until(u64::MAX))
     }
 
     /// Ownership that is not yet confirmed.
     pub(crate) fn unconfirmed(place: &str) -> Self {
-        Self::with(place, Right::Until(0))
+        Self::with(place, Lease::Until(0))
     }
 
-    fn with(place: &str, right: Right) -> Self {
-        let (place, right) = (place.to_owned(), Mutex::new(right));
+    fn with(place: &str, lease: Lease) -> Self {
+        let (place, lease) = (place.to_owned(), Mutex::new(lease));
         let newest = AtomicU64::new(0);
         let (changes, leaving) = (watch::Sender::default(), Notify::new());
-        Self { place, right, changes, newest, leaving }
+        Self { place, lease, changes, newest, leaving }
     }
 
     /// Signals the log to prepare for a handoff.
@@ -79,14 +79,14 @@ impl Ownership {
         self.newest.store(csn.0, Ordering::Release);
     }
 
-    fn right(&self) -> Right {
-        *self.right.lock()
+    fn lease(&self) -> Lease {
+        *self.lease.lock()
     }
 
-    fn change(&self, change: impl FnOnce(Right) -> Right) {
-        let mut right = self.right.lock();
-        if *right != Right::Lost {
-            *right = change(*right);
+    fn change(&self, change: impl FnOnce(Lease) -> Lease) {
+        let mut lease = self.lease.lock();
+        if *lease != Lease::Lost {
+            *lease = change(*lease);
             self.changes.send_modify(|changes| *changes += 1);
         }
     }
@@ -94,30 +94,30 @@ impl Ownership {
     /// Extends the lease to `valid` after `begin`, a time since boot.
     pub(crate) fn confirm(&self, begin: Duration, valid: Duration) {
         let until = u64::try_from((begin + valid).as_millis()).unwrap_or(u64::MAX);
-        self.change(|right| match right {
-            Right::Until(0) => Right::Until(until),
-            Right::Until(last) if boot_ms() < last => Right::Until(until.max(last)),
-            _ => Right::Doubtful,
+        self.change(|lease| match lease {
+            Lease::Until(0) => Lease::Until(until),
+            Lease::Until(last) if boot_ms() < last => Lease::Until(until.max(last)),
+            _ => Lease::Doubtful,
         });
     }
 
     /// Records that another broker wants the shard.
     pub(crate) fn dispute(&self) {
-        self.change(|_| Right::Doubtful);
+        self.change(|_| Lease::Doubtful);
     }
 
     /// Records that the store has confirmed the log is not fenced.
     pub(crate) fn verified(&self) {
-        self.change(|right| if right == Right::Doubtful { Right::Until(0) } else { right });
+        self.change(|lease| if lease == Lease::Doubtful { Lease::Until(0) } else { lease });
     }
 
     /// Records that another broker now owns the shard.
     pub(crate) fn lose(&self) {
-        self.change(|_| Right::Lost);
+        self.change(|_| Lease::Lost);
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
-        matches!(self.right(), Right::Until(until) if boot_ms() < until)
+        matches!(self.lease(), Lease::Until(until) if boot_ms() < until)
     }
 
     /// Waits until ownership is confirmed.
@@ -127,9 +127,9 @@ impl Ownership {
     pub(crate) async fn confirmed(&self) -> Result<(), Error> {
         let mut changes = self.changes.subscribe();
         loop {
-            match self.right() {
-                Right::Lost => return Err(Error::Fenced { place: self.place.clone() }),
-                Right::Until(until) if boot_ms() < until => return Ok(()),
+            match self.lease() {
+                Lease::Lost => return Err(Error::Fenced { place: self.place.clone() }),
+                Lease::Until(until) if boot_ms() < until => return Ok(()),
                 // This can't fail, since `self` has the sender.
                 _ => drop(changes.changed().await),
             }
@@ -140,11 +140,11 @@ impl Ownership {
     pub(crate) async fn is_doubtful(&self) -> bool {
         let mut changes = self.changes.subscribe();
         loop {
-            match self.right() {
-                Right::Doubtful => return true,
-                Right::Lost => return false,
+            match self.lease() {
+                Lease::Doubtful => return true,
+                Lease::Lost => return false,
                 // This can't fail, since `self` has the sender.
-                Right::Until(_) => drop(changes.changed().await),
+                Lease::Until(_) => drop(changes.changed().await),
             }
         }
     }

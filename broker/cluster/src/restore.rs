@@ -21,13 +21,13 @@ pub(crate) async fn restore(
     let failed = |cause: io::Error| Error::Restore { path: path(), cause: cause.to_string() };
     let storage = DiskStorage::open(from).map_err(failed)?;
     if !has_journal(&storage) {
-        let cause = "it has no log; give a backup, or the data directory of a stopped broker";
+        let cause = "no log found; specify a backup or the data directory of a stopped broker";
         return Err(Error::Restore { path: path(), cause: cause.to_owned() });
     }
     let lock = storage.lock().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::Restore {
             path: path(),
-            cause: "a broker is using it: if one is restoring it, start this one afterwards; else stop it, or run `logmill backup` and restore that"
+            cause: "a broker is using it: if one is restoring it, start this one afterwards; otherwise stop it, or run `logmill backup` and restore that"
                 .to_owned(),
         },
         _ => failed(error),
@@ -35,7 +35,7 @@ pub(crate) async fn restore(
     let store = SlateStore::new(
         Arc::clone(bucket),
         ShardId::FIRST,
-        Arc::new(Ownership::alone(&bucket.place_of(ShardId::FIRST))),
+        Arc::new(Ownership::alone(&bucket.shard_location(ShardId::FIRST))),
     );
     let copy = scratch.join("restoring");
     let copied = async {
@@ -53,13 +53,13 @@ pub(crate) async fn restore(
     if let Err(error) = std::fs::remove_dir_all(&copy)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %copy.display(), %error, "can't remove the copy of the backup");
+        tracing::warn!(path = %copy.display(), %error, "failed to remove the copy of the backup");
     }
     let is_restored = copied?;
     match is_restored {
-        true => tracing::info!(from = path(), "the log is restored"),
+        true => tracing::info!(from = path(), "restored the log"),
         false => {
-            tracing::info!(from = path(), "the cluster has a log already; nothing was restored")
+            tracing::info!(from = path(), "the cluster already has a log; nothing was restored")
         }
     }
     Ok(is_restored)

@@ -15,8 +15,8 @@ use crate::Error;
 use crate::bucket::read;
 
 const DIRECTORY: &str = "self-test";
-/// How many try to create the same object.
-const RIVALS: usize = 8;
+/// Number of clients that race to create the same object.
+const RACERS: usize = 8;
 const RACES: usize = 4;
 
 /// Whether this object is left over from an interrupted self-test.
@@ -37,10 +37,11 @@ pub(crate) async fn run(
     // Other brokers may be testing concurrently.
     let own = getrandom::u64().unwrap_or_default();
     let dir = prefix.clone().join(DIRECTORY).join(format!("{own:016x}"));
-    let races = (0..RACES).map(|race| one_creates(store, dir.clone().join(format!("race-{race}"))));
+    let races = (0..RACES)
+        .map(|race| check_exclusive_create(store, dir.clone().join(format!("race-{race}"))));
     let mut broken = join_all(races).await.into_iter().find_map(Result::transpose);
     if broken.is_none() {
-        broken = writes_are_seen(&**store, &dir).await.transpose();
+        broken = check_consistency(&**store, &dir).await.transpose();
     }
     let left: Result<Vec<_>, _> = store.list(Some(&dir)).try_collect().await;
     for object in left.map_err(|error| Error::store(url, error))? {
@@ -54,8 +55,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Lets several create one object. Returns what is wrong, if anything is.
-async fn one_creates(
+/// Races several clients to create one object. Returns the violation, if any.
+async fn check_exclusive_create(
     store: &Arc<dyn ObjectStore>,
     path: Path,
 ) -> Result<Option<&'static str>, object_store::Error> {
@@ -66,22 +67,22 @@ async fn one_creates(
             store.put_opts(&path, PutPayload::from(format!("rival {rival}")), options).await
         }
     };
-    let answers = join_all((0..RIVALS).map(create)).await;
+    let results = join_all((0..RACERS).map(create)).await;
     let Some(found) = read(&**store, &path).await? else {
-        // Nobody was first: the answers say why.
-        return answers
+        // No client won, so report the first error.
+        return results
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
-            .map(|_| Some("an object that was created can't be read"));
+            .map(|_| Some("an object that was created cannot be read"));
     };
-    let winners = answers.iter().enumerate().filter(|(_, answer)| answer.is_ok());
+    let winners = results.iter().enumerate().filter(|(_, result)| result.is_ok());
     let winners: Vec<_> = winners.map(|(rival, _)| format!("rival {rival}")).collect();
     let is_right = winners.iter().all(|winner| winner.as_bytes() == found.as_ref());
     Ok((!is_right).then_some("several clients could create the same object"))
 }
 
-/// Writes, lists and deletes one object. Returns what is wrong, if anything is.
-async fn writes_are_seen(
+/// Writes, lists and deletes one object. Returns the violation, if any.
+async fn check_consistency(
     store: &dyn ObjectStore,
     dir: &Path,
 ) -> Result<Option<&'static str>, object_store::Error> {
@@ -89,7 +90,7 @@ async fn writes_are_seen(
     for text in ["first", "second"] {
         store.put(&path, PutPayload::from(text)).await?;
         if read(store, &path).await?.is_none_or(|found| found != text) {
-            return Ok(Some("a read did not return what was written before"));
+            return Ok(Some("a read returned stale data"));
         }
     }
     let is_listed = async || {
@@ -97,8 +98,8 @@ async fn writes_are_seen(
         Ok::<_, object_store::Error>(listed.iter().any(|object| object.location == path))
     };
     if !is_listed().await? {
-        return Ok(Some("an object was missing in a list"));
+        return Ok(Some("an object was missing from a listing"));
     }
     store.delete(&path).await?;
-    Ok(is_listed().await?.then_some("a deleted object was in a list"))
+    Ok(is_listed().await?.then_some("a deleted object was still listed"))
 }

@@ -32,7 +32,7 @@ async fn becomes_owner(broker: &Arc<dyn Cluster>, within: Duration) -> bool {
 }
 
 #[tokio::test]
-async fn a_log_moves_when_its_owner_is_gone_and_stays_when_that_one_comes_back() {
+async fn shard_fails_over_and_stays_when_the_old_owner_returns() {
     let store = Arc::new(InMemory::new());
     let first = start(&store, 1).await;
     assert!(becomes_owner(&first, SOON).await);

@@ -33,7 +33,7 @@ impl Owner {
         store.set(Faults { lost: 50, unanswered: 50 });
         let alone = Arc::new(Ownership::alone("memory:"));
         let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
-        let store = SlateStore::new(bucket, ShardId(0), alone).divided(small);
+        let store = SlateStore::new(bucket, ShardId(0), alone).with_sizes(small);
         let opened = wait(store.open(ExpectedState::default(), Arc::new(|_| {})))?;
         let OpenLog { log, writer, recovered, .. } = opened;
         let (csn, end) = (recovered.last_csn, log.end_offset(partition(0)));
@@ -51,7 +51,7 @@ impl Owner {
         let records = batch(&[value.to_be_bytes().to_vec()]);
         let appends = vec![stored(id, at, self.csn, records)];
         let (done, durability) = sync_channel(1);
-        let done = Box::new(move |it| done.send(it).unwrap());
+        let done = Box::new(move |outcome| done.send(outcome).unwrap());
         let time = Timestamp(1000 + self.csn.0);
         // Fencing is reported through the durability result.
         let _ = self.writer.append(NewEntry { csn: self.csn, time, appends }, done);
@@ -103,20 +103,20 @@ fn run(seed: u64) {
     let mut left = read.iter();
     for value in &acked {
         assert!(
-            left.any(|it| it == value),
-            "seed {seed}: {value} is lost or overtaken in {read:?}"
+            left.any(|found| found == value),
+            "seed {seed}: {value} is lost or reordered in {read:?}"
         );
     }
-    assert!(read.is_sorted_by(|a, b| a < b), "seed {seed}: twice, or not in order: {read:?}");
+    assert!(read.is_sorted_by(|a, b| a < b), "seed {seed}: duplicated or reordered: {read:?}");
 }
 
 #[test]
-fn what_an_owner_has_acknowledged_survives_all_take_overs() {
+fn acknowledged_entries_survive_failovers() {
     crate::log::seeds(3).for_each(run);
 }
 
 #[test]
-fn a_partition_that_was_emptied_keeps_its_end_and_what_comes_next() {
+fn emptied_partition_keeps_its_end_offset_and_later_records() {
     let objects: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let open = || (0..20).find_map(|n| Owner::open(&objects, n).ok()).unwrap();
     for round in 0..4 {
@@ -139,7 +139,7 @@ fn a_partition_that_was_emptied_keeps_its_end_and_what_comes_next() {
 }
 
 #[test]
-fn a_log_opens_although_the_clock_of_its_last_owner_was_ahead() {
+fn log_opens_if_the_previous_owners_clock_was_ahead() {
     let objects: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let bucket = Bucket::in_store(Arc::clone(&objects), Path::default(), "memory:", false);
     let alone = || Arc::new(Ownership::alone("memory:"));

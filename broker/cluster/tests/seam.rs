@@ -16,12 +16,12 @@ fn in_a_bucket(seed: u64) -> Subject {
     let bucket = Arc::new(wait(bucket).unwrap());
     let shard = SlateStore::new(bucket, ShardId(0), Arc::new(Ownership::alone("memory:")));
     let small = Sizes { tail_bytes: 4 << 10, chunk_bytes: 2 << 10, slice_bytes: 16 << 10 };
-    let opened = wait(shard.divided(small).open(ExpectedState::default(), Arc::new(|_| {})));
+    let opened = wait(shard.with_sizes(small).open(ExpectedState::default(), Arc::new(|_| {})));
     let OpenLog { log, writer, .. } = opened.unwrap();
     Subject::new(log, writer, Box::new(move |hold| store.hold(hold)))
 }
 
 #[test]
-fn a_log_in_a_bucket_behaves_as_the_reference() {
+fn bucket_log_matches_the_reference_model() {
     crate::log::seeds(20).for_each(|seed| in_a_bucket(seed).run(seed));
 }

@@ -1,6 +1,6 @@
 "use strict";
 
-// While somebody looks at a page, its content follows the broker.
+// Keeps the page's content up to date while it is visible.
 const main = document.querySelector("main[data-live]");
 let updates;
 
@@ -8,7 +8,7 @@ const morphing = {
   morphStyle: "innerHTML",
   ignoreActiveValue: true,
   callbacks: {
-    // What somebody has typed or opened stays.
+    // Preserve form input and expanded sections.
     beforeNodeMorphed: node => !(node instanceof HTMLFormElement && node.dataset.touched),
     beforeAttributeUpdated: (name, node) => !(name === "open" && node instanceof HTMLDetailsElement),
   },
@@ -25,20 +25,20 @@ function follow() {
   };
   updates.onmessage = event => Idiomorph.morph(main, event.data, morphing);
   updates.onerror = () => {
-    // Else the browser connects again by itself.
+    // Unless closed, the browser reconnects automatically.
     if (updates.readyState === EventSource.CLOSED) return check(hasFollowed);
     document.body.dataset.offline = "yes";
   };
 }
 
-// Loads the page again once the broker serves it, maybe to sign in again. One that was never followed can't be: it is too long, or too
-// many others are.
+// Reloads the page once the broker is back, possibly to sign in again. A page whose stream never
+// opened is too large or exceeds the stream limit, so it reloads only on a redirect.
 async function check(hasFollowed) {
-  const answer = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
-  if (!answer || answer.status >= 500) {
+  const response = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
+  if (!response || response.status >= 500) {
     document.body.dataset.offline = "yes";
     setTimeout(check, 3000, true);
-  } else if (hasFollowed || answer.redirected) {
+  } else if (hasFollowed || response.redirected) {
     location.reload();
   }
 }
@@ -49,7 +49,7 @@ document.addEventListener("input", event => {
 });
 follow();
 
-// A link of `logmill console` has the token after the #, which browsers send to nobody.
+// Links from `logmill console` carry the token in the URL fragment, which browsers never send.
 const signIn = document.getElementById("sign-in");
 if (signIn && location.hash.length > 1) {
   signIn.token.value = location.hash.slice(1);

@@ -16,10 +16,10 @@ use crate::{Event, History};
 #[async_trait]
 pub trait Broker: Send + Sync {
     /// Runs a request on the shard that owns its resource.
-    async fn dispatch(&self, request: Request) -> Result<Response, Refusal>;
+    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse>;
 
     /// Runs a request on each local shard, of which there is at least one.
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal>;
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse>;
 
     /// Reads a partition's records starting at `from`, without waiting for new ones.
     async fn read(
@@ -28,7 +28,7 @@ pub trait Broker: Send + Sync {
         partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, Refusal>;
+    ) -> Result<ReadRecords, ErrorResponse>;
 
     /// Appends a record and returns its position once it is durable. Without a `partition`, chooses
     /// one by key, or any.
@@ -37,10 +37,10 @@ pub trait Broker: Send + Sync {
         topic: &TopicName,
         partition: Option<u32>,
         record: Record,
-    ) -> Result<RecordSource, Refusal>;
+    ) -> Result<RecordSource, ErrorResponse>;
 
-    /// Replaces a dead letter by one with another value, and returns its offset.
-    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, Refusal>;
+    /// Replaces a dead letter's value and returns the new dead letter's offset.
+    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse>;
 
     /// Recent warnings of the broker, newest first.
     fn warnings(&self) -> Vec<Event>;
@@ -72,20 +72,20 @@ pub struct Visitor {
 
 /// An error returned for a page's request.
 #[derive(Debug, Clone)]
-pub struct Refusal {
-    /// As over HTTP.
+pub struct ErrorResponse {
+    /// The HTTP status code.
     pub status: StatusCode,
     /// The error message.
     pub text: String,
 }
 
-impl Refusal {
+impl ErrorResponse {
     pub(crate) fn bad(text: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, text: text.into() }
     }
 }
 
-impl From<logmill_model::Error> for Refusal {
+impl From<logmill_model::Error> for ErrorResponse {
     fn from(error: logmill_model::Error) -> Self {
         Self::bad(error.to_string())
     }
@@ -117,7 +117,10 @@ pub struct ReadRecord {
 
 impl dyn Broker + '_ {
     /// Runs an operation on the shard that owns its resource.
-    pub(crate) async fn call<O: Control>(&self, operation: O) -> Result<O::Response, Refusal> {
+    pub(crate) async fn call<O: Control>(
+        &self,
+        operation: O,
+    ) -> Result<O::Response, ErrorResponse> {
         typed(self.dispatch(operation.into()).await?)
     }
 
@@ -125,7 +128,7 @@ impl dyn Broker + '_ {
     pub(crate) async fn call_all<O: Control + Sharded>(
         &self,
         operation: O,
-    ) -> Result<O::Response, Refusal> {
+    ) -> Result<O::Response, ErrorResponse> {
         let mut responses = self.broadcast(operation.clone().into()).await?.into_iter();
         let mut all = typed(responses.next().unwrap_or(Response::Done))?;
         for response in responses {
@@ -135,8 +138,8 @@ impl dyn Broker + '_ {
     }
 }
 
-fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, Refusal> {
-    response.try_into().map_err(|_| Refusal {
+fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, ErrorResponse> {
+    response.try_into().map_err(|_| ErrorResponse {
         status: StatusCode::INTERNAL_SERVER_ERROR,
         text: "the response does not match the request".to_owned(),
     })

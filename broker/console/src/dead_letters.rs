@@ -17,7 +17,7 @@ use logmill_model::{
 use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal};
+use crate::broker::{Broker, ErrorResponse};
 use crate::frame::{Frame, Page, done, render};
 use crate::{History, deployments, form, text};
 use found::{DeadLetters, Entry, Group, mark};
@@ -43,8 +43,11 @@ struct List {
 
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     let mut all = broker.call_all(ops::ModuleLs).await?;
-    all.retain(|it| it.open_dead_letters > 0);
-    let deployments = all.iter().map(|it| deployments::Row::of(it, &History::default())).collect();
+    all.retain(|deployment| deployment.open_dead_letters > 0);
+    let deployments = all
+        .iter()
+        .map(|deployment| deployments::Row::new(deployment, &History::default()))
+        .collect();
     render(&List { frame: Frame::new(&*broker, "/dead-letters", "Dead letters"), deployments })
 }
 
@@ -64,8 +67,8 @@ struct Selected {
 }
 
 impl Selected {
-    fn has(&self, entry: &Entry) -> bool {
-        // Browsers send line breaks as those of Windows.
+    fn matches(&self, entry: &Entry) -> bool {
+        // Browsers submit line breaks as CRLF.
         let is_same =
             |sent: &str, text: &str| sent.replace("\r\n", "\n") == text.replace("\r\n", "\n");
         self.reason.is_empty()
@@ -77,7 +80,7 @@ impl Selected {
 #[template(path = "dead_letters_of.html")]
 struct Show {
     frame: Frame,
-    it: DeploymentDescription,
+    deployment: DeploymentDescription,
     groups: Vec<Group>,
     /// How many reasons are not shown.
     more_groups: usize,
@@ -94,7 +97,7 @@ struct Show {
     replay: Option<ReplayDescription>,
 }
 
-async fn deployment(broker: &dyn Broker, name: &str) -> Result<DeploymentDescription, Refusal> {
+async fn describe(broker: &dyn Broker, name: &str) -> Result<DeploymentDescription, ErrorResponse> {
     let name: DeploymentName = name.parse()?;
     broker.call(ops::ModuleDescribe { name }).await
 }
@@ -104,16 +107,17 @@ async fn show(
     Path(name): Path<String>,
     Query(selected): Query<Selected>,
 ) -> Page {
-    let it = deployment(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &it).await?;
+    let deployment = describe(&*broker, &name).await?;
+    let found = DeadLetters::find(&*broker, &deployment).await?;
     let mut groups = found.groups();
     let more_groups = groups.len().saturating_sub(GROUPS_SHOWN);
     groups.truncate(GROUPS_SHOWN);
-    let older = it.open_dead_letters.saturating_sub(found.entries.len() as u64);
-    let mut entries: Vec<_> = found.entries.into_iter().filter(|it| selected.has(it)).collect();
+    let older = deployment.open_dead_letters.saturating_sub(found.entries.len() as u64);
+    let mut entries: Vec<_> =
+        found.entries.into_iter().filter(|entry| selected.matches(entry)).collect();
     let count = entries.len();
-    let until = entries.iter().map(|it| it.cause.last_failed_ts).max().unwrap_or_default();
-    let keys = entries.iter().map(|it| &it.key).collect::<HashSet<_>>().len() as u64;
+    let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
+    let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
     entries.truncate(ENTRIES_SHOWN);
     let replay = match form::parse::<ReplayId>("replay", &selected.replay)? {
         Some(replay) => Some(broker.call(ops::ReplayShow { replay, examples: false }).await?),
@@ -122,7 +126,7 @@ async fn show(
     let frame = Frame::new(&*broker, "/dead-letters", format!("Dead letters of {name}"));
     render(&Show {
         frame,
-        it,
+        deployment,
         groups,
         more_groups,
         selected,
@@ -141,15 +145,15 @@ async fn dry_run(
     Path(name): Path<String>,
     Form(Selected { reason, detail, .. }): Form<Selected>,
 ) -> Page {
-    let it = deployment(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &it).await?;
-    let oldest = found.entries.iter().map(|it| it.cause.source_append_ts).min().flatten();
+    let deployment = describe(&*broker, &name).await?;
+    let found = DeadLetters::find(&*broker, &deployment).await?;
+    let oldest = found.entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
     let from = oldest.map_or(StartPosition::Earliest, StartPosition::Time);
-    let request = ReplayRequest { failed: true, ..ReplayRequest::new(it.name, from) };
+    let request = ReplayRequest { failed: true, ..ReplayRequest::new(deployment.name, from) };
     let replay = broker.call(ops::ReplayStart(request)).await?.replay;
     let (reason, detail) = (text::encoded(reason), text::encoded(detail));
     let to = format!("/dead-letters/{name}?replay={replay}&reason={reason}&detail={detail}");
-    done(&to, "Nothing is changed by this.")
+    done(&to, "Dry run started. Nothing is changed.")
 }
 
 async fn change(
@@ -157,14 +161,16 @@ async fn change(
     Path((name, action)): Path<(String, String)>,
     Form(selected): Form<Selected>,
 ) -> Page {
-    let it = deployment(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &it).await?;
+    let deployment = describe(&*broker, &name).await?;
+    let found = DeadLetters::find(&*broker, &deployment).await?;
     let until = form::parse("time", &selected.until)?.map(Timestamp);
     let until = until.ok_or_else(|| {
-        Refusal::bad("nothing says which dead letters you have seen; load their page again")
+        ErrorResponse::bad(
+            "the request does not specify which dead letters were displayed; reload the page",
+        )
     })?;
-    let is_seen = |it: &&Entry| selected.has(it) && it.cause.last_failed_ts <= until;
+    let is_seen = |entry: &&Entry| selected.matches(entry) && entry.cause.last_failed_ts <= until;
     let entries: Vec<_> = found.entries.iter().filter(is_seen).collect();
-    let text = mark(&*broker, &it.name, &action, &entries).await?;
+    let text = mark(&*broker, &deployment.name, &action, &entries).await?;
     done(&format!("/dead-letters/{name}"), &text)
 }

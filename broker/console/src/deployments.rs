@@ -15,7 +15,7 @@ use logmill_model::{
 use logmill_wire::{ErrorCode, ops};
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal};
+use crate::broker::{Broker, ErrorResponse};
 use crate::frame::{Frame, Page, done, render};
 use crate::{History, chart, form, text};
 
@@ -38,29 +38,33 @@ pub(crate) struct Row {
     pub(crate) version: u32,
     /// Records per second.
     pub(crate) rate: f32,
-    pub(crate) behind: String,
+    pub(crate) lag: String,
     pub(crate) dead_letters: u64,
     pub(crate) state: String,
     pub(crate) class: &'static str,
 }
 
 impl Row {
-    pub(crate) fn of(it: &DeploymentDescription, history: &History) -> Self {
-        let rates = history.by_deployment.get(it.name.as_str());
-        let on: Vec<_> = it.sources.iter().map(ToString::to_string).collect();
-        let class = match it.state {
-            DeploymentStatus::Running if !it.has_halted_lanes() => "",
+    pub(crate) fn new(deployment: &DeploymentDescription, history: &History) -> Self {
+        let rates = history.by_deployment.get(deployment.name.as_str());
+        let on: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
+        let class = match deployment.state {
+            DeploymentStatus::Running if !deployment.has_halted_lanes() => "",
             DeploymentStatus::Compiling => "off",
             _ => "bad",
         };
         Self {
-            name: it.name.clone(),
+            name: deployment.name.clone(),
             on: on.join(", "),
-            version: it.active_version,
+            version: deployment.active_version,
             rate: rates.and_then(VecDeque::back).copied().unwrap_or(0.0),
-            behind: if it.world.has_lanes() { text::count(&it.lag()) } else { "–".to_owned() },
-            dead_letters: it.open_dead_letters,
-            state: it.state_in_words(),
+            lag: if deployment.world.has_lanes() {
+                text::count(&deployment.lag())
+            } else {
+                "–".to_owned()
+            },
+            dead_letters: deployment.open_dead_letters,
+            state: deployment.display_state(),
             class,
         }
     }
@@ -76,7 +80,7 @@ struct List {
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     let history = broker.history();
     let deployments = broker.call_all(ops::ModuleLs).await?;
-    let deployments = deployments.iter().map(|it| Row::of(it, &history)).collect();
+    let deployments = deployments.iter().map(|deployment| Row::new(deployment, &history)).collect();
     render(&List { frame: Frame::new(&*broker, "/deployments", "Deployments"), deployments })
 }
 
@@ -84,7 +88,7 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
 #[template(path = "deployment.html")]
 struct Show {
     frame: Frame,
-    it: DeploymentDescription,
+    deployment: DeploymentDescription,
     row: Row,
     /// The total number of lanes; only some are shown.
     lanes: usize,
@@ -99,7 +103,7 @@ struct Show {
 
 async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
     let name: DeploymentName = name.parse()?;
-    let mut it = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
+    let mut deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
     let (after, max, wait_ms) = (None, LOG_LINES, 0);
     // A deployment that never ran has no log.
@@ -109,21 +113,32 @@ async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<St
         .unwrap_or_default();
     let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
     let history = broker.history();
-    let row = Row::of(&it, &history);
-    let lanes = it.lanes.len();
-    let has_lost = it.lanes.iter().any(|lane| lane.state == LaneState::Lost);
-    it.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
-    it.lanes.truncate(LANES_MAX);
+    let row = Row::new(&deployment, &history);
+    let lanes = deployment.lanes.len();
+    let has_lost = deployment.lanes.iter().any(|lane| lane.state == LaneState::Lost);
+    deployment.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
+    deployment.lanes.truncate(LANES_MAX);
     let points = history.by_deployment.get(name.as_str()).map(chart::points).unwrap_or_default();
     let call_ms = history.call_ms.get(name.as_str()).copied();
-    let settings = settings(&it);
+    let settings = settings(&deployment);
     let frame = Frame::new(&*broker, "/deployments", name.as_str());
-    render(&Show { frame, it, row, lanes, has_lost, versions, settings, log, points, call_ms })
+    render(&Show {
+        frame,
+        deployment,
+        row,
+        lanes,
+        has_lost,
+        versions,
+        settings,
+        log,
+        points,
+        call_ms,
+    })
 }
 
 /// The settings that apply to its world.
-fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
-    let settings = &it.settings;
+fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
+    let settings = &deployment.settings;
     let joined = |all: Vec<String>| all.join(", ");
     let mut all = vec![
         ("writes to", joined(settings.outputs().map(ToString::to_string).collect())),
@@ -132,7 +147,7 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
             joined(settings.config.iter().map(|(k, v)| format!("{k}={v}")).collect()),
         ),
     ];
-    if it.world.has_lanes() {
+    if deployment.world.has_lanes() {
         all.extend([
             ("attempts", format!("{}, backoff {}", settings.max_attempts, settings.backoff)),
             ("order", settings.order.to_string()),
@@ -147,8 +162,8 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
         Some(BuiltIn::Webhook(webhook)) => all.push(("url", webhook.url.clone())),
         Some(BuiltIn::Binding(_)) | None => {}
     }
-    if it.world.has_module() {
-        all.push(("module", it.digest.to_string()));
+    if deployment.world.has_module() {
+        all.push(("module", deployment.digest.to_string()));
     }
     all.retain(|(_, value)| !value.is_empty());
     all
@@ -184,7 +199,7 @@ async fn change(
             let skip_lost = change.skip_lost;
             (
                 ops::ModuleResume { name: name.clone(), skip_lost }.into(),
-                format!("{name} continues."),
+                format!("{name} was resumed."),
             )
         }
         "rollback" => {
@@ -195,7 +210,7 @@ async fn change(
                 confirmed: change.confirmed,
             }
             .into();
-            (request, format!("{name} runs version {to}."))
+            (request, format!("{name} now runs version {to}."))
         }
         "limits" => {
             let memory = form::parse::<u64>("memory", &change.memory)?;
@@ -208,12 +223,12 @@ async fn change(
                 max_state_bytes: None,
             }
             .into();
-            (request, format!("The limits of {name} are changed."))
+            (request, format!("The limits of {name} were updated."))
         }
-        _ => return Err(Refusal::bad(format!("{action:?} can't be done with a deployment"))),
+        _ => return Err(ErrorResponse::bad(format!("unknown deployment action {action:?}"))),
     };
     match broker.dispatch(request).await {
-        Err(Refusal { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
+        Err(ErrorResponse { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
             let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
             render(&ConfirmRollback {
                 frame,

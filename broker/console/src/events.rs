@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repetitions_are_one_event_and_the_oldest_is_forgotten() {
+    fn repeats_are_coalesced_and_oldest_is_evicted() {
         let mut events = Events::default();
         for at in 0..3 {
             events.add(Timestamp(at), "triage deployed".into());

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use logmill_model::{Error, StartPosition};
 
-use crate::Refusal;
+use crate::ErrorResponse;
 
 /// Returns the trimmed field, unless it is empty.
 pub(crate) fn filled(text: &str) -> Option<&str> {
@@ -16,15 +16,16 @@ pub(crate) fn filled(text: &str) -> Option<&str> {
 pub(crate) fn parse<T: FromStr<Err: Display>>(
     name: &str,
     text: &str,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, ErrorResponse> {
     let parse = |text: &str| {
-        text.parse().map_err(|error| Refusal::bad(format!("bad {name} {text:?}: {error}")))
+        text.parse()
+            .map_err(|error| ErrorResponse::bad(format!("invalid {name} {text:?}: {error}")))
     };
     filled(text).map(parse).transpose()
 }
 
-/// The same for a position. A time may also be written as pages show it: in UTC.
-pub(crate) fn position(text: &str) -> Result<Option<StartPosition>, Refusal> {
+/// Parses a position field. Also accepts times as pages display them, in UTC.
+pub(crate) fn position(text: &str) -> Result<Option<StartPosition>, ErrorResponse> {
     let Some(text) = filled(text) else { return Ok(None) };
     let time = text.strip_prefix('@').unwrap_or(text).split_once([' ', 'T']);
     let position = match time.filter(|(day, _)| day.len() == 10) {
@@ -38,9 +39,12 @@ pub(crate) fn position(text: &str) -> Result<Option<StartPosition>, Refusal> {
     position.map(Some).map_err(|_: Error| Error::Position(text.to_owned()).into())
 }
 
-/// The same, for a field that can't be empty.
-pub(crate) fn required<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<T, Refusal> {
-    parse(name, text)?.ok_or_else(|| Refusal::bad(format!("no {name}; fill it in")))
+/// Parses a required field.
+pub(crate) fn required<T: FromStr<Err: Display>>(
+    name: &str,
+    text: &str,
+) -> Result<T, ErrorResponse> {
+    parse(name, text)?.ok_or_else(|| ErrorResponse::bad(format!("{name} is required")))
 }
 
 #[cfg(test)]
@@ -49,7 +53,7 @@ mod tests {
 
     #[test]
     fn a_time_can_be_copied_from_a_page() {
-        let at = |text: &str| position(text).unwrap().map(|it| it.to_string());
+        let at = |text: &str| position(text).unwrap().map(|position| position.to_string());
         assert_eq!(at("2026-01-31 14:02:09").as_deref(), Some("@2026-01-31T14:02:09Z"));
         assert_eq!(at("2026-01-31 14:02").as_deref(), Some("@2026-01-31T14:02:00Z"));
         assert_eq!(at("@2026-01-31T14:02:09Z").as_deref(), Some("@2026-01-31T14:02:09Z"));

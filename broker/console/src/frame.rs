@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 
-use crate::broker::{Broker, Refusal, Visitor};
+use crate::broker::{Broker, ErrorResponse, Visitor};
 use crate::text::encoded;
 
 /// The navigation entries.
@@ -26,7 +26,7 @@ const SECTIONS: [(&str, &str); 7] = [
     ("/cluster", "Cluster"),
 ];
 
-const REFUSAL_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BYTES_MAX: usize = 64 * 1024;
 
 /// The data for the layout around a page's content.
 pub(crate) struct Frame {
@@ -56,13 +56,13 @@ impl Frame {
     }
 }
 
-/// A page, or why there is none.
-pub(crate) type Page = Result<Response, Refusal>;
+/// The result of a page handler.
+pub(crate) type Page = Result<Response, ErrorResponse>;
 
 pub(crate) fn render(template: &impl Template) -> Page {
-    let text = template.render().map_err(|error| Refusal {
+    let text = template.render().map_err(|error| ErrorResponse {
         status: StatusCode::INTERNAL_SERVER_ERROR,
-        text: format!("page not shown: {error}"),
+        text: format!("failed to render the page: {error}"),
     })?;
     Ok(Html(text).into_response())
 }
@@ -75,8 +75,8 @@ impl Notice {
     /// The `set-cookie` value that clears the notice once it has been shown.
     pub const SHOWN: &str = "logmill-notice=; Path=/; Max-Age=0";
 
-    /// The text in the cookies of a request.
-    pub fn of(headers: &HeaderMap) -> Option<String> {
+    /// Extracts the notice from a request's cookies.
+    pub fn from_headers(headers: &HeaderMap) -> Option<String> {
         let value = cookie(headers, Self::COOKIE)?;
         percent_decode_str(value).decode_utf8().ok().map(Into::into)
     }
@@ -84,8 +84,9 @@ impl Notice {
 
 /// Returns the value of a request cookie.
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let all = headers.get_all(COOKIE).iter().filter_map(|it| it.to_str().ok());
-    let mut all = all.flat_map(|it| it.split(';')).filter_map(|it| it.trim().split_once('='));
+    let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let mut all =
+        all.flat_map(|header| header.split(';')).filter_map(|pair| pair.trim().split_once('='));
     all.find(|(found, _)| *found == name).map(|(_, value)| value)
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn done(to: &str, text: &str) -> Page {
     Ok((StatusCode::SEE_OTHER, headers).into_response())
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         (self.status, self.text).into_response()
     }
@@ -112,20 +113,20 @@ impl IntoResponse for Refusal {
 
 #[derive(Template)]
 #[template(path = "refusal.html")]
-struct RefusalPage {
+struct ErrorPage {
     frame: Frame,
     text: String,
     /// The path of the referring page.
     back: Option<String>,
 }
 
-/// The layer of all pages that shows why a request was refused, with the way back.
-pub(crate) async fn show_refusals(
+/// Middleware that renders error responses as a page with a back link.
+pub(crate) async fn show_errors(
     Extension(broker): Extension<Arc<dyn Broker>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let from = request.headers().get(REFERER).and_then(|it| it.to_str().ok());
+    let from = request.headers().get(REFERER).and_then(|header| header.to_str().ok());
     let path = |url: &str| Some(format!("/{}", url.splitn(4, '/').nth(3)?));
     let back = from.and_then(path);
     let response = next.run(request).await;
@@ -133,9 +134,9 @@ pub(crate) async fn show_refusals(
     if !status.is_client_error() && !status.is_server_error() {
         return response;
     }
-    let text = to_bytes(response.into_body(), REFUSAL_BYTES_MAX).await.unwrap_or_default();
+    let text = to_bytes(response.into_body(), ERROR_BYTES_MAX).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();
-    let page = RefusalPage { frame: Frame::new(&*broker, "", "Not done"), text, back };
+    let page = ErrorPage { frame: Frame::new(&*broker, "", "Request failed"), text, back };
     (status, Html(page.render().unwrap_or_default())).into_response()
 }
 

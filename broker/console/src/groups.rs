@@ -32,34 +32,34 @@ struct List {
 async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     let groups = broker.call(ops::GroupLs).await?;
     let mut queues = broker.call_all(ops::ModuleLs).await?;
-    queues.retain(|it| it.world == World::Queue);
+    queues.retain(|queue| queue.world == World::Queue);
     let history = broker.history();
-    let deployments = queues.iter().map(|it| deployments::Row::of(it, &history)).collect();
+    let deployments = queues.iter().map(|queue| deployments::Row::new(queue, &history)).collect();
     let frame = Frame::new(&*broker, "/groups", "Groups and queues");
     render(&List { frame, groups, deployments })
 }
 
 /// Returns a group's total lag.
 fn lag(group: &GroupDescription) -> u64 {
-    group.partitions.iter().map(|it| it.lag).sum()
+    group.partitions.iter().map(|partition| partition.lag).sum()
 }
 
 #[derive(Template)]
 #[template(path = "group.html")]
 struct Show {
     frame: Frame,
-    it: GroupDescription,
-    /// How many partitions it has; only some are shown.
+    group: GroupDescription,
+    /// The total number of partitions; only some are shown.
     all: usize,
 }
 
 async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
     let group: GroupName = name.parse()?;
-    let mut it = broker.call(ops::GroupDescribe { group }).await?;
-    let all = it.partitions.len();
-    it.partitions.sort_by_key(|partition| std::cmp::Reverse(partition.lag));
-    it.partitions.truncate(PARTITIONS_SHOWN);
-    render(&Show { frame: Frame::new(&*broker, "/groups", name), it, all })
+    let mut group = broker.call(ops::GroupDescribe { group }).await?;
+    let all = group.partitions.len();
+    group.partitions.sort_by_key(|partition| std::cmp::Reverse(partition.lag));
+    group.partitions.truncate(PARTITIONS_SHOWN);
+    render(&Show { frame: Frame::new(&*broker, "/groups", name), group, all })
 }
 
 #[derive(Deserialize)]
@@ -79,8 +79,5 @@ async fn reset(
         GroupReset { group, topic: reset.topic.parse()?, partition: None, to, dry_run: false };
     let moved = broker.call(ops::GroupReset(reset)).await?;
     let moved = text::counted(&(moved.len() as u64), "partition");
-    done(
-        &format!("/groups/{}", text::encoded(&name)),
-        &format!("{moved} of {name} continue at {to}."),
-    )
+    done(&format!("/groups/{}", text::encoded(&name)), &format!("Reset {moved} of {name} to {to}."))
 }

@@ -53,7 +53,7 @@ struct Reading {
 impl History {
     /// Adds a sample. `metrics` is in the Prometheus text format.
     pub fn add(&mut self, at: Timestamp, metrics: &str) {
-        let now = Reading::of(at, metrics);
+        let now = Reading::parse(at, metrics);
         let Some(last) = self.last.replace(now.clone()) else { return };
         let seconds = last.at.ms_until(at) as f64 / 1000.0;
         if seconds <= 0.0 {
@@ -98,7 +98,9 @@ fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
     let counts: Vec<_> = after
         .iter()
         .enumerate()
-        .map(|(index, (limit, count))| (*limit, count - before.get(index).map_or(0.0, |it| it.1)))
+        .map(|(index, (limit, count))| {
+            (*limit, count - before.get(index).map_or(0.0, |bucket| bucket.1))
+        })
         .collect();
     let wanted = counts.last().map_or(0.0, |(_, all)| all * 0.99);
     let (mut from, mut below) = (0.0, 0.0);
@@ -118,7 +120,7 @@ fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
 }
 
 impl Reading {
-    fn of(at: Timestamp, metrics: &str) -> Self {
+    fn parse(at: Timestamp, metrics: &str) -> Self {
         let mut reading = Self { at, ..Self::default() };
         for line in metrics.lines() {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_is_kept_and_idle_deployments_are_forgotten() {
+    fn an_hour_is_kept_and_idle_deployments_are_evicted() {
         let mut history = History::default();
         for at in 0..1000 {
             history.add(Timestamp(at * 10_000), &metrics(at * 10, at.min(100), 0, 0));

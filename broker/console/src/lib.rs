@@ -45,7 +45,7 @@ use axum::Router;
 use axum::middleware::from_fn;
 
 pub use assets::assets;
-pub use broker::{Broker, ReadRecord, ReadRecords, Refusal, Visitor};
+pub use broker::{Broker, ErrorResponse, ReadRecord, ReadRecords, Visitor};
 pub use events::{Event, Events};
 pub use frame::{Notice, cookie, sign_in_page};
 pub use history::{History, SAMPLE_INTERVAL};
@@ -61,7 +61,7 @@ pub fn pages() -> Router {
         .merge(replays::routes())
         .merge(groups::routes())
         .merge(cluster::routes())
-        .route_layer(from_fn(frame::show_refusals))
+        .route_layer(from_fn(frame::show_errors))
 }
 
 #[cfg(test)]

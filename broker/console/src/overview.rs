@@ -52,13 +52,12 @@ struct Chart {
 }
 
 impl Chart {
-    fn of(name: &'static str, values: &VecDeque<f32>, format: impl Fn(f32) -> String) -> Self {
+    fn new(name: &'static str, values: &VecDeque<f32>, format: impl Fn(f32) -> String) -> Self {
         let value = format(values.back().copied().unwrap_or(0.0));
         Self { name, value, points: chart::points(values) }
     }
 }
 
-/// How full the disk is.
 struct Disk {
     title: String,
     value: String,
@@ -67,7 +66,7 @@ struct Disk {
 }
 
 impl Disk {
-    fn of(status: &BrokerStatus, history: &History) -> Self {
+    fn new(status: &BrokerStatus, history: &History) -> Self {
         let (used, free) = (status.disk.used_bytes, status.disk_free_bytes);
         if used + free == 0 {
             let value = text::bytes(&status.journal_bytes);
@@ -90,38 +89,43 @@ impl Disk {
 async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     let status = match broker.call_all(ops::Status).await {
         Ok(status) => status,
-        // A token for some topics alone.
-        Err(refusal) if refusal.status == StatusCode::FORBIDDEN => {
+        // The token is restricted to some topics.
+        Err(rejection) if rejection.status == StatusCode::FORBIDDEN => {
             return Ok(Redirect::to("/topics").into_response());
         }
-        Err(refusal) => return Err(refusal),
+        Err(rejection) => return Err(rejection),
     };
     let (now, history) = (broker.now(), broker.history());
-    let mut problems = one_of_each(status.problems());
-    for it in problems.iter_mut().filter(|it| it.kind == ProblemKind::DeadLetters) {
-        // A button leads to them, so the command is of no interest.
-        it.text.truncate(it.text.find(';').unwrap_or(it.text.len()));
+    let mut problems = dedup_problems(status.problems());
+    for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
+        // A button links to the dead letters, so omit the suggested command.
+        problem.text.truncate(problem.text.find(';').unwrap_or(problem.text.len()));
     }
-    let urgent = problems.iter().filter(|it| it.kind < ProblemKind::Waiting).count();
+    let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
     let more = problems.len().saturating_sub(PROBLEMS_MAX);
     problems.truncate(PROBLEMS_MAX);
     let title = match urgent {
-        0 => "All is well".to_owned(),
-        1 => "One thing needs you".to_owned(),
-        more => format!("{more} things need you"),
+        0 => "No problems".to_owned(),
+        1 => "1 problem needs attention".to_owned(),
+        more => format!("{more} problems need attention"),
     };
     let charts = [
-        Chart::of("Produced", &history.produced, |it| format!("{}/s", text::rate(&it))),
-        Chart::of("Handled by modules", &history.handled, |it| format!("{}/s", text::rate(&it))),
-        Chart::of("Ack p99", &history.ack_ms, |it| match it {
+        Chart::new("Produced", &history.produced, |rate| format!("{}/s", text::rate(&rate))),
+        Chart::new("Handled by modules", &history.handled, |rate| {
+            format!("{}/s", text::rate(&rate))
+        }),
+        Chart::new("Ack p99", &history.ack_ms, |latency| match latency {
             0.0 => "–".to_owned(),
             ms => format!("{ms:.1} ms"),
         }),
     ];
-    let disk = Disk::of(&status, &history);
+    let disk = Disk::new(&status, &history);
     let all = status.deployments.len();
-    let mut rows: Vec<_> =
-        status.deployments.iter().map(|it| deployments::Row::of(it, &history)).collect();
+    let mut rows: Vec<_> = status
+        .deployments
+        .iter()
+        .map(|deployment| deployments::Row::new(deployment, &history))
+        .collect();
     rows.sort_by(|a, b| b.rate.total_cmp(&a.rate));
     rows.truncate(DEPLOYMENTS_MAX);
     // Keep the row order stable.
@@ -135,18 +139,20 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
         };
         match broker.call_all(ops::AuditLs(query)).await {
             Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
-            Err(refusal) => events.push(Event { at: now, who: None, text: refusal.text, count: 1 }),
+            Err(rejection) => {
+                events.push(Event { at: now, who: None, text: rejection.text, count: 1 })
+            }
         }
     }
     events.sort_by_key(|event| std::cmp::Reverse(event.at));
-    events.retain(|it| it.at.ms_until(now) < HOUR_MS);
+    events.retain(|event| event.at.ms_until(now) < HOUR_MS);
     events.truncate(EVENTS_MAX);
     let frame = Frame::new(&*broker, "/", title);
     render(&Overview { frame, problems, more, charts, disk, deployments: rows, all, events, now })
 }
 
-/// Of the lanes of a deployment with the same kind of problem, one.
-fn one_of_each(mut problems: Vec<Problem>) -> Vec<Problem> {
+/// Collapses problems of the same kind across a deployment's lanes.
+fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.dedup_by(|next, first| {
         let is_same = first.deployment.is_some()
             && (next.kind, &next.deployment) == (first.kind, &first.deployment);
@@ -179,7 +185,7 @@ mod tests {
             text: text.to_owned(),
         };
         let all = vec![problem("a", "1"), problem("a", "2"), problem("a", "3"), problem("b", "4")];
-        let texts: Vec<_> = one_of_each(all).into_iter().map(|it| it.text).collect();
+        let texts: Vec<_> = dedup_problems(all).into_iter().map(|problem| problem.text).collect();
         assert_eq!(texts, ["1 …", "4"]);
     }
 }

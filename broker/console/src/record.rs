@@ -10,7 +10,7 @@ use axum::{Extension, Router};
 use logmill_model::{Offset, StartPosition, TopicName, Trace, TracedAttempt, TracedVerdict};
 use logmill_wire::ops;
 
-use crate::broker::{Broker, ReadRecord, Refusal};
+use crate::broker::{Broker, ErrorResponse, ReadRecord};
 use crate::frame::{Frame, Page, render};
 use crate::value;
 
@@ -32,7 +32,7 @@ impl Consumer {
     /// The page of the dead letter that the last attempt came from.
     fn redriven_from(&self) -> Option<String> {
         let mut before = self.attempts.iter().rev().skip(1);
-        let dead = before.find(|it| it.verdict == TracedVerdict::DeadLetter)?;
+        let dead = before.find(|attempt| attempt.verdict == TracedVerdict::DeadLetter)?;
         let dead_letter = dead.outputs.first()?;
         let (partition, offset) = (dead_letter.partition, dead_letter.offset?);
         Some(format!("/dead-letters/{}/{partition}/{offset}", self.name))
@@ -45,7 +45,7 @@ struct Show {
     frame: Frame,
     topic: TopicName,
     partition: u32,
-    it: ReadRecord,
+    stored: ReadRecord,
     value: String,
     key: String,
     headers: Vec<(String, String)>,
@@ -59,31 +59,33 @@ async fn show(
     Path((topic, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
     let (topic, offset): (TopicName, _) = (topic.parse()?, Offset(offset));
-    let it = read_one(&*broker, &topic, partition, offset).await?;
+    let stored = read_one(&*broker, &topic, partition, offset).await?;
     let trace = broker.call(ops::Trace { topic: topic.clone(), partition, offset }).await?;
     let mut consumers: Vec<Consumer> = Vec::new();
     for attempt in &trace.attempts {
         let name = attempt.deployment.as_str();
-        match consumers.last_mut().filter(|it| it.name == name) {
+        match consumers.last_mut().filter(|consumer| consumer.name == name) {
             Some(same) => same.attempts.push(attempt.clone()),
             None => {
                 consumers.push(Consumer { name: name.to_owned(), attempts: vec![attempt.clone()] })
             }
         }
     }
-    let record = &it.record;
+    let record = &stored.record;
     let headers = record.headers.iter();
     let frame = Frame::new(&*broker, "/topics", format!("{topic}/{partition}@{offset}"));
     let show = Show {
         frame,
         partition,
         value: value::text(record.value.as_deref()),
-        key: value::start(record.key.as_deref()),
+        key: value::preview(record.key.as_deref()),
         headers: headers
-            .map(|it| (value::start(Some(it.name.as_bytes())), value::start(Some(&it.value))))
+            .map(|header| {
+                (value::preview(Some(header.name.as_bytes())), value::preview(Some(&header.value)))
+            })
             .collect(),
         topic,
-        it,
+        stored,
         trace,
         redriven_from: consumers.iter().find_map(Consumer::redriven_from),
         consumers,
@@ -97,13 +99,13 @@ pub(crate) async fn read_one(
     topic: &TopicName,
     partition: u32,
     offset: Offset,
-) -> Result<ReadRecord, Refusal> {
+) -> Result<ReadRecord, ErrorResponse> {
     let read = broker.read(topic, partition, StartPosition::Offset(offset), 1).await?;
-    let found = read.records.into_iter().find(|it| it.offset == offset);
-    found.ok_or_else(|| Refusal {
+    let found = read.records.into_iter().find(|stored| stored.offset == offset);
+    found.ok_or_else(|| ErrorResponse {
         status: StatusCode::NOT_FOUND,
         text: format!(
-            "{topic}/{partition} has no record at offset {offset}: it was removed, or is yet to come"
+            "{topic}/{partition} has no record at offset {offset}: it was removed, or has not been produced yet"
         ),
     })
 }

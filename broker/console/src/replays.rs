@@ -14,7 +14,7 @@ use logmill_model::{
 use logmill_wire::ops;
 use serde::Deserialize;
 
-use crate::broker::{Broker, Refusal};
+use crate::broker::{Broker, ErrorResponse};
 use crate::frame::{Frame, Page, done, render};
 use crate::{form, value};
 
@@ -29,7 +29,7 @@ pub(crate) fn routes() -> Router {
 
 /// The form for a new replay. A link can preselect the deployment and version.
 #[derive(Deserialize, Default)]
-struct New {
+struct ReplayForm {
     #[serde(default)]
     name: String,
     #[serde(default)]
@@ -59,17 +59,20 @@ impl List {
         self.chosen.as_ref().is_some_and(|(chosen, _)| chosen == name)
     }
 
-    fn is_tried(&self, it: &VersionDescription) -> bool {
-        self.version.map_or(it.active, |version| version == it.version)
+    fn is_tried(&self, description: &VersionDescription) -> bool {
+        self.version.map_or(description.active, |version| version == description.version)
     }
 }
 
-async fn list(Extension(broker): Extension<Arc<dyn Broker>>, Query(new): Query<New>) -> Page {
+async fn list(
+    Extension(broker): Extension<Arc<dyn Broker>>,
+    Query(new): Query<ReplayForm>,
+) -> Page {
     let mut replays = broker.call_all(ops::ReplayLs).await?;
     replays.reverse();
     let mut deployments = broker.call_all(ops::ModuleLs).await?;
-    deployments.retain(|it| it.world == World::Consumer);
-    let consumers: Vec<_> = deployments.into_iter().map(|it| it.name).collect();
+    deployments.retain(|deployment| deployment.world == World::Consumer);
+    let consumers: Vec<_> = deployments.into_iter().map(|deployment| deployment.name).collect();
     let name = match (form::parse::<DeploymentName>("deployment", &new.name)?, &consumers[..]) {
         (None, [only]) => Some(only.clone()),
         (name, _) => name,
@@ -88,24 +91,24 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>, Query(new): Query<N
 
 /// How much of a replay is done, in percent.
 fn progress(replay: &ReplayDescription) -> u64 {
-    let of = |it: fn(&logmill_model::ReplayPartition) -> u64| {
-        replay.partitions.iter().map(it).sum::<u64>()
+    let sum = |field: fn(&logmill_model::ReplayPartition) -> u64| {
+        replay.partitions.iter().map(field).sum::<u64>()
     };
-    let all = of(|it| it.from.distance_to(it.to));
-    let handled = of(|it| it.from.distance_to(it.next));
+    let all = sum(|range| range.from.distance_to(range.to));
+    let handled = sum(|range| range.from.distance_to(range.next));
     (100 * handled).checked_div(all).unwrap_or(100)
 }
 
-async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<New>) -> Page {
+async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<ReplayForm>) -> Page {
     let from = form::position(&new.from)?.unwrap_or(StartPosition::Earliest);
     if let StartPosition::Offset(_) = from {
-        let text = "each partition has offsets of its own; begin at a time, or replay one partition with `logmill replay --topic`";
-        return Err(Refusal::bad(text));
+        let text = "offsets are per partition; start at a time, or replay one partition with `logmill replay --topic`";
+        return Err(ErrorResponse::bad(text));
     }
     let mode: ReplayMode = form::parse("mode", &new.mode)?.unwrap_or_default();
     if mode == ReplayMode::Live {
-        let text = "a live replay writes for real; start it with `logmill replay --mode live`";
-        return Err(Refusal::bad(text));
+        let text = "a live replay writes to the deployment's output topics; start it with `logmill replay --mode live`";
+        return Err(ErrorResponse::bad(text));
     }
     let request = ReplayRequest {
         version: form::parse("version", &new.version)?,
@@ -119,16 +122,16 @@ async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<Ne
 
 /// The query that selects which differences to show.
 #[derive(Deserialize, Default)]
-struct Wanted {
-    /// The number of a kind of change.
+struct DifferenceQuery {
+    /// The index of a kind of change.
     change: Option<usize>,
     /// The number of differences to skip.
     #[serde(default)]
     skip: usize,
 }
 
-impl Wanted {
-    fn is_of(&self, change: &usize) -> bool {
+impl DifferenceQuery {
+    fn is_selected(&self, change: &usize) -> bool {
         self.change == Some(*change)
     }
 }
@@ -137,8 +140,8 @@ impl Wanted {
 #[template(path = "replay.html")]
 struct Show {
     frame: Frame,
-    it: ReplayDescription,
-    wanted: Wanted,
+    description: ReplayDescription,
+    wanted: DifferenceQuery,
     differences: Vec<Difference>,
     /// The number of matching differences after this page.
     more: usize,
@@ -149,25 +152,26 @@ struct Show {
 async fn show(
     Extension(broker): Extension<Arc<dyn Broker>>,
     Path(id): Path<String>,
-    Query(wanted): Query<Wanted>,
+    Query(wanted): Query<DifferenceQuery>,
 ) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
-    let it = broker.call(ops::ReplayShow { replay, examples: true }).await?;
-    let change = wanted.change.and_then(|number| it.counts.changes.get(number));
+    let description = broker.call(ops::ReplayShow { replay, examples: true }).await?;
+    let change = wanted.change.and_then(|number| description.counts.changes.get(number));
     let is_wanted = |difference: &&ReplayDifference| {
         change.is_none_or(|change| {
             (difference.before.verdict, difference.after.verdict) == (change.before, change.after)
         })
     };
-    let mut left = it.examples.iter().filter(is_wanted).skip(wanted.skip);
+    let mut left = description.examples.iter().filter(is_wanted).skip(wanted.skip);
     let differences = left.by_ref().take(DIFFERENCES_SHOWN).map(Difference::from).collect();
     let more = left.count();
-    let active = match broker.call(ops::ModuleDescribe { name: it.name.clone() }).await {
-        Ok(it) => Some(it.active_version),
+    let active = match broker.call(ops::ModuleDescribe { name: description.name.clone() }).await {
+        Ok(deployment) => Some(deployment.active_version),
         _ => None,
     };
-    let frame = Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", it.name));
-    render(&Show { frame, it, wanted, differences, more, active })
+    let frame =
+        Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", description.name));
+    render(&Show { frame, description, wanted, differences, more, active })
 }
 
 async fn change(
@@ -179,7 +183,7 @@ async fn change(
         "pause" => ReplayState::Paused,
         "resume" => ReplayState::Running,
         "cancel" => ReplayState::Canceled,
-        _ => return Err(Refusal::bad(format!("{state:?} can't be done with a replay"))),
+        _ => return Err(ErrorResponse::bad(format!("unknown replay action {state:?}"))),
     };
     broker.call(ops::ReplaySet { replay, state }).await?;
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
@@ -194,21 +198,21 @@ struct Difference {
 }
 
 impl From<&ReplayDifference> for Difference {
-    fn from(it: &ReplayDifference) -> Self {
-        let lines = value::difference(&outcome(&it.before), &outcome(&it.after));
-        let (topic, partition, offset) = (it.topic.clone(), it.partition, it.offset);
+    fn from(difference: &ReplayDifference) -> Self {
+        let lines = value::difference(&outcome(&difference.before), &outcome(&difference.after));
+        let (topic, partition, offset) =
+            (difference.topic.clone(), difference.partition, difference.offset);
         Self { topic, partition, offset, lines }
     }
 }
 
-/// An outcome with its outputs.
 fn outcome(outcome: &ReplayOutcome) -> String {
     let mut lines = vec![match &outcome.detail {
         Some(detail) => format!("{}: {detail}", outcome.verdict),
         None => outcome.verdict.to_string(),
     }];
     for output in &outcome.outputs {
-        lines.push(format!("→ {} {}", output.topic, value::start(output.key.as_deref())));
+        lines.push(format!("→ {} {}", output.topic, value::preview(output.key.as_deref())));
         lines.push(value::text(output.value.as_deref()));
     }
     lines.extend(outcome.missing.as_ref().map(|why| format!("({why})")));

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use crate::{
-    Broker, Event, History, ReadRecord, ReadRecords, Refusal, SAMPLE_INTERVAL, Visitor, pages,
+    Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, SAMPLE_INTERVAL, Visitor, pages,
 };
 
 /// Included in every untrusted string.
@@ -25,7 +25,7 @@ const HOSTILE: &str = "<script>alert('x')</script>";
 
 struct FakeBroker {
     visitor: Visitor,
-    asked: Mutex<Vec<Request>>,
+    requests: Mutex<Vec<Request>>,
 }
 
 fn topic(name: &str) -> Value {
@@ -62,8 +62,8 @@ fn replay() -> Value {
     })
 }
 
-/// What the broker answers, as in the protocol.
-fn answer(request: &Request) -> Value {
+/// Returns the broker's response in its wire format.
+fn respond(request: &Request) -> Value {
     use Request as R;
     let (result, value) = match request {
         R::Status(ops::Status) => (
@@ -133,14 +133,14 @@ fn group() -> Value {
 
 #[async_trait]
 impl Broker for FakeBroker {
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal> {
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
         Ok(vec![self.dispatch(request).await?])
     }
 
-    async fn dispatch(&self, request: Request) -> Result<Response, Refusal> {
-        let answer = answer(&request);
-        self.asked.lock().unwrap().push(request);
-        Ok(serde_json::from_value(answer).unwrap())
+    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse> {
+        let response = respond(&request);
+        self.requests.lock().unwrap().push(request);
+        Ok(serde_json::from_value(response).unwrap())
     }
 
     async fn read(
@@ -149,7 +149,7 @@ impl Broker for FakeBroker {
         _partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, Refusal> {
+    ) -> Result<ReadRecords, ErrorResponse> {
         let mut record = Record {
             key: Some(HOSTILE.into()),
             value: Some(format!("{{\"a\":\"{HOSTILE}\"}}").into()),
@@ -176,11 +176,11 @@ impl Broker for FakeBroker {
         topic: &TopicName,
         _partition: Option<u32>,
         _record: Record,
-    ) -> Result<RecordSource, Refusal> {
+    ) -> Result<RecordSource, ErrorResponse> {
         Ok(RecordSource { topic: topic.to_string(), partition: 0, offset: Offset(3) })
     }
 
-    async fn edit(&self, _edit: DeadLetterEdit, _value: Bytes) -> Result<Offset, Refusal> {
+    async fn edit(&self, _edit: DeadLetterEdit, _value: Bytes) -> Result<Offset, ErrorResponse> {
         Ok(Offset(1))
     }
 
@@ -210,7 +210,7 @@ impl Broker for FakeBroker {
 fn console(is_read_only: bool) -> (Router, Arc<FakeBroker>) {
     let (name, notice) = (HOSTILE.to_owned(), Some(HOSTILE.to_owned()));
     let visitor = Visitor { name, is_read_only, has_session: true, is_administrator: true, notice };
-    let broker = Arc::new(FakeBroker { visitor, asked: Mutex::default() });
+    let broker = Arc::new(FakeBroker { visitor, requests: Mutex::default() });
     (pages().layer(Extension(Arc::clone(&broker) as Arc<dyn Broker>)), broker)
 }
 
@@ -241,7 +241,7 @@ const PAGES: [&str; 15] = [
 ];
 
 #[tokio::test]
-async fn no_page_has_markup_or_scripts_of_others() {
+async fn pages_escape_untrusted_markup() {
     let (console, _) = console(false);
     for path in PAGES.into_iter().chain(["/cluster"]) {
         let (status, page) = get(&console, path).await;
@@ -276,12 +276,12 @@ async fn each_field_has_a_label_and_each_button_a_name() {
 }
 
 #[tokio::test]
-async fn the_first_page_begins_with_what_needs_somebody() {
+async fn overview_starts_with_problems() {
     let (console, _) = console(false);
     let (_, page) = get(&console, "/").await;
     let at = |text: &str| page.find(text).unwrap_or_else(|| panic!("{text} is missing: {page}"));
-    assert!(page.contains("<h1>4 things need you</h1>"), "{page}");
-    assert!(at("writes are refused") < at("/deployments/triage/resume"));
+    assert!(page.contains("<h1>4 problems need attention</h1>"), "{page}");
+    assert!(at("writes are rejected") < at("/deployments/triage/resume"));
     assert!(at("/deployments/triage/resume") < at("Produced"));
     assert!(page.contains("100/s") && page.contains("1,204"), "{page}");
 }
@@ -294,15 +294,15 @@ async fn a_read_only_console_has_no_buttons_for_changes() {
         let forms: Vec<_> = page.split("<form method=\"post\" action=\"").skip(1).collect();
         let allowed = ["/sign-out", "/dead-letters/triage/try", "/replays\""];
         for form in forms {
-            let is_allowed = allowed.iter().any(|it| form.starts_with(it));
+            let is_allowed = allowed.iter().any(|action| form.starts_with(action));
             assert!(is_allowed || form.contains(" disabled"), "{path}: {form}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_change_is_asked_for_and_leads_back() {
-    for (path, form, to, asked) in [
+async fn change_sends_request_and_redirects() {
+    for (path, form, to, expected) in [
         ("/deployments/triage/rollback", "to=1", "/deployments/triage", "ModuleRollback"),
         (
             "/deployments/triage/limits",
@@ -339,13 +339,13 @@ async fn a_change_is_asked_for_and_leads_back() {
         let response = console.oneshot(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::SEE_OTHER, "{path}");
         assert_eq!(response.headers()[LOCATION], to, "{path}");
-        let all = format!("{:?}", broker.asked.lock().unwrap());
-        assert!(all.contains(asked), "{path}: {all}");
+        let all = format!("{:?}", broker.requests.lock().unwrap());
+        assert!(all.contains(expected), "{path}: {all}");
     }
 }
 
 #[tokio::test]
-async fn only_dead_letters_that_somebody_has_seen_are_purged() {
+async fn only_displayed_dead_letters_are_purged() {
     for (form, status) in [("reason=", 400), ("reason=&until=9", 303)] {
         let (console, broker) = console(false);
         let request = HttpRequest::post("/dead-letters/triage/purge")
@@ -353,18 +353,18 @@ async fn only_dead_letters_that_somebody_has_seen_are_purged() {
             .body(Body::from(form))
             .unwrap();
         assert_eq!(console.oneshot(request).await.unwrap().status(), status, "{form}");
-        let all = format!("{:?}", broker.asked.lock().unwrap());
+        let all = format!("{:?}", broker.requests.lock().unwrap());
         assert_eq!(all.contains("DlqPurge"), status == 303, "{all}");
     }
 }
 
 #[tokio::test]
-async fn a_bad_name_or_field_is_refused_with_a_reason() {
+async fn invalid_name_or_field_is_rejected_with_reason() {
     let (console, _) = console(false);
     for (path, says) in [
-        ("/topics/in?from=x", "bad position"),
+        ("/topics/in?from=x", "invalid position"),
         ("/topics/%20", "topic"),
-        ("/replays/x", "bad replay"),
+        ("/replays/x", "invalid replay"),
     ] {
         let (status, page) = get(&console, path).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{path}");

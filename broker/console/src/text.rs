@@ -84,12 +84,18 @@ mod tests {
     #[test]
     fn numbers_are_short_and_exact_counts_are_grouped() {
         assert_eq!(
-            [0, 999, 1204, 1_000_000].map(|it| count(&it)),
+            [0, 999, 1204, 1_000_000].map(|number| count(&number)),
             ["0", "999", "1,204", "1,000,000"]
         );
-        assert_eq!([0.0, 3.25, 250.4, 48_210.0].map(|it| rate(&it)), ["0", "3.2", "250", "48.2 k"]);
-        assert_eq!([12, 1536, 3 << 30].map(|it| bytes(&it)), ["12 B", "1.5 KiB", "3.0 GiB"]);
-        let long = [5, 1000, 119_000, 240_000, 7_200_000, 172_800_000].map(|it| duration(&it));
+        assert_eq!(
+            [0.0, 3.25, 250.4, 48_210.0].map(|number| rate(&number)),
+            ["0", "3.2", "250", "48.2 k"]
+        );
+        assert_eq!(
+            [12, 1536, 3 << 30].map(|number| bytes(&number)),
+            ["12 B", "1.5 KiB", "3.0 GiB"]
+        );
+        let long = [5, 1000, 119_000, 240_000, 7_200_000, 172_800_000].map(|ms| duration(&ms));
         assert_eq!(long, ["5 ms", "1 second", "119 seconds", "4 minutes", "2 hours", "2 days"]);
     }
 

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use crate::broker::Broker;
 use crate::frame::{Frame, Page, done, render};
 pub(crate) use list::earlier_of_key;
-use list::{RecordList, Wanted};
+use list::{RecordList, RecordQuery};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics", get(list)).route("/topics/{topic}", get(show).post(produce))
@@ -36,7 +36,9 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
 /// The number of records in a topic, and their bytes.
 fn size(topic: &TopicDescription) -> (u64, u64) {
     let partitions = topic.partitions.iter();
-    partitions.fold((0, 0), |(records, bytes), it| (records + it.records(), bytes + it.bytes))
+    partitions.fold((0, 0), |(records, bytes), partition| {
+        (records + partition.records(), bytes + partition.bytes)
+    })
 }
 
 #[derive(Template)]
@@ -45,7 +47,7 @@ struct Show {
     frame: Frame,
     topic: TopicDescription,
     size: (u64, u64),
-    wanted: Wanted,
+    wanted: RecordQuery,
     list: RecordList,
     readers: Vec<DeploymentDescription>,
 }
@@ -53,20 +55,19 @@ struct Show {
 async fn show(
     Extension(broker): Extension<Arc<dyn Broker>>,
     Path(topic): Path<String>,
-    Query(wanted): Query<Wanted>,
+    Query(wanted): Query<RecordQuery>,
 ) -> Page {
     let topic: TopicName = topic.parse()?;
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
     // Omit the readers if the user is not authorized to list them.
     let mut readers = broker.call_all(ops::ModuleLs).await.unwrap_or_default();
-    readers.retain(|it| it.sources.contains(&topic.name));
+    readers.retain(|reader| reader.sources.contains(&topic.name));
     let frame = Frame::new(&*broker, "/topics", topic.name.as_str());
     let size = size(&topic);
     render(&Show { frame, topic, size, wanted, list, readers })
 }
 
-/// A record to produce.
 #[derive(Deserialize)]
 struct Produced {
     key: String,
@@ -87,6 +88,6 @@ async fn produce(
         ..Record::default()
     };
     let RecordSource { topic, partition, offset } = broker.produce(&topic, None, record).await?;
-    let text = format!("The record is at {topic}/{partition}@{offset}.");
+    let text = format!("Record produced at {topic}/{partition}@{offset}.");
     done(&format!("/topics/{topic}/{partition}/{offset}"), &text)
 }

@@ -18,7 +18,7 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
         let bytes = value.iter().take(BINARY_BYTES_MAX).map(|byte| format!("{byte:02x}"));
         let bytes: Vec<_> = bytes.collect();
         let lines: Vec<_> = bytes.chunks(32).map(|line| line.join(" ")).collect();
-        return format!("{} bytes, no text:\n{}", value.len(), lines.join("\n"));
+        return format!("{} bytes, binary:\n{}", value.len(), lines.join("\n"));
     };
     let indented = indented(text);
     let text = indented.as_deref().unwrap_or(text);
@@ -44,7 +44,7 @@ pub(crate) fn edited(text: &str, old: Option<&[u8]>) -> String {
     let old = std::str::from_utf8(old.unwrap_or_default()).unwrap_or_default();
     match indented(old) {
         Some(shown) if shown == text => old.to_owned(),
-        Some(shown) if shown != old && is_json(&text) => spaced(&text, false),
+        Some(shown) if shown != old && is_json(&text) => reformat(&text, false),
         _ => text,
     }
 }
@@ -53,8 +53,8 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// The start of a value, for a line of a table.
-pub(crate) fn start(value: Option<&[u8]>) -> String {
+/// Returns a preview of a value for a table row.
+pub(crate) fn preview(value: Option<&[u8]>) -> String {
     const CHARS: usize = 160;
     let Some(value) = value else { return "–".to_owned() };
     let text = String::from_utf8_lossy(&value[..value.len().min(4 * CHARS)]);
@@ -67,12 +67,12 @@ pub(crate) fn start(value: Option<&[u8]>) -> String {
 
 /// Pretty-prints JSON. Returns `None` for other text.
 fn indented(text: &str) -> Option<String> {
-    is_json(text).then(|| spaced(text, true))
+    is_json(text).then(|| reformat(text, true))
 }
 
-/// JSON with other spaces: with line breaks and indents, or without any. Order, numbers and texts stay as they are. Ends early
-/// if it is longer with indents than what is shown.
-fn spaced(json: &str, is_indented: bool) -> String {
+/// Pretty-prints or compacts JSON, preserving key order, numbers and strings. Pretty-printing stops
+/// once the output exceeds the display limit.
+fn reformat(json: &str, is_indented: bool) -> String {
     let mut out = String::with_capacity(json.len().min(SHOWN_BYTES_MAX));
     let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
     let mut chars = json.chars().peekable();
@@ -157,19 +157,19 @@ mod tests {
         let expected = "{\n  \"b\": 12345678901234567890123,\n  \"a\": [\n    1,\n    {},\n    []\n  ],\n  \"t\": \"a\\\"{,:}\\\\\"\n}";
         assert_eq!(text(Some(json.as_bytes())), expected);
         assert_eq!(text(Some(b"{not json")), "{not json");
-        assert_eq!(text(Some(&[0xff, 0])), "2 bytes, no text:\nff 00");
+        assert_eq!(text(Some(&[0xff, 0])), "2 bytes, binary:\nff 00");
     }
 
     #[test]
-    fn a_large_value_is_cut() {
+    fn a_large_value_is_truncated() {
         let shown = text(Some("é".repeat(100_000).as_bytes()));
         assert!(shown.len() < SHOWN_BYTES_MAX + 100 && shown.contains("200000 bytes"));
         assert!(editable(Some(&[b'x'; SHOWN_BYTES_MAX + 1])).is_none(), "it would be saved cut");
-        assert_eq!(start(Some("é".repeat(200).as_bytes())).chars().count(), 161);
+        assert_eq!(preview(Some("é".repeat(200).as_bytes())).chars().count(), 161);
     }
 
     #[test]
-    fn an_edited_value_has_the_form_of_the_old_one_and_is_never_cut() {
+    fn edited_value_keeps_formatting_and_is_never_truncated() {
         let old = br#"{"a": [1,2], "t":"x  y"}"#;
         let shown = editable(Some(old)).unwrap();
         let sent = shown.replace('\n', "\r\n");
@@ -184,14 +184,14 @@ mod tests {
         );
         let long = format!("{{\"a\":[{}7]}}", "7,".repeat(15_000));
         assert!(editable(Some(long.as_bytes())).is_none(), "with indents it is too long");
-        let deep = ["[", "]"].map(|it| it.repeat(500_000)).concat();
+        let deep = ["[", "]"].map(|bracket| bracket.repeat(500_000)).concat();
         assert!(text(Some(deep.as_bytes())).len() < 2 * SHOWN_BYTES_MAX);
     }
 
     #[test]
     fn a_difference_marks_lines() {
         let lines = difference("a\nb\n", "a\nc\n");
-        let lines: Vec<_> = lines.iter().map(|it| (it.class, it.text.as_str())).collect();
+        let lines: Vec<_> = lines.iter().map(|line| (line.class, line.text.as_str())).collect();
         assert_eq!(lines, [("", "  a"), ("del", "- b"), ("add", "+ c")]);
     }
 }

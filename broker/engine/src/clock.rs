@@ -29,8 +29,8 @@ use boot_time::BootTime;
 const JUMP_MS_MAX: u64 = 60 * 60 * 1000;
 /// How long an unconfirmed wall clock suspends age-based retention, in milliseconds.
 const CONFIRM_MS: u64 = 10 * 60 * 1000;
-/// While the wall clock is behind, time runs slower by one part in this many.
-const SLOWER_PART: u64 = 16;
+/// Slew rate: while the wall clock is behind, time runs slower by 1/N.
+const SLEW_DIVISOR: u64 = 16;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Identifies one boot of a machine.
@@ -41,7 +41,7 @@ pub(crate) type BootId = [u8; 16];
 /// A clock before 1970 reads as 1970. The sequencer never lets entry time go back, so a wrong clock can delay
 /// retries but never change the order.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "this is the edge that the rule points to")]
+#[expect(clippy::disallowed_methods, reason = "the only permitted read of the system clock")]
 pub fn now() -> Timestamp {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
@@ -50,7 +50,7 @@ pub fn now() -> Timestamp {
 /// Returns the ID of the current boot, if known.
 pub(crate) fn boot_id() -> Option<BootId> {
     let text = std::fs::read_to_string(BOOT_ID).ok()?;
-    let hex: String = text.trim().chars().filter(|it| *it != '-').collect();
+    let hex: String = text.trim().chars().filter(|c| *c != '-').collect();
     u128::from_str_radix(&hex, 16).ok().map(u128::to_le_bytes)
 }
 
@@ -68,9 +68,9 @@ pub trait TimeSource: Send + Sync {
     }
 }
 
-struct Machine;
+struct SystemClock;
 
-impl TimeSource for Machine {
+impl TimeSource for SystemClock {
     fn wall(&self) -> Timestamp {
         now()
     }
@@ -106,12 +106,12 @@ impl Clock {
     /// Creates a clock that reads the system clocks.
     #[must_use]
     pub fn machine() -> Self {
-        Self::of(Box::new(Machine))
+        Self::new(Box::new(SystemClock))
     }
 
     /// A clock that reads `source`.
     #[must_use]
-    pub fn of(source: Box<dyn TimeSource>) -> Self {
+    pub fn new(source: Box<dyn TimeSource>) -> Self {
         Self(Arc::new(Inner { source, guarded: Mutex::default(), boot_time: Mutex::default() }))
     }
 
@@ -120,16 +120,16 @@ impl Clock {
     pub(crate) fn resume(&self, data_dir: &Path, last_entry: Timestamp) {
         let reading = self.reading();
         let boot_time = BootTime::open(data_dir, self.0.source.boot_id());
-        let confirmed = boot_time.kept().map(|at_boot| at_boot.plus_ms(reading.boot_ms));
+        let confirmed = boot_time.saved().map(|at_boot| at_boot.plus_ms(reading.boot_ms));
         *self.guarded() = Guarded::resumed(reading, confirmed, last_entry);
         *self.boot_time() = boot_time;
-        self.keep_boot_time();
+        self.save_boot_time();
     }
 
     /// Saves the time for the next start in this boot, if it has changed.
-    pub(crate) fn keep_boot_time(&self) {
+    pub(crate) fn save_boot_time(&self) {
         if let Some(Reading { wall, boot_ms }) = self.confirmed() {
-            self.boot_time().keep(wall.minus_ms(boot_ms));
+            self.boot_time().save(wall.minus_ms(boot_ms));
         }
     }
 
@@ -182,7 +182,7 @@ impl Clock {
     pub fn accept(&self) {
         let reading = self.reading();
         *self.guarded() = Guarded { believed: Some(reading), ..Guarded::default() };
-        self.keep_boot_time();
+        self.save_boot_time();
     }
 
     fn reading(&self) -> Reading {
@@ -245,9 +245,9 @@ impl Guarded {
         guarded
     }
 
-    /// Whether ages are known. An unconfirmed wall clock is confirmed by time if it doesn't jump.
+    /// Whether ages are reliable. The wall clock is confirmed after [`CONFIRM_MS`] without a jump.
     fn is_confirmed(&mut self, boot_ms: u64) -> bool {
-        let is_over = |it: &mut Unconfirmed| boot_ms >= it.since_ms + CONFIRM_MS;
+        let is_over = |unconfirmed: &mut Unconfirmed| boot_ms >= unconfirmed.since_ms + CONFIRM_MS;
         if !self.jumped {
             self.unconfirmed.take_if(is_over);
         }
@@ -268,15 +268,15 @@ impl Guarded {
             tracing::error!(
                 wall = reading.wall.0,
                 expected = expected.0,
-                "the wall clock has jumped by more than an hour and is ignored; correct it, \
+                "ignoring a wall clock jump of more than an hour; correct the clock, \
                  or accept it with `logmill clock accept`"
             );
         } else if self.jumped && !jumped {
-            tracing::info!(wall = reading.wall.0, "the wall clock is correct again");
+            tracing::info!(wall = reading.wall.0, "wall clock is correct again");
         }
         self.jumped = jumped;
         let wall = if jumped { expected } else { reading.wall };
-        let least = last.wall.plus_ms(passed_ms - passed_ms / SLOWER_PART);
+        let least = last.wall.plus_ms(passed_ms - passed_ms / SLEW_DIVISOR);
         if wall < least {
             return least;
         }
@@ -288,11 +288,11 @@ impl Guarded {
 /// A time source that tests advance manually.
 #[cfg(test)]
 #[derive(Clone, Default)]
-pub(crate) struct Hands(Arc<HandsInner>);
+pub(crate) struct MockClock(Arc<MockClockInner>);
 
 #[cfg(test)]
 #[derive(Default)]
-struct HandsInner {
+struct MockClockInner {
     passed_ms: AtomicU64,
     /// How far the wall clock is ahead of the correct time.
     ahead_ms: AtomicU64,
@@ -300,7 +300,7 @@ struct HandsInner {
 }
 
 #[cfg(test)]
-impl Hands {
+impl MockClock {
     /// More than the largest accepted jump, so that no time is before 1970.
     pub(crate) const BEGIN: Timestamp = Timestamp(1_000_000_000);
 
@@ -326,7 +326,7 @@ impl Hands {
 }
 
 #[cfg(test)]
-impl TimeSource for Hands {
+impl TimeSource for MockClock {
     fn wall(&self) -> Timestamp {
         self.now().plus_ms(self.0.ahead_ms.load(Relaxed))
     }
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_minutes_confirm_a_wall_clock_only_if_it_does_not_jump() {
+    fn wall_clock_is_confirmed_after_ten_minutes_without_a_jump() {
         let (entry, start) = (Timestamp(100 * HOUR), 200 * HOUR);
         let at = |wall: u64, boot_ms: u64| Reading { wall: Timestamp(wall + boot_ms), boot_ms };
         let confirmed = |wall: u64, boot_ms: u64| {
@@ -467,7 +467,7 @@ mod tests {
 
     #[test]
     fn time_follows_the_wall_clock_after_its_jump_was_accepted() {
-        let clock = Clock::of(Box::new(Far));
+        let clock = Clock::new(Box::new(Far));
         let believed = Timestamp(HOUR);
         clock.guarded().unconfirmed = Some(Unconfirmed { since_ms: 7, last_entry: believed });
         clock.guarded().believed = Some(Reading { wall: believed, boot_ms: 7 });

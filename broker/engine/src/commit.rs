@@ -24,7 +24,7 @@ use std::sync::Arc;
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     Commit, CommitClass, Committed, Csn, Epoch, Offset, Outcome, PartitionId, ProducerIdentity,
-    ProducerName, Refusal, TopicId,
+    ProducerName, Rejection, TopicId,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -53,8 +53,8 @@ pub(crate) struct Sequencer {
     /// `None` once closed.
     order: Arc<Mutex<Option<CommitOrder>>>,
     bytes: Arc<Semaphore>,
-    /// Of modules, whose outputs would otherwise be ahead of every producer's.
-    bytes_of_modules: Arc<Semaphore>,
+    /// A separate budget for modules, whose outputs would otherwise starve producers.
+    module_bytes: Arc<Semaphore>,
 }
 
 impl Sequencer {
@@ -65,17 +65,17 @@ impl Sequencer {
         epoch: Epoch,
         clock: Clock,
     ) -> Self {
-        let held = Arc::new(HeldRefusals::after(validator.last_csn()));
-        let capacity = Capacity::of(Arc::clone(views.log()));
+        let held = Arc::new(HeldRejections::after(validator.last_csn()));
+        let capacity = Capacity::new(Arc::clone(views.log()));
         let order =
             CommitOrder { validator, journal, views, epoch, clock, held, capacity, grown: 0 };
         let bytes = Arc::new(Semaphore::new(PROPOSALS_BYTES_MAX));
-        let bytes_of_modules = Arc::new(Semaphore::new(MODULES_BYTES_MAX));
-        Self { order: Arc::new(Mutex::new(Some(order))), bytes, bytes_of_modules }
+        let module_bytes = Arc::new(Semaphore::new(MODULES_BYTES_MAX));
+        Self { order: Arc::new(Mutex::new(Some(order))), bytes, module_bytes }
     }
 
-    /// Takes a turn.
-    fn next<T>(&self, work: impl FnOnce(&mut CommitOrder) -> T) -> Result<T, Error> {
+    /// Runs `work` under the sequencer lock.
+    fn with_order<T>(&self, work: impl FnOnce(&mut CommitOrder) -> T) -> Result<T, Error> {
         let mut order = self.order.lock();
         order.as_mut().map(work).ok_or(Error::ShuttingDown)
     }
@@ -95,12 +95,12 @@ impl Sequencer {
         let CommitPermit(mut permit) = permit;
         let needed = permits(commit.batch_bytes()) as usize;
         drop(permit.split(permit.num_permits().saturating_sub(needed)));
-        let (answer, handle) = CommitHandle::new();
+        let (reply, handle) = CommitHandle::new();
         match Proposal::new(commit) {
             Ok(proposal) => {
-                self.next(|order| order.take(proposal, answer, permit))?;
+                self.with_order(|order| order.propose(proposal, reply, permit))?;
             }
-            Err(refusal) => drop(answer.send(Outcome::Refused(refusal))),
+            Err(rejection) => drop(reply.send(Outcome::Rejected(rejection))),
         }
         Ok(handle)
     }
@@ -110,9 +110,9 @@ impl Sequencer {
         self.propose_in(self.reserve(commit.batch_bytes()).await?, commit)
     }
 
-    /// Proposes the result of a run, when there is space for it among those of all modules.
-    pub(crate) async fn propose_of_module(&self, commit: Commit) -> Result<CommitHandle, Error> {
-        self.propose_in(reserve(&self.bytes_of_modules, commit.batch_bytes()).await?, commit)
+    /// Proposes the result of a run, waiting for capacity in the modules' budget.
+    pub(crate) async fn propose_for_module(&self, commit: Commit) -> Result<CommitHandle, Error> {
+        self.propose_in(reserve(&self.module_bytes, commit.batch_bytes()).await?, commit)
     }
 
     /// Registers a producer, and waits until that is durable.
@@ -120,8 +120,8 @@ impl Sequencer {
         &self,
         registrant: Registrant,
     ) -> Result<(Outcome, Option<ProducerIdentity>), Error> {
-        let (answer, handle) = CommitHandle::new();
-        let identity = self.next(|order| order.register(registrant, answer))?;
+        let (reply, handle) = CommitHandle::new();
+        let identity = self.with_order(|order| order.register(registrant, reply))?;
         Ok((handle.await, identity))
     }
 
@@ -130,28 +130,28 @@ impl Sequencer {
         &self,
         name: &ProducerName,
     ) -> Result<BTreeSet<TopicId>, Error> {
-        self.next(|order| order.validator.producers().topics(name))
+        self.with_order(|order| order.validator.producers().topics(name))
     }
 
     /// Writes changed producers to `_producers`, and waits until that is durable.
     pub(crate) async fn checkpoint(&self) -> Result<Outcome, Error> {
-        let (answer, handle) = CommitHandle::new();
-        self.next(|order| order.checkpoint(answer))?;
+        let (reply, handle) = CommitHandle::new();
+        self.with_order(|order| order.checkpoint(reply))?;
         Ok(handle.await)
     }
 
     /// Makes entries follow the clock again if earlier ones are ahead of it, and waits until that
     /// is durable.
     pub(crate) async fn correct_time(&self) -> Result<Outcome, Error> {
-        let (answer, handle) = CommitHandle::new();
-        self.next(|order| order.correct_time(answer))?;
+        let (reply, handle) = CommitHandle::new();
+        self.with_order(|order| order.correct_time(reply))?;
         Ok(handle.await)
     }
 
     /// Stops accepting proposals, and closes the journal once all earlier ones are durable.
     pub(crate) async fn close(&self) -> Result<(), Error> {
         self.bytes.close();
-        self.bytes_of_modules.close();
+        self.module_bytes.close();
         let order = self.order.lock().take();
         let Some(CommitOrder { journal, .. }) = order else { return Ok(()) };
         let closed = tokio::task::spawn_blocking(|| journal.close()).await;
@@ -184,14 +184,14 @@ struct CommitOrder {
     views: Arc<Views>,
     epoch: Epoch,
     clock: Clock,
-    held: Arc<HeldRefusals>,
+    held: Arc<HeldRejections>,
     capacity: Capacity,
     /// Bytes appended to the log since the last checkpoint of the producers.
     grown: usize,
 }
 
 impl CommitOrder {
-    fn take(&mut self, proposal: Proposal, answer: OutcomeSender, permit: OwnedSemaphorePermit) {
+    fn propose(&mut self, proposal: Proposal, reply: OutcomeSender, permit: OwnedSemaphorePermit) {
         // Kafka producers keep an id that has expired or that another shard issued. Registering it in
         // the same step keeps pipelined batches in order. If that fails, so does the commit.
         if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
@@ -202,16 +202,16 @@ impl CommitOrder {
             Ok(()) => self.validator.validate(proposal, self.clock.now()),
             // A duplicate needs no space.
             Err(full) => match self.validator.check_producers(&proposal.commit, self.clock.now()) {
-                Err(duplicate @ Refusal::Duplicate(_)) => Err(duplicate),
+                Err(duplicate @ Rejection::Duplicate(_)) => Err(duplicate),
                 _ => Err(full),
             },
         };
         match validated {
-            Ok(sequenced) => self.append(sequenced, answer, Some(permit)),
+            Ok(sequenced) => self.append(sequenced, reply, Some(permit)),
             // Not held: it depends on no entry, and earlier entries may be waiting for space
             // themselves.
-            Err(Refusal::DiskFull) => drop(answer.send(Outcome::Refused(Refusal::DiskFull))),
-            Err(refusal) => self.held.hold(depends_on, refusal, answer),
+            Err(Rejection::DiskFull) => drop(reply.send(Outcome::Rejected(Rejection::DiskFull))),
+            Err(rejection) => self.held.hold(depends_on, rejection, reply),
         }
         let due = self.validator.producers().changed_bytes().saturating_mul(CHECKPOINT_PART);
         if self.grown >= CHECKPOINT_LOG_BYTES.max(due) {
@@ -219,9 +219,9 @@ impl CommitOrder {
         }
     }
 
-    fn check_space(&self, commit: &Commit) -> Result<(), Refusal> {
+    fn check_space(&self, commit: &Commit) -> Result<(), Rejection> {
         if !self.journal.disk_level().admits(commit.class) {
-            return Err(Refusal::DiskFull);
+            return Err(Rejection::DiskFull);
         }
         self.capacity.check(self.validator.catalog(), commit)
     }
@@ -229,44 +229,44 @@ impl CommitOrder {
     fn register(
         &mut self,
         registrant: Registrant,
-        answer: OutcomeSender,
+        reply: OutcomeSender,
     ) -> Option<ProducerIdentity> {
         if !self.journal.disk_level().admits(CommitClass::Produce) {
-            let _ = answer.send(Outcome::Refused(Refusal::DiskFull));
+            let _ = reply.send(Outcome::Rejected(Rejection::DiskFull));
             return None;
         }
         let depends_on = self.validator.last_csn();
         match self.validator.register(registrant, self.clock.now()) {
             Ok((sequenced, registered)) => {
-                self.append(sequenced, answer, None);
+                self.append(sequenced, reply, None);
                 Some(registered)
             }
-            Err(refusal) => {
-                self.held.hold(depends_on, refusal, answer);
+            Err(rejection) => {
+                self.held.hold(depends_on, rejection, reply);
                 None
             }
         }
     }
 
-    fn correct_time(&mut self, answer: OutcomeSender) {
+    fn correct_time(&mut self, reply: OutcomeSender) {
         let sequenced = self.validator.correct_time(self.clock.now());
-        self.append(sequenced, answer, None);
+        self.append(sequenced, reply, None);
     }
 
     /// Appends changed producers, even if the disk is full: the cleaner needs the checkpoint to
     /// free space.
-    fn checkpoint(&mut self, answer: OutcomeSender) {
+    fn checkpoint(&mut self, reply: OutcomeSender) {
         self.grown = 0;
         if self.validator.has_no_producers() {
             return;
         }
         loop {
             match self.validator.checkpoint(self.clock.now()) {
-                Ok((sequenced, true)) => return self.append(sequenced, answer, None),
+                Ok((sequenced, true)) => return self.append(sequenced, reply, None),
                 Ok((sequenced, false)) => self.append(sequenced, CommitHandle::new().0, None),
-                Err(refusal) => {
+                Err(rejection) => {
                     let depends_on = self.validator.last_csn();
-                    return self.held.hold(depends_on, refusal, answer);
+                    return self.held.hold(depends_on, rejection, reply);
                 }
             }
         }
@@ -275,7 +275,7 @@ impl CommitOrder {
     fn append(
         &mut self,
         sequenced: Sequenced,
-        answer: OutcomeSender,
+        reply: OutcomeSender,
         permit: Option<OwnedSemaphorePermit>,
     ) {
         let Sequenced { entry, internal, bases, duplicates } = sequenced;
@@ -287,8 +287,11 @@ impl CommitOrder {
             duplicates,
         };
         self.grown += entry.appends.iter().map(StoredBatch::bytes).sum::<usize>();
-        let ends: Vec<(PartitionId, Offset)> =
-            entry.appends.iter().map(|it| (it.partition, it.envelope.end_offset())).collect();
+        let ends: Vec<(PartitionId, Offset)> = entry
+            .appends
+            .iter()
+            .map(|stored| (stored.partition, stored.envelope.end_offset()))
+            .collect();
         let (views, held) = (Arc::clone(&self.views), Arc::clone(&self.held));
         let load = self.capacity.load(self.validator.catalog(), &entry);
         let completion = Box::new(move |durability| {
@@ -305,7 +308,7 @@ impl CommitOrder {
             };
             drop((load, permit));
             // The proposer may have stopped waiting.
-            let _ = answer.send(outcome);
+            let _ = reply.send(outcome);
         });
         // A stopped journal runs the completion with `Unknown`, or drops it, which has the same
         // effect.
@@ -313,18 +316,18 @@ impl CommitOrder {
     }
 }
 
-/// Refusals that depend on entries that are not durable yet. If they were reported earlier, a power
-/// cut could undo their reason.
-struct HeldRefusals(Mutex<Held>);
+/// Rejections that depend on entries that are not durable yet. Reporting them earlier would let a
+/// power failure undo their cause.
+struct HeldRejections(Mutex<Held>);
 
 struct Held {
     durable: Csn,
     /// In the order of the entries that they depend on.
-    waiting: VecDeque<(Csn, Refusal, OutcomeSender)>,
+    waiting: VecDeque<(Csn, Rejection, OutcomeSender)>,
     failed: bool,
 }
 
-impl HeldRefusals {
+impl HeldRejections {
     fn after(durable: Csn) -> Self {
         Self(Mutex::new(Held { durable, waiting: VecDeque::new(), failed: false }))
     }
@@ -333,24 +336,24 @@ impl HeldRefusals {
         self.0.lock()
     }
 
-    fn hold(&self, depends_on: Csn, refusal: Refusal, answer: OutcomeSender) {
+    fn hold(&self, depends_on: Csn, rejection: Rejection, reply: OutcomeSender) {
         let mut held = self.lock();
         if depends_on <= held.durable {
-            let _ = answer.send(Outcome::Refused(refusal));
+            let _ = reply.send(Outcome::Rejected(rejection));
         } else if held.failed {
-            let _ = answer.send(Outcome::Unknown);
+            let _ = reply.send(Outcome::Unknown);
         } else {
-            held.waiting.push_back((depends_on, refusal, answer));
+            held.waiting.push_back((depends_on, rejection, reply));
         }
     }
 
     fn release(&self, durable: Csn) {
         let mut held = self.lock();
         held.durable = durable;
-        while let Some((_, refusal, answer)) =
+        while let Some((_, rejection, reply)) =
             held.waiting.pop_front_if(|(depends_on, ..)| *depends_on <= durable)
         {
-            let _ = answer.send(Outcome::Refused(refusal));
+            let _ = reply.send(Outcome::Rejected(rejection));
         }
     }
 
@@ -358,7 +361,7 @@ impl HeldRefusals {
     fn abandon(&self) {
         let mut held = self.lock();
         held.failed = true;
-        held.waiting.drain(..).for_each(|(.., answer)| drop(answer.send(Outcome::Unknown)));
+        held.waiting.drain(..).for_each(|(.., reply)| drop(reply.send(Outcome::Unknown)));
     }
 }
 

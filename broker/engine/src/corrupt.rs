@@ -25,8 +25,8 @@ pub struct CorruptRange {
 }
 
 impl CorruptRange {
-    /// The lost offsets that the log reports; any other error is returned.
-    pub(crate) fn of(
+    /// Extracts the lost range from a log error; returns any other error unchanged.
+    pub(crate) fn from_log_error(
         error: logmill_log::Error,
         name: impl FnOnce(TopicId) -> String,
     ) -> Result<Self, logmill_log::Error> {
@@ -43,7 +43,7 @@ impl fmt::Display for CorruptRange {
         let Self { topic, partition, from, to, path, position } = self;
         write!(
             f,
-            "{topic}/{partition} is corrupt from offset {from} to before {to}, at byte {position} of {path}"
+            "{topic}/{partition} is corrupt from offset {from} to {to} (exclusive), at byte {position} of {path}"
         )
     }
 }

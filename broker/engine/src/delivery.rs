@@ -65,7 +65,7 @@ pub(crate) struct RecordInfo {
 
 /// Whether a new record may be handled now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum Admission {
     Now,
     /// It is parked until an earlier record of its key has its outcome.
     Later,
@@ -143,20 +143,20 @@ impl Delivery {
 
     /// Whether a record from `next` on may be handled now. Calls `info` only while records are parked or leased.
     #[inline]
-    pub(crate) fn turn(&mut self, offset: Offset, info: impl FnOnce() -> RecordInfo) -> Turn {
+    pub(crate) fn admit(&mut self, offset: Offset, info: impl FnOnce() -> RecordInfo) -> Admission {
         if self.parked.is_empty() {
-            return Turn::Now;
+            return Admission::Now;
         }
         if !self.has_room() {
-            return Turn::Full;
+            return Admission::Full;
         }
         let info = info();
         if !self.parked.blocks(info.key) {
-            return Turn::Now;
+            return Admission::Now;
         }
         self.cursor.next = offset.next();
         self.park(offset, info.into());
-        Turn::Later
+        Admission::Later
     }
 
     /// Settles an attempt at a new or parked record. Calls `info` only to park a new record.
@@ -246,8 +246,8 @@ impl Delivery {
     pub(crate) fn low_watermark(&self) -> Offset {
         let mut parked = self.parked.range(Offset::ZERO..self.cursor.next);
         let first = parked.find(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
-        let leased = self.leases.records().filter(|(_, it)| it.record.place.is_none());
-        leased.map(|(_, it)| it.offset).chain(first).min().unwrap_or(self.cursor.next)
+        let leased = self.leases.records().filter(|(_, leased)| leased.record.place.is_none());
+        leased.map(|(_, leased)| leased.offset).chain(first).min().unwrap_or(self.cursor.next)
     }
 
     pub(crate) fn cursor(&self) -> &CursorRecord {

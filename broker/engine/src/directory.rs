@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use logmill_log::{Cluster, Contents};
 use logmill_model::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
-use logmill_model::{DeploymentName, Epoch, Refusal, ShardId, TopicName, limits::SHARDS_MAX};
+use logmill_model::{DeploymentName, Epoch, Rejection, ShardId, TopicName, limits::SHARDS_MAX};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -49,8 +49,10 @@ pub(crate) struct Claimed<'a> {
 
 impl Drop for Claimed<'_> {
     fn drop(&mut self) {
-        let is_other = |name: &PlacedName, it: &NameClaim| self.claims.get(name) != Some(it);
-        self.directory.claims.send_modify(|claims| claims.retain(|name, it| is_other(name, it)));
+        let is_other = |name: &PlacedName, claim: &NameClaim| self.claims.get(name) != Some(claim);
+        self.directory
+            .claims
+            .send_modify(|claims| claims.retain(|name, claim| is_other(name, claim)));
     }
 }
 
@@ -66,37 +68,37 @@ impl Directory {
         Self { shard, epoch, cluster, claims, claimed, missing: watch::Sender::default() }
     }
 
-    /// Asks the first shard to create a topic. That takes a few seconds.
-    pub(crate) fn ask_for(&self, topic: &TopicName) {
+    /// Requests that the first shard create a topic, which takes a few seconds.
+    pub(crate) fn request_topic(&self, topic: &TopicName) {
         self.missing.send_if_modified(|all| all.insert(topic.clone()));
     }
 
     /// Waits until `shard` publishes a topic record that satisfies `predicate`, and returns it.
     ///
     /// # Errors
-    /// [`Error::NoCluster`]; [`Error::NoAnswer`] if it takes too long.
+    /// [`Error::NoCluster`]; [`Error::ShardTimeout`] after a timeout.
     pub(crate) async fn wait_for_topic(
         &self,
         shard: ShardId,
         topic: &TopicName,
-        is_there: impl Fn(&TopicRecord) -> bool,
+        predicate: impl Fn(&TopicRecord) -> bool,
     ) -> Result<TopicRecord, Error> {
         let Some(cluster) = &self.cluster else { return Err(Error::NoCluster) };
         let mut contents = cluster.contents();
         let find = |all: &Contents| {
             let found = all.get(&shard)?.topics.get(topic)?;
-            is_there(found).then(|| found.clone())
+            predicate(found).then(|| found.clone())
         };
-        let told = timeout(CLAIM_WAIT, contents.wait_for(|all| find(all).is_some())).await;
-        let told = told.ok().and_then(|all| find(&**all.as_ref().ok()?));
-        told.ok_or(Error::NoAnswer(shard))
+        let published = timeout(CLAIM_WAIT, contents.wait_for(|all| find(all).is_some())).await;
+        let published = published.ok().and_then(|all| find(&**all.as_ref().ok()?));
+        published.ok_or(Error::ShardTimeout(shard))
     }
 
     /// Waits until the first shard has recorded that a topic is in `shard`.
     ///
     /// # Errors
-    /// [`Error::NoCluster`]; [`Error::NoAnswer`] after a timeout.
-    pub(crate) async fn wait_for_place(
+    /// [`Error::NoCluster`]; [`Error::ShardTimeout`] after a timeout.
+    pub(crate) async fn wait_for_placement(
         &self,
         topic: &TopicName,
         shard: ShardId,
@@ -108,7 +110,7 @@ impl Directory {
         };
         match timeout(CLAIM_WAIT, contents.wait_for(is_placed)).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Error::NoAnswer(ShardId::FIRST)),
+            _ => Err(Error::ShardTimeout(ShardId::FIRST)),
         }
     }
 
@@ -125,11 +127,11 @@ impl Directory {
     /// The other shard that owns a name, according to this shard's catalog.
     pub(crate) fn place(&self, name: &PlacedName, catalog: &Catalog) -> Option<ShardId> {
         // A backup of the first shard may be served alone.
-        catalog.place(name).filter(|_| self.cluster.is_some()).map(|it| it.shard)
+        catalog.place(name).filter(|_| self.cluster.is_some()).map(|place| place.shard)
     }
 
-    /// This shard, if there can be others.
-    pub(crate) fn shown_shard(&self) -> Option<ShardId> {
+    /// This shard's ID, or `None` for a standalone broker.
+    pub(crate) fn cluster_shard(&self) -> Option<ShardId> {
         self.cluster.as_ref().map(|_| self.shard)
     }
 
@@ -155,18 +157,18 @@ impl Directory {
         let claimed = Claimed { directory: self, claims };
         let mut contents = cluster.contents();
         let mut taken = None;
-        let given = contents.wait_for(|all| {
+        let granted = contents.wait_for(|all| {
             let Some(first) = all.get(&ShardId::FIRST) else { return false };
             taken = claimed.claims.keys().find_map(|name| {
                 let shard = shard_of(name, first).filter(|shard| *shard != self.shard);
                 shard.map(|shard| Error::NameTaken { name: name.clone(), shard, own: self.shard })
             });
-            let is_given = |(name, it): (&PlacedName, &NameClaim)| {
-                first.places.get(name).is_some_and(|place| place.claim == it.claim)
+            let is_granted = |(name, claim): (&PlacedName, &NameClaim)| {
+                first.places.get(name).is_some_and(|place| place.claim == claim.claim)
             };
-            taken.is_some() || claimed.claims.iter().all(is_given)
+            taken.is_some() || claimed.claims.iter().all(is_granted)
         });
-        match timeout(CLAIM_WAIT, given).await {
+        match timeout(CLAIM_WAIT, granted).await {
             Ok(Ok(_)) => {}
             _ => return Err(Error::NoFirstShard),
         }
@@ -176,7 +178,11 @@ impl Directory {
 
 /// The shard that owns a name, according to the first shard.
 fn shard_of(name: &PlacedName, first: &ShardContents) -> Option<ShardId> {
-    if first.has(name) { Some(ShardId::FIRST) } else { first.places.get(name).map(|it| it.shard) }
+    if first.has(name) {
+        Some(ShardId::FIRST)
+    } else {
+        first.places.get(name).map(|place| place.shard)
+    }
 }
 
 /// The names that a change of the catalog adds.
@@ -199,7 +205,7 @@ pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
 impl Engine {
     /// Converts an unknown-name error into a redirect if another shard may own the name.
     #[must_use]
-    pub fn located(&self, error: Error) -> Error {
+    pub fn redirect(&self, error: Error) -> Error {
         let name = match &error {
             Error::UnknownTopic(name) => PlacedName::Topic(name.clone()),
             Error::UnknownDeployment(name) => PlacedName::Deployment(name.clone()),
@@ -215,10 +221,10 @@ impl Engine {
 
     /// Converts the error for a rejected batch into a redirect if its topic has since moved.
     #[must_use]
-    pub fn of_missing(&self, topic: &TopicName, error: Error) -> Error {
-        match self.located(Error::UnknownTopic(topic.clone())) {
+    pub fn redirect_if_moved(&self, topic: &TopicName, error: Error) -> Error {
+        match self.redirect(Error::UnknownTopic(topic.clone())) {
             moved @ Error::OtherShard { .. }
-                if matches!(error, Error::Refused(Refusal::NoSuchPartition(_)))
+                if matches!(error, Error::Rejected(Rejection::NoSuchPartition(_)))
                     && self.topic_id(topic).is_err() =>
             {
                 moved
@@ -235,16 +241,16 @@ impl Engine {
     pub(crate) fn require_shard(
         &self,
         topic: &TopicName,
-        asked: Option<ShardId>,
+        requested: Option<ShardId>,
     ) -> Result<(), Error> {
         let (directory, catalog) = (&self.services().directory, self.services().views.catalog());
         let name = PlacedName::Topic(topic.clone());
         let shard = match directory.place(&name, &catalog) {
             _ if catalog.topic(topic).is_some() => return Ok(()),
             Some(shard) => shard,
-            None if directory.needs_claims() && asked != Some(self.shard()) => ShardId::FIRST,
-            None => match asked.filter(|asked| *asked != self.shard()) {
-                Some(asked) => directory.add_shard(asked).map(|()| asked)?,
+            None if directory.needs_claims() && requested != Some(self.shard()) => ShardId::FIRST,
+            None => match requested.filter(|requested| *requested != self.shard()) {
+                Some(requested) => directory.add_shard(requested).map(|()| requested)?,
                 None => return Ok(()),
             },
         };
@@ -263,7 +269,7 @@ impl Engine {
             _ if catalog.deployment(name).is_some() => return Ok(()),
             Some(shard) => shard,
             None if !directory.needs_claims() => return Ok(()),
-            None if topics.into_iter().any(|it| catalog.topic(it).is_some()) => return Ok(()),
+            None if topics.into_iter().any(|topic| catalog.topic(topic).is_some()) => return Ok(()),
             None => ShardId::FIRST,
         };
         Err(Error::OtherShard { name: placed.to_string(), shard })

@@ -29,7 +29,7 @@ use crate::outbox::HttpClient;
 use crate::recovery::{RecoveredState, recover};
 use crate::replay::Replays;
 use crate::requests::backup::Backups;
-use crate::requests::deploy::pause_broken;
+use crate::requests::deploy::handle_pause_requests;
 use crate::secrets_key::SecretsKey;
 use crate::services::{Services, Started};
 use crate::spans::Tracer;
@@ -53,8 +53,8 @@ pub struct Options {
     /// Whether producing to or reading from a missing topic creates it.
     pub topics_on_demand: bool,
     /// Whether modules are compiled in separate processes. The program must then begin with
-    /// `logmill_wasm::compile_if_asked`.
-    pub compile_apart: bool,
+    /// `logmill_wasm::run_if_compiler_process`.
+    pub compile_in_subprocess: bool,
     /// The clock.
     pub clock: Clock,
     /// How often retention runs.
@@ -83,7 +83,7 @@ impl Options {
             data_dir,
             create_topics: true,
             topics_on_demand: false,
-            compile_apart: false,
+            compile_in_subprocess: false,
             clock: Clock::machine(),
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
@@ -181,7 +181,7 @@ impl Engine {
         let (clock, history) = (options.clock.clone(), options.state_history);
         let started_parts =
             Services::start(opened, recovered_state, clock, history, options.cluster.clone())
-                .map_err(no_thread)?;
+                .map_err(spawn_error)?;
         let Started { services, recovered, upkeep } = started_parts;
         let (alarm, alarms) = mpsc::channel(ALARMS_MAX);
         // The open log holds the lock of the data directory.
@@ -222,7 +222,7 @@ impl Engine {
             fatal,
             stopping: CancelFlag::default(),
         }));
-        let pauses = tokio::spawn(pause_broken(engine.weak(), alarms, stopped.clone()));
+        let pauses = tokio::spawn(handle_pause_requests(engine.weak(), alarms, stopped.clone()));
         let mut background = engine.0.background.lock();
         background.push(pauses);
         background.extend(upkeep::start(&engine, &stopped));
@@ -268,7 +268,7 @@ impl Engine {
         &self.0.services
     }
 
-    pub(crate) fn shared_parts(&self) -> Arc<Services> {
+    pub(crate) fn shared_services(&self) -> Arc<Services> {
         Arc::clone(&self.0.services)
     }
 
@@ -369,8 +369,8 @@ impl Engine {
         if let Some(why) = &*self.0.fatal.borrow() {
             return Some(why.clone());
         }
-        let ended = self.0.fatal.has_changed().is_err();
-        (ended && !self.is_stopping()).then(|| "its thread has ended".to_owned())
+        let exited = self.0.fatal.has_changed().is_err();
+        (exited && !self.is_stopping()).then(|| "its thread has exited".to_owned())
     }
 
     /// Resolves with the reason when the journal has failed. The process must then exit: nothing more is
@@ -402,14 +402,14 @@ impl Engine {
             // A task that panicked has already logged it.
             let _ = task.await;
         }
-        self.0.snapshot_task.keep().await;
+        self.0.snapshot_task.save().await;
         self.0.services.pool.close();
         self.0.services.front_pool.close();
-        self.0.deployments.lane_parts().in_flight.remove();
+        self.0.deployments.lane_services().in_flight.remove();
         self.0.services.sequencer.close().await
     }
 }
 
-fn no_thread(source: std::io::Error) -> Error {
-    Error::Io { what: "can't start a thread".to_owned(), source }
+fn spawn_error(source: std::io::Error) -> Error {
+    Error::Io { what: "failed to spawn a thread".to_owned(), source }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use logmill_model::internal::PlacedName;
 use logmill_model::{
-    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Refusal, Right, ShardId,
+    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Rejection, Right, ShardId,
     TopicName,
 };
 use logmill_wire::{ErrorCode, Fault};
@@ -17,16 +17,14 @@ use crate::{CorruptRange, modules};
 pub enum Error {
     /// The cluster's store is not responding.
     #[error(
-        "the store of the cluster does not answer; the broker continues when it does, so look what has changed and try again"
+        "the cluster's store is not responding; the broker resumes when it recovers, so check whether the request took effect and retry"
     )]
     NoStore,
-    /// The broker has no others.
-    #[error(
-        "this broker is on its own; `logmill serve --store URL` starts one that shares its log with others"
-    )]
+    /// The request requires a cluster, but the broker is standalone.
+    #[error("this is a standalone broker; use `logmill serve --store URL` to run a cluster")]
     NoCluster,
-    /// Another shard of the cluster has this.
-    #[error("{name} is in shard {shard}; connect for that one")]
+    /// The resource belongs to another shard.
+    #[error("{name} is in shard {shard}; connect to that shard")]
     OtherShard {
         /// The resource, such as `topic orders`.
         name: String,
@@ -35,7 +33,7 @@ pub enum Error {
     },
     /// A name is in use in another shard of the cluster.
     #[error(
-        "{name} is in shard {shard} already, and not in {own}; all topics of a deployment must be in one shard: `logmill topic move` moves them"
+        "{name} already exists in shard {shard}, not in shard {own}; all topics of a deployment must be in the same shard, so move them with `logmill topic move`"
     )]
     NameTaken {
         /// The name.
@@ -45,38 +43,38 @@ pub enum Error {
         /// The shard that claimed the name.
         own: ShardId,
     },
-    /// A shard has not told what was expected.
-    #[error("shard {0} does not answer at the moment; try again")]
-    NoAnswer(ShardId),
-    /// A topic can't be moved as requested. Nothing was changed.
-    #[error("{topic} was not moved: {what}")]
-    MoveRefused {
+    /// The shard did not respond in time.
+    #[error("shard {0} did not respond in time; try again")]
+    ShardTimeout(ShardId),
+    /// A topic cannot be moved as requested. Nothing was changed.
+    #[error("cannot move topic {topic}: {what}")]
+    MoveRejected {
         /// The topic.
         topic: TopicName,
         /// The reason.
         what: String,
     },
-    /// There can't be a shard with this number.
-    #[error("a cluster has shards 0 to {max}, not {asked}", max = logmill_model::limits::SHARDS_MAX - 1)]
+    /// The shard number is out of range.
+    #[error("shard must be between 0 and {max}, got {asked}", max = logmill_model::limits::SHARDS_MAX - 1)]
     ShardNumber {
         /// The requested number.
         asked: ShardId,
     },
-    /// Only the first shard of a cluster can give a new name away.
-    #[error(
-        "shard 0 has no owner at the moment, and only that one knows whether the name is free; try again"
-    )]
+    /// Shard 0, which allocates new names, is unavailable.
+    #[error("cannot claim the name because shard 0 has no owner; try again")]
     NoFirstShard,
     /// The topic does not exist.
     #[error(
-        "topic {0} does not exist; `logmill topic ls` lists them, `logmill topic create {0}` creates it"
+        "topic {0} does not exist; list topics with `logmill topic ls`, or create it with `logmill topic create {0}`"
     )]
     UnknownTopic(TopicName),
     /// A topic of this name already exists.
     #[error("topic {0} already exists")]
     TopicExists(TopicName),
     /// A deployment reads from or writes to the topic.
-    #[error("topic {topic} is in use by deployment {deployment}; delete or redeploy that first")]
+    #[error(
+        "topic {topic} is in use by deployment {deployment}; delete or redeploy the deployment first"
+    )]
     TopicInUse {
         /// The topic.
         topic: TopicName,
@@ -84,13 +82,13 @@ pub enum Error {
         deployment: DeploymentName,
     },
     /// The requested number of partitions is out of range.
-    #[error("a topic has 1 to {max} partitions, not {asked}", max = logmill_model::limits::PARTITIONS_MAX)]
+    #[error("partition count must be between 1 and {max}, got {asked}", max = logmill_model::limits::PARTITIONS_MAX)]
     PartitionCount {
         /// The requested number.
         asked: u32,
     },
     /// Partitions can only be added.
-    #[error("topic {topic} has {has} partitions, and they can't be removed; use {has} or more")]
+    #[error("cannot remove partitions from topic {topic}; partition count must be at least {has}")]
     FewerPartitions {
         /// The topic.
         topic: TopicName,
@@ -99,16 +97,16 @@ pub enum Error {
     },
     /// Adding partitions would remap keys, and deployments depend on the mapping.
     #[error(
-        "with more partitions, later records of a key in {topic} may be in another partition than earlier ones, but these deployments keep state or the order of keys: {deployments}; `logmill topic alter {topic} --partitions N --yes` does it anyway"
+        "adding partitions to {topic} remaps keys to other partitions, but these deployments rely on keyed state or per-key order: {deployments}; run `logmill topic alter {topic} --partitions N --yes` to proceed anyway"
     )]
-    KeysMove {
+    KeysRemapped {
         /// The topic.
         topic: TopicName,
         /// The names of the deployments.
         deployments: String,
     },
     /// The partition does not exist.
-    #[error("topic {topic} has partitions 0 to {last}, not {partition}", last = .partitions - 1)]
+    #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
     UnknownPartition {
         /// The topic.
         topic: TopicName,
@@ -122,7 +120,7 @@ pub enum Error {
     Invalid(#[from] logmill_model::Error),
     /// The offset is not in the partition: it was never written, or retention has removed it.
     #[error(
-        "offset out of range: {asked} is missing, the partition has {start} to {end}; read from earliest, or from an offset in this range"
+        "offset out of range: requested {asked}, valid range is {start} to {end}; read from earliest or from an offset in this range"
     )]
     OffsetOutOfRange {
         /// The requested offset.
@@ -137,23 +135,23 @@ pub enum Error {
     Member(#[from] MemberError),
     /// An offset was given for several partitions.
     #[error(
-        "topic {topic} has {partitions} partitions; choose the one of the offset with `logmill group reset --partition`"
+        "topic {topic} has {partitions} partitions; specify the offset's partition with `logmill group reset --partition`"
     )]
-    OffsetOfMany {
+    AmbiguousOffset {
         /// The topic.
         topic: TopicName,
         /// The topic's partition count.
         partitions: u32,
     },
     /// The group has neither members nor committed offsets.
-    #[error("group {0} does not exist; `logmill group ls` lists them")]
+    #[error("group {0} does not exist; list groups with `logmill group ls`")]
     UnknownGroup(GroupName),
     /// The group has members.
-    #[error("group {0} has members; stop them first (`logmill group describe {0}` lists them)")]
+    #[error("group {0} has members; stop them first (see `logmill group describe {0}`)")]
     GroupInUse(GroupName),
     /// The client's token lacks a right. Nothing was changed.
     #[error(
-        "token {token} has no right to {right} on {resource}; `logmill token ls` lists what tokens allow"
+        "token {token} lacks the {right} right on {resource}; list each token's rights with `logmill token ls`"
     )]
     Forbidden {
         /// The token's name.
@@ -163,8 +161,8 @@ pub enum Error {
         /// The resource that requires the right, such as `topic orders`.
         resource: String,
     },
-    /// A quota of the client's token does not allow the change. Nothing was changed.
-    #[error("token {token} has a quota of {max} {quota}, and this needs {needed}")]
+    /// The change would exceed a quota of the client's token. Nothing was changed.
+    #[error("token {token} has a quota of {max} {quota}, but this request requires {needed}")]
     QuotaExceeded {
         /// The token's name.
         token: String,
@@ -179,7 +177,7 @@ pub enum Error {
     #[error("{0}")]
     InvalidParameter(String),
     /// The request has a destructive side effect that it did not confirm. Nothing was changed.
-    #[error("this would {consequence}; add {flag} to do it")]
+    #[error("this would {consequence}; add {flag} to confirm")]
     ConfirmationRequired {
         /// The side effect, as a verb phrase.
         consequence: String,
@@ -188,39 +186,39 @@ pub enum Error {
     },
     /// A token cannot be created or revoked.
     #[error("{0}")]
-    TokenRefused(String),
-    /// A secret can't be encrypted or decrypted.
+    TokenRejected(String),
+    /// A secret cannot be encrypted or decrypted.
     #[error(transparent)]
     Secret(#[from] crate::SecretsKeyError),
     /// The deployment does not exist.
-    #[error("deployment {0} does not exist; `logmill module ls` lists them")]
+    #[error("deployment {0} does not exist; list deployments with `logmill module ls`")]
     UnknownDeployment(DeploymentName),
     /// The module was not uploaded.
     #[error("unknown module {0}; upload it first")]
     UnknownModule(logmill_model::ModuleDigest),
     /// The module cannot run on this broker.
     #[error("module refused: {0}")]
-    ModuleRefused(String),
-    /// The deployment's settings do not fit its module, its world or the broker.
+    ModuleRejected(String),
+    /// The deployment's settings are incompatible with its module, its world or the broker.
     #[error("deployment refused: {0}")]
-    DeploymentRefused(String),
-    /// The deployment's cursors can't be moved as requested. Nothing was changed.
-    #[error("{deployment} was not reset: {what}")]
-    ResetRefused {
+    DeploymentRejected(String),
+    /// The deployment's cursors cannot be moved as requested. Nothing was changed.
+    #[error("cannot reset deployment {deployment}: {what}")]
+    ResetRejected {
         /// The deployment.
         deployment: DeploymentName,
         /// The reason.
         what: String,
     },
-    /// A worker's request doesn't fit the queue.
-    #[error("queue refused: {0}")]
-    QueueRefused(String),
-    /// The replay can't be made as requested, or could not continue.
-    #[error("replay refused: {0}")]
-    ReplayRefused(String),
+    /// A worker's request is invalid for the queue.
+    #[error("queue request rejected: {0}")]
+    QueueRejected(String),
+    /// The replay request is invalid, or the replay could not continue.
+    #[error("replay request rejected: {0}")]
+    ReplayRejected(String),
     /// The request is invalid for these dead letters. Nothing was changed.
-    #[error("dead letters refused: {0}")]
-    LettersRefused(String),
+    #[error("dead-letter request rejected: {0}")]
+    LettersRejected(String),
     /// Tracking more redriven or purged dead letters would take too much memory.
     #[error(
         "too many redriven or purged dead letters to track; shorten the retention of their topics, so that old ones expire"
@@ -228,8 +226,8 @@ pub enum Error {
     LettersFull,
     /// A request to delay a record or change a cron entry is invalid. Nothing was changed.
     #[error("{0}")]
-    ScheduleRefused(String),
-    /// The backup can't be made as requested. Nothing was changed.
+    ScheduleRejected(String),
+    /// The backup request is invalid. Nothing was changed.
     #[error("backup failed: {0}")]
     Backup(String),
     /// A router of the topic is compiling, paused or failed.
@@ -240,9 +238,9 @@ pub enum Error {
         /// Its state.
         state: String,
     },
-    /// A router refused a record of the batch, or failed on it.
-    #[error("router {deployment} refused record {index}: {reason}: {detail}")]
-    RouterRefused {
+    /// A router rejected a record of the batch, or failed on it.
+    #[error("router {deployment} rejected record {index}: {reason}: {detail}")]
+    RouterRejected {
         /// The router.
         deployment: DeploymentName,
         /// The record's index in the batch.
@@ -260,16 +258,16 @@ pub enum Error {
         /// Its state.
         state: String,
     },
-    /// A subscription names a deployment that is no filter, or not one of its topic.
-    #[error("filter {deployment} can't be used: {what}")]
+    /// A subscription names a deployment that is not a filter on its topic.
+    #[error("cannot use filter {deployment}: {what}")]
     FilterUnusable {
         /// The filter.
         deployment: DeploymentName,
         /// The reason.
         what: String,
     },
-    /// A subscription's expression can't be compiled.
-    #[error("bad expression: {0}")]
+    /// A subscription's expression failed to compile.
+    #[error("invalid expression: {0}")]
     BadExpression(String),
     /// A subscription's expression timed out on a record.
     #[error("filter failed at offset {offset}: {why}")]
@@ -292,7 +290,7 @@ pub enum Error {
         detail: String,
     },
     /// An accepted batch has the right checksum, but its records don't match its header.
-    #[error("the batch at offset {base} can't be read: {error}")]
+    #[error("cannot read the batch at offset {base}: {error}")]
     Unreadable {
         /// Its first offset.
         base: Offset,
@@ -315,12 +313,12 @@ pub enum Error {
     },
     /// The commit was rejected. Nothing was written.
     #[error(transparent)]
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The disk is full. Nothing was written. Writes resume when there is space.
-    #[error("{}", Refusal::DiskFull)]
+    #[error("{}", Rejection::DiskFull)]
     DiskFull,
     /// The requested offsets are lost.
-    #[error("{0}; read on from {to}, or restore from a backup", to = .0.to)]
+    #[error("{0}; resume from offset {to}, or restore from a backup", to = .0.to)]
     CorruptRange(CorruptRange),
     /// The requested data is corrupt on disk.
     #[error(transparent)]
@@ -330,18 +328,18 @@ pub enum Error {
     Quarantined(String),
     /// The broker stopped with the commit in flight. It was written entirely or not at all.
     #[error(
-        "outcome unknown: the broker stopped before the commit was durable; read back to check"
+        "outcome unknown: the broker stopped before the commit was durable; check whether it was applied"
     )]
     Unknown,
     /// A task of the broker has panicked.
     #[error("internal error: {0}; see the broker's log")]
     Panicked(&'static str),
     /// The broker is shutting down.
-    #[error("the broker is shutting down; connect again when it is back")]
+    #[error("the broker is shutting down; reconnect after it restarts")]
     ShuttingDown,
     /// An internal record cannot be decoded: it is invalid, or a newer broker wrote it.
     #[error(
-        "the internal record at or after offset {offset} of {partition} can't be read: {source}; start a newer broker, or restore the data directory from a backup"
+        "cannot read the internal record at or after offset {offset} of {partition}: {source}; upgrade the broker, or restore the data directory from a backup"
     )]
     UnreadableState {
         /// The internal topic.
@@ -374,7 +372,7 @@ impl From<logmill_log::Error> for Error {
                 Self::OffsetOutOfRange { asked, start, end }
             }
             logmill_log::Error::Interrupted => Self::ShuttingDown,
-            logmill_log::Error::BackupRefused(what) => Self::Backup(what),
+            logmill_log::Error::BackupRejected(what) => Self::Backup(what),
             logmill_log::Error::ObjectDamaged { name } => modules::damaged(&name),
             error if error.is_corrupt() => Self::Corrupt(error),
             other => Self::Log(other),
@@ -402,19 +400,19 @@ impl Error {
                 | Self::ShuttingDown
                 | Self::OtherShard { .. }
                 | Self::NoFirstShard
-                | Self::NoAnswer(_)
+                | Self::ShardTimeout(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
-                | Self::Refused(Refusal::TooManyKeys(_) | Refusal::Moving(_))
-        ) || self.is_overtaken()
+                | Self::Rejected(Rejection::TooManyKeys(_) | Rejection::Moving(_))
+        ) || self.is_conflict()
     }
 
     /// Whether the commit conflicted with a concurrent change to internal state.
     #[must_use]
-    pub fn is_overtaken(&self) -> bool {
+    pub fn is_conflict(&self) -> bool {
         match self {
-            Self::Refused(Refusal::EndMoved { partition, .. }) => partition.topic.is_internal(),
-            Self::Refused(Refusal::StaleRevision(_)) => true,
+            Self::Rejected(Rejection::EndMoved { partition, .. }) => partition.topic.is_internal(),
+            Self::Rejected(Rejection::StaleRevision(_)) => true,
             _ => false,
         }
     }
@@ -429,11 +427,11 @@ impl Error {
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::DiskFull => Self::DiskFull,
-            other => Self::Refused(other),
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::DiskFull => Self::DiskFull,
+            other => Self::Rejected(other),
         }
     }
 }
@@ -445,11 +443,11 @@ impl From<Error> for Fault {
             Error::Invalid(error) => return error.clone().into(),
             Error::OtherShard { .. } => ErrorCode::OtherShard,
             Error::NameTaken { name: PlacedName::Topic(_), .. } => ErrorCode::TopicExists,
-            Error::NameTaken { .. } => ErrorCode::DeploymentRefused,
-            Error::NoFirstShard | Error::NoAnswer(_) => ErrorCode::NotOwner,
+            Error::NameTaken { .. } => ErrorCode::DeploymentRejected,
+            Error::NoFirstShard | Error::ShardTimeout(_) => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
             Error::TopicExists(_) => ErrorCode::TopicExists,
-            Error::TopicInUse { .. } | Error::KeysMove { .. } => ErrorCode::TopicInUse,
+            Error::TopicInUse { .. } | Error::KeysRemapped { .. } => ErrorCode::TopicInUse,
             Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
             | Error::ShardNumber { .. } => ErrorCode::BadRequest,
@@ -458,9 +456,9 @@ impl From<Error> for Fault {
             Error::TopicFull { .. } => ErrorCode::TopicFull,
             Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
             Error::UnknownModule(_) => ErrorCode::UnknownModule,
-            Error::ModuleRefused(_) => ErrorCode::ModuleRefused,
-            Error::DeploymentRefused(_) | Error::FilterUnusable { .. } => {
-                ErrorCode::DeploymentRefused
+            Error::ModuleRejected(_) => ErrorCode::ModuleRejected,
+            Error::DeploymentRejected(_) | Error::FilterUnusable { .. } => {
+                ErrorCode::DeploymentRejected
             }
             Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
             Error::Member(_) => ErrorCode::NotMember,
@@ -469,25 +467,25 @@ impl From<Error> for Fault {
             Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
             Error::GroupInUse(_) => ErrorCode::GroupInUse,
             Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
-            Error::OffsetOfMany { .. }
+            Error::AmbiguousOffset { .. }
             | Error::BadExpression(_)
             | Error::InvalidParameter(_)
-            | Error::TokenRefused(_)
+            | Error::TokenRejected(_)
             | Error::Secret(_)
             | Error::Backup(_)
             | Error::NoCluster
-            | Error::QueueRefused(_)
-            | Error::ReplayRefused(_)
-            | Error::ScheduleRefused(_)
-            | Error::ResetRefused { .. }
-            | Error::MoveRefused { .. }
-            | Error::LettersRefused(_) => ErrorCode::BadRequest,
+            | Error::QueueRejected(_)
+            | Error::ReplayRejected(_)
+            | Error::ScheduleRejected(_)
+            | Error::ResetRejected { .. }
+            | Error::MoveRejected { .. }
+            | Error::LettersRejected(_) => ErrorCode::BadRequest,
             Error::LettersFull => ErrorCode::Overloaded,
             Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
-            Error::RouterRefused { .. } => ErrorCode::RouterRefused,
+            Error::RouterRejected { .. } => ErrorCode::RouterRejected,
             Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,
             Error::FilterNotReady { .. } => ErrorCode::FilterNotReady,
-            Error::Refused(refusal) => refusal_code(refusal),
+            Error::Rejected(rejection) => rejection_code(rejection),
             Error::DiskFull => ErrorCode::DiskFull,
             Error::CorruptRange(_)
             | Error::Corrupt(_)
@@ -500,12 +498,12 @@ impl From<Error> for Fault {
             | Error::Wasm(_)
             | Error::Io { .. }
             | Error::Panicked(_) => {
-                tracing::warn!(%error, "a request failed with an internal error");
+                tracing::warn!(%error, "request failed with an internal error");
                 ErrorCode::Internal
             }
         };
         let index = match &error {
-            Error::RouterRefused { index, .. } => Some(*index),
+            Error::RouterRejected { index, .. } => Some(*index),
             Error::OtherShard { shard, .. } => Some(shard.0.into()),
             _ => None,
         };
@@ -517,25 +515,25 @@ impl From<Error> for Fault {
     }
 }
 
-fn refusal_code(refusal: &Refusal) -> ErrorCode {
-    match refusal {
-        Refusal::NoSuchPartition(_) => ErrorCode::UnknownPartition,
-        Refusal::Moving(_) => ErrorCode::NotOwner,
-        Refusal::Full { .. } => ErrorCode::TopicFull,
-        Refusal::EndMoved { partition, .. } if !partition.topic.is_internal() => {
+fn rejection_code(rejection: &Rejection) -> ErrorCode {
+    match rejection {
+        Rejection::NoSuchPartition(_) => ErrorCode::UnknownPartition,
+        Rejection::Moving(_) => ErrorCode::NotOwner,
+        Rejection::Full { .. } => ErrorCode::TopicFull,
+        Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {
             ErrorCode::EndMoved
         }
-        Refusal::EndMoved { .. } | Refusal::StaleRevision(_) => ErrorCode::Overloaded,
-        Refusal::TooLarge { .. } | Refusal::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
-        Refusal::DiskFull => ErrorCode::DiskFull,
-        Refusal::Invalid { .. } => ErrorCode::BadRequest,
-        Refusal::TooManyKeys(_) => ErrorCode::Overloaded,
-        Refusal::DuplicateKeys { .. }
-        | Refusal::Duplicate(_)
-        | Refusal::ExpiredDuplicate { .. } => ErrorCode::Duplicate,
-        Refusal::SequenceGap { .. } => ErrorCode::SequenceGap,
-        Refusal::Fenced { .. } => ErrorCode::Fenced,
-        Refusal::UnknownProducer(_) => ErrorCode::UnknownProducer,
+        Rejection::EndMoved { .. } | Rejection::StaleRevision(_) => ErrorCode::Overloaded,
+        Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
+        Rejection::DiskFull => ErrorCode::DiskFull,
+        Rejection::Invalid { .. } => ErrorCode::BadRequest,
+        Rejection::TooManyKeys(_) => ErrorCode::Overloaded,
+        Rejection::DuplicateKeys { .. }
+        | Rejection::Duplicate(_)
+        | Rejection::ExpiredDuplicate { .. } => ErrorCode::Duplicate,
+        Rejection::SequenceGap { .. } => ErrorCode::SequenceGap,
+        Rejection::Fenced { .. } => ErrorCode::Fenced,
+        Rejection::UnknownProducer(_) => ErrorCode::UnknownProducer,
     }
 }
 
@@ -546,7 +544,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_fault_of_a_batch_has_its_code_and_names_its_record() {
+    fn batch_errors_map_to_code_and_record_index() {
         for (error, code, index) in [
             (logmill_model::Error::Batch { what: "x" }, 20, None),
             (logmill_model::Error::Checksum { expected: 1, actual: 2 }, 21, None),
@@ -573,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_keeps_the_engines_hints_on_retries_and_side_effects() {
+    fn fault_preserves_retry_and_side_effect_hints() {
         for error in [Error::Unknown, Error::ShuttingDown] {
             let hints = (error.is_retryable(), error.has_no_side_effects());
             let fault = Fault::from(error);

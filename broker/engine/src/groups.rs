@@ -33,7 +33,7 @@ use crate::{Engine, Error};
 use classic::Classic;
 use member::MemberError;
 use memory::MemberMemory;
-pub(crate) use shares::{CLUSTER_SESSION, SESSION, Shares, Topics};
+pub(crate) use shares::{CLUSTER_SESSION, Native, SESSION, Topics};
 
 /// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -58,7 +58,7 @@ pub(crate) struct Group {
 pub(crate) enum Members {
     #[default]
     None,
-    Shares(Shares),
+    Native(Native),
     Classic(Classic),
 }
 
@@ -66,26 +66,26 @@ impl Members {
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::None => true,
-            Self::Shares(shares) => shares.is_empty(),
+            Self::Native(native) => native.is_empty(),
             Self::Classic(classic) => classic.is_empty(),
         }
     }
 
-    fn shares(&mut self) -> Result<&mut Shares, MemberError> {
+    fn native(&mut self) -> Result<&mut Native, MemberError> {
         if matches!(self, Self::Classic(_)) {
             self.expire(Instant::now());
         }
-        if !matches!(self, Self::Shares(_)) && self.is_empty() {
-            *self = Self::Shares(Shares::default());
+        if !matches!(self, Self::Native(_)) && self.is_empty() {
+            *self = Self::Native(Native::default());
         }
-        if let Self::Shares(shares) = self { Ok(shares) } else { Err(MemberError::OtherProtocol) }
+        if let Self::Native(native) = self { Ok(native) } else { Err(MemberError::OtherProtocol) }
     }
 
     fn classic(&mut self) -> Result<&mut Classic, MemberError> {
-        if matches!(self, Self::Shares(_)) {
+        if matches!(self, Self::Native(_)) {
             self.expire(Instant::now());
         }
-        if matches!(self, Self::None | Self::Shares(_)) && self.is_empty() {
+        if matches!(self, Self::None | Self::Native(_)) && self.is_empty() {
             *self = Self::Classic(Classic::default());
         }
         if let Self::Classic(classic) = self {
@@ -99,7 +99,7 @@ impl Members {
     pub(crate) fn expire(&mut self, now: Instant) {
         match self {
             Self::None => {}
-            Self::Shares(shares) => drop(shares.expire(now)),
+            Self::Native(native) => drop(native.expire(now)),
             Self::Classic(classic) => classic.advance(now),
         }
     }
@@ -177,19 +177,19 @@ impl Engine {
         let until = Instant::now() + wait;
         let mut changes = group.changed.subscribe();
         let owned: BTreeSet<PartitionId> =
-            poll.owned.iter().filter_map(|it| self.find(it)).collect();
+            poll.owned.iter().filter_map(|partition| self.find(partition)).collect();
         let session = if self.options().cluster.is_some() { CLUSTER_SESSION } else { SESSION };
         let (assigned, is_settling) = loop {
             changes.mark_unchanged();
             let readable = self.readable(poll)?;
             let (has_changed, assigned, next, is_settling) = {
                 let mut members = group.members();
-                let shares = members.shares()?;
-                shares.set_session(session);
-                let member = (&poll.member[..], &poll.client[..]);
-                let has_changed = shares.poll(Instant::now(), member, readable, &owned)?;
-                let is_settling = shares.is_settling(Instant::now());
-                (has_changed, shares.owned(&poll.member), shares.next_change(), is_settling)
+                let native = members.native()?;
+                native.set_session(session);
+                let has_changed =
+                    native.poll(Instant::now(), &poll.member, &poll.client, readable, &owned)?;
+                let is_settling = native.is_settling(Instant::now());
+                (has_changed, native.owned(&poll.member), native.next_change(), is_settling)
             };
             if has_changed {
                 group.changed.send_replace(());
@@ -208,19 +208,19 @@ impl Engine {
             return Err(Error::Quarantined(why.to_owned()));
         }
         let groups = views.groups();
-        let named = assigned.into_iter().filter_map(|it| {
-            let topic = catalog.topic_name(it.topic)?.clone();
-            let committed = groups.committed(&poll.group, it).map(|it| it.offset);
-            // Retention may have removed the next records, and Kafka's clients may commit any offset. Readers in other
-            // shards find out themselves.
+        let named = assigned.into_iter().filter_map(|id| {
+            let topic = catalog.topic_name(id.topic)?.clone();
+            let committed = groups.committed(&poll.group, id).map(|committed| committed.offset);
+            // Retention may have removed the next records, and Kafka clients may commit any offset.
+            // Readers in other shards handle this themselves.
             let (start, end) = match catalog.topic(&topic) {
                 Some(_) => {
-                    (self.services().log.start_offset(it), self.services().log.end_offset(it))
+                    (self.services().log.start_offset(id), self.services().log.end_offset(id))
                 }
                 None => (Offset::ZERO, Offset(u64::MAX)),
             };
             let offset = committed.map(|offset| offset.min(end).max(start));
-            Some((TopicPartition { topic, partition: it.index }, offset))
+            Some((TopicPartition { topic, partition: id.index }, offset))
         });
         let session_ms = u64::try_from(session.as_millis()).unwrap_or(u64::MAX);
         Ok(GroupAssignment { partitions: named.collect(), is_settling, session_ms })
@@ -228,7 +228,11 @@ impl Engine {
 
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
-        let record = |topic| self.services().group_topic(topic).map(|it| (it.id, it.partitions));
+        let record = |topic| {
+            self.services()
+                .group_topic(topic)
+                .map(|group_topic| (group_topic.id, group_topic.partitions))
+        };
         poll.topics.iter().map(record).collect()
     }
 
@@ -242,7 +246,7 @@ impl Engine {
     /// [`Error::Member`].
     pub fn leave_group(&self, group: &GroupName, member: &str) -> Result<(), Error> {
         let group = self.groups().get(group)?;
-        group.members().shares()?.leave(Instant::now(), member)?;
+        group.members().native()?.leave(Instant::now(), member)?;
         group.changed.send_replace(());
         Ok(())
     }
@@ -265,7 +269,8 @@ impl Engine {
         let (mut records, mut partitions) = (Vec::new(), Vec::new());
         for CommittedOffset { partition, offset, metadata } in offsets {
             let id = services.group_partition(&partition)?;
-            let before = services.views.groups().committed(name, id).map(|it| it.offset);
+            let before =
+                services.views.groups().committed(name, id).map(|committed| committed.offset);
             partitions.push(id);
             if matches!(by, Committer::Member(_)) && before.is_some() && offset <= before {
                 continue;
@@ -275,7 +280,7 @@ impl Engine {
         }
         let group = self.groups().get(name)?;
         let check = |members: &mut Members| match by {
-            Committer::Member(id) => members.shares()?.check_commit(id, partitions.iter().copied()),
+            Committer::Member(id) => members.native()?.check_commit(id, partitions.iter().copied()),
             Committer::Classic(id, generation) => members.classic()?.check_commit(id, generation),
         };
         commit_records(services, &group, records, check).await
@@ -297,7 +302,7 @@ impl Engine {
         drop(self.groups().get(name)?.commits.write().await);
         let catalog = services.views.catalog();
         let ids: Option<Vec<PartitionId>> =
-            partitions.map(|all| all.iter().filter_map(|it| self.find(it)).collect());
+            partitions.map(|all| all.iter().filter_map(|partition| self.find(partition)).collect());
         let groups = services.views.groups();
         let offsets = groups.by_name.get(name).into_iter().flatten();
         let wanted = offsets.filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.contains(id)));
@@ -324,7 +329,7 @@ pub(crate) async fn commit_records(
         return Ok(check(&mut group.members())?);
     }
     let records: Vec<_> = records.iter().map(GroupsRecord::encode).collect();
-    let append = Append::new(PartitionId::GROUPS, RecordBatch::of(&records)?);
+    let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
     let class = CommitClass::Housekeeping;
     let commit = Commit { appends: vec![append], class, ..Commit::default() };
     let permit = services.sequencer.reserve(commit.batch_bytes()).await?;
@@ -336,7 +341,7 @@ pub(crate) async fn commit_records(
     };
     match committed.await {
         Outcome::Committed(_) => Ok(()),
-        Outcome::Refused(refusal) => Err(refusal.into()),
+        Outcome::Rejected(rejection) => Err(rejection.into()),
         Outcome::Unknown => Err(Error::Unknown),
     }
 }

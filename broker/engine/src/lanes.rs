@@ -46,7 +46,7 @@ use commits::Commits;
 use poison::PoisonCheck;
 use read::Batches;
 use redrive::Redrive;
-use run::{Blocker, QueuedRun, Run, RunResult, Share};
+use run::{Blocker, QueuedRun, Run, RunBudget, RunResult};
 use store::{ClaimWait, LaneStore, StateAhead};
 
 pub(crate) use status::LaneStatus;
@@ -112,15 +112,18 @@ impl Lane {
     pub(crate) fn new(
         services: Arc<Services>,
         context: Arc<LaneContext>,
-        (id, cursor): (LaneId, LaneCursor),
-        (stop, redrives): (watch::Receiver<bool>, mpsc::Receiver<Redrive>),
+        id: LaneId,
+        cursor: LaneCursor,
+        stop: watch::Receiver<bool>,
+        redrives: mpsc::Receiver<Redrive>,
         status: Arc<Mutex<LaneStatus>>,
     ) -> Self {
         let ends = services.views.watch(id.source);
         let delivery = Delivery::load(context.policy.clone(), &cursor, services.clock.now());
         let poison = PoisonCheck::new(context.in_flight.take(id));
-        let source = (id, context.topic.clone());
-        let store = LaneStore::new(&services, &context.deployment_store, source, context.window_ms);
+        let topic = context.topic.clone();
+        let store =
+            LaneStore::new(&services, &context.deployment_store, id, topic, context.window_ms);
         let records_max = context.run_records;
         let commits = Commits {
             unsent: None,
@@ -227,11 +230,11 @@ impl Lane {
 
     /// Whether another run can start and nothing else takes priority.
     fn has_next_run(&self) -> bool {
-        let is_asked =
+        let has_request =
             self.is_stopped() || self.next_redrive.is_some() || !self.redrives.is_empty();
         let is_due = || self.delivery.next_due().is_some_and(|at| at <= self.services.clock.now());
         let must_halt = self.is_lost() || self.context.breaker.is_open();
-        !is_asked && !must_halt && (self.has_new() || is_due())
+        !has_request && !must_halt && (self.has_new() || is_due())
     }
 
     fn is_lost(&self) -> bool {
@@ -292,7 +295,7 @@ impl Lane {
     /// Builds the next run, lending it the lane's handler and `Delivery`.
     fn next_run(&mut self) -> Run {
         let catalog = self.services.views.catalog();
-        let expiry = catalog.topic(&self.context.topic).map(|it| ExpiryPolicy::of(it));
+        let expiry = catalog.topic(&self.context.topic).map(|topic| ExpiryPolicy::new(topic));
         let expiry = expiry.unwrap_or_default();
         Run {
             lane: self.id,
@@ -307,7 +310,7 @@ impl Lane {
             disk_level: self.services.space_level(),
             is_delay_full: self.services.views.schedules().is_full(),
             expiry,
-            share: Share::new(self.records_max, self.services.pool.clone()),
+            budget: RunBudget::new(self.records_max, self.services.pool.clone()),
             written: Vec::new(),
             hash: OutputsHash::default(),
             result: RunResult::default(),
@@ -322,17 +325,17 @@ impl Lane {
         let job = queued.clone();
         let payer = Some(self.context.deployment.clone());
         let started = self.services.pool.begin(payer, move || job.execute());
-        let mut refused = self.send_commit().await.err();
+        let mut rejected = self.send_commit().await.err();
         let mut running = pin!(async { started?.await?.ok_or(Error::ShuttingDown) });
         let mut stop = self.stop.clone();
         let run = loop {
             tokio::select! {
                 run = &mut running => break run,
                 Some(run) = queued.take_back(&mut stop) => break Ok(run),
-                outcome = self.outcomes(), if !self.commits.is_empty() => refused = refused.or_else(|| outcome.err()),
+                outcome = self.outcomes(), if !self.commits.is_empty() => rejected = rejected.or_else(|| outcome.err()),
             }
         };
-        match (run, refused) {
+        match (run, rejected) {
             (Ok(run), None) => {
                 self.keep(run.handler);
                 self.delivery = run.delivery;
@@ -344,8 +347,8 @@ impl Lane {
                 Err(next)
             }
             (Err(Error::ShuttingDown), _) => Err(Next::End),
-            (Err(error), refused) => {
-                let next = refused.unwrap_or_else(|| Next::Wait(error.to_string()));
+            (Err(error), rejected) => {
+                let next = rejected.unwrap_or_else(|| Next::Wait(error.to_string()));
                 let next = self.outcomes().await.map_or_else(|other| other, |_| next);
                 self.load();
                 Err(next)

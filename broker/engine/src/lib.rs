@@ -78,7 +78,7 @@ pub use crate::modules::compile_ahead::compile_ahead;
 pub use crate::modules::crash_reports::report_crash;
 pub use crate::outbox::{HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use crate::queues::QueuedRecord;
-pub use crate::recovery::expected::known;
+pub use crate::recovery::expected::expected_state;
 pub use crate::replay::module_test::{ModuleTest, TestedAttempt, TestedRecord};
 pub use crate::requests::deploy::Lag;
 pub use crate::requests::groups::ClassicGroup;

@@ -60,10 +60,10 @@ pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
 /// Timeout of a request, including its response.
 pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
-/// Bytes of an answer that are read to explain a failure.
-pub(crate) const ANSWER_QUOTED_BYTES_MAX: usize = 1024;
-/// Bytes of an answer that are kept as a record.
-pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 10;
+/// Bytes of a response that are read to explain a failure.
+pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
+/// Bytes of a response that are kept as a record.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Failed attempts until a request of a module is dead-lettered: after five hours.
 pub(crate) const REQUEST_ATTEMPTS_MAX: u32 = 16;
 /// Initial and maximum backoff for a module's failed request, in milliseconds.

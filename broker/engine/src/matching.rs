@@ -32,30 +32,37 @@ impl Matcher {
     pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, String> {
         let RecordConditions { pattern, headers, any, expression } = conditions;
         if headers.len() > HEADERS_MAX {
-            return Err(format!("it names more than {HEADERS_MAX} headers"));
+            return Err(format!(
+                "must match on at most {HEADERS_MAX} headers, got {}",
+                headers.len()
+            ));
         }
         if *any && headers.is_empty() {
-            return Err("one of its headers is enough, but it names none".to_owned());
+            return Err("matching any header requires at least one header".to_owned());
         }
         let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
         let expression = expression.as_deref().map(Expression::new).transpose();
-        let expression = expression.map_err(|why| format!("bad expression: {why}"))?;
+        let expression = expression.map_err(|why| format!("invalid expression: {why}"))?;
         Ok(Self { pattern, headers: headers.clone(), any: *any, expression })
     }
 
     /// Whether all conditions hold for a record of this topic.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
         let key = input.record.key;
-        if self.pattern.as_ref().is_some_and(|it| !it.matches(key)) || !self.has_headers(input) {
+        if self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
+            || !self.has_headers(input)
+        {
             return Ok(false);
         }
-        self.expression.as_ref().map_or(Ok(true), |it| it.matches(topic, input))
+        self.expression.as_ref().map_or(Ok(true), |expression| expression.matches(topic, input))
     }
 
     fn has_headers(&self, input: &MatchInput<'_>) -> bool {
         let has = |(name, value): &(String, String)| {
             let mut headers = input.record.headers();
-            headers.any(|(it, its)| it == name && its == value.as_bytes())
+            headers.any(|(other_name, other_value)| {
+                other_name == name && other_value == value.as_bytes()
+            })
         };
         match self.any {
             true => self.headers.iter().any(has),

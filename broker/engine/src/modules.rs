@@ -56,7 +56,7 @@ impl Engine {
     /// bytes again changes nothing.
     ///
     /// # Errors
-    /// [`Error::ModuleRefused`]; [`Error::DiskFull`]; [`Error::Log`] if it can't be stored.
+    /// [`Error::ModuleRejected`]; [`Error::DiskFull`]; [`Error::Log`] if it cannot be stored.
     pub async fn upload_module(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
         self.services().check_space(CommitClass::Produce)?;
         let modules = self.shared_modules();
@@ -86,7 +86,7 @@ impl Modules {
     /// Returns an uploaded module, compiled.
     ///
     /// # Errors
-    /// [`Error::UnknownModule`]; [`Error::ModuleRefused`] if it is damaged.
+    /// [`Error::UnknownModule`]; [`Error::ModuleRejected`] if it is damaged.
     pub(crate) async fn get(self: &Arc<Self>, digest: ModuleDigest) -> Result<Module, Error> {
         if let Some(module) = self.compiled(digest) {
             return Ok(module);
@@ -106,7 +106,8 @@ impl Modules {
 
     fn compiled(&self, digest: ModuleDigest) -> Option<Module> {
         let mut compiled = self.lock();
-        let found = compiled.iter_mut().find(|it| it.module.description().digest == digest)?;
+        let found =
+            compiled.iter_mut().find(|entry| entry.module.description().digest == digest)?;
         found.used = Instant::now();
         Some(found.module.clone())
     }
@@ -115,12 +116,14 @@ impl Modules {
         if let Some(module) = self.compiled(digest_of_bytes(bytes)) {
             return Ok(module);
         }
-        let module =
-            self.runtime.compile(bytes).map_err(|error| Error::ModuleRefused(error.to_string()))?;
+        let module = self
+            .runtime
+            .compile(bytes)
+            .map_err(|error| Error::ModuleRejected(error.to_string()))?;
         let mut compiled = self.lock();
         compiled.push_back(Compiled { module: module.clone(), used: Instant::now() });
-        let unused = |it: &Compiled| !it.module.is_shared();
-        if compiled.iter().filter(|it| unused(it)).count() > COMPILED_MODULES_MAX {
+        let unused = |entry: &Compiled| !entry.module.is_shared();
+        if compiled.iter().filter(|entry| unused(entry)).count() > COMPILED_MODULES_MAX {
             let oldest = compiled.iter().position(unused);
             oldest.and_then(|at| compiled.remove(at));
         }
@@ -140,8 +143,8 @@ impl Modules {
 pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
     Ok(Runtime::new(logmill_wasm::Settings {
         cache: Some(options.data_dir.join("cache")),
-        compile_apart: options.compile_apart,
-        between_ticks: Some(pool::give_way),
+        compile_in_subprocess: options.compile_in_subprocess,
+        between_ticks: Some(pool::yield_if_preempted),
         ..logmill_wasm::Settings::default()
     })?)
 }
@@ -172,7 +175,7 @@ pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
 
 /// The error for a stored module that does not match its digest.
 pub(crate) fn damaged(path: &str) -> Error {
-    Error::ModuleRefused(format!("{path} is damaged; upload the module again"))
+    Error::ModuleRejected(format!("{path} is damaged; upload the module again"))
 }
 
 #[cfg(test)]

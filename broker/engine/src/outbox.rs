@@ -63,8 +63,8 @@ pub struct HttpRequest {
     pub allow_private: bool,
     /// Timeout for the request and its response.
     pub time_max: Duration,
-    /// How much of the answer's body is of interest, in bytes.
-    pub answer_bytes_max: usize,
+    /// Maximum number of response body bytes to read.
+    pub response_bytes_max: usize,
 }
 
 /// An HTTP response.
@@ -76,8 +76,8 @@ pub struct HttpResponse {
     pub headers: HeaderMap,
     /// The body, possibly truncated.
     pub body: Bytes,
-    /// Whether the body was longer, or broke off.
-    pub is_cut: bool,
+    /// Whether the body was truncated or incomplete.
+    pub is_truncated: bool,
 }
 
 /// The reason a request got no response.
@@ -108,7 +108,7 @@ impl Outbox {
     }
 
     pub(super) fn client(&self) -> Result<Arc<dyn HttpClient>, String> {
-        self.client.clone().ok_or_else(|| "this broker sends no HTTP requests".to_owned())
+        self.client.clone().ok_or_else(|| "outbound HTTP is disabled on this broker".to_owned())
     }
 
     pub(super) fn secrets_key(&self) -> Result<&SecretsKey, SecretsKeyError> {

@@ -15,7 +15,9 @@ mod start;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{Answer, AnswerOutcome, LaneId, LeaseId, Offset, Record, Timestamp, TopicName};
+use logmill_model::{
+    Disposition, LaneId, LeaseId, Offset, Record, SettleOutcome, Timestamp, TopicName,
+};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,18 +34,18 @@ pub(crate) struct Queue {
     pub(crate) available: Arc<watch::Sender<()>>,
     /// Round-robin index of the lane to poll first.
     first: AtomicUsize,
-    /// When somebody wanted records for the last time, or when it began to run.
-    asked: AtomicU64,
+    /// When a worker last polled, or when the queue started.
+    last_polled: AtomicU64,
     key: hmac::Key,
 }
 
 /// A request to a lane. The reply fails if the lane stops first.
 pub(crate) enum QueueRequest {
     Receive(Receive),
-    /// Answers for records of the lane.
-    Answer(Vec<(LeaseId, Answer)>, oneshot::Sender<Vec<AnswerOutcome>>),
+    /// Workers' verdicts on leased records.
+    Disposition(Vec<(LeaseId, Disposition)>, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
-    Settle(Vec<SettledRecord>, oneshot::Sender<Vec<AnswerOutcome>>),
+    Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
 }
 
 /// The result of an attempt by the broker's own sender.
@@ -123,37 +125,37 @@ impl Queue {
     pub(crate) fn new(key: [u64; 2], available: Arc<watch::Sender<()>>, now: Timestamp) -> Self {
         let key = key.map(u64::to_be_bytes).concat();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
-        let (first, asked) = (AtomicUsize::new(0), AtomicU64::new(now.0));
-        Self { lanes: Vec::new(), available, first, asked, key }
+        let (first, last_polled) = (AtomicUsize::new(0), AtomicU64::new(now.0));
+        Self { lanes: Vec::new(), available, first, last_polled, key }
     }
 
-    /// The lanes, in the order to ask them for records.
-    pub(crate) fn in_turn(
+    /// Returns the lanes in round-robin polling order.
+    pub(crate) fn round_robin(
         &self,
         now: Timestamp,
     ) -> impl Iterator<Item = &(LaneId, mpsc::Sender<QueueRequest>)> {
-        self.asked.store(now.0, Ordering::Relaxed);
+        self.last_polled.store(now.0, Ordering::Relaxed);
         let first = self.first.fetch_add(1, Ordering::Relaxed) % self.lanes.len().max(1);
         self.lanes[first..].iter().chain(&self.lanes[..first])
     }
 
     /// Whether no worker has polled recently.
     pub(crate) fn is_abandoned(&self, now: Timestamp) -> bool {
-        Timestamp(self.asked.load(Ordering::Relaxed)).ms_until(now) > QUEUE_ABANDONED_AFTER_MS
+        Timestamp(self.last_polled.load(Ordering::Relaxed)).ms_until(now) > QUEUE_ABANDONED_AFTER_MS
     }
 
     /// Builds the authenticated ID of a record's lease.
     pub(crate) fn lease_id(&self, lane: LaneId, lease: u64, record: &QueuedRecord) -> LeaseId {
         let QueuedRecord { offset, attempt, .. } = *record;
         let mut id = LeaseId { lane, offset, lease, attempt, tag: Default::default() };
-        let tag = hmac::sign(&self.key, &id.authenticated());
+        let tag = hmac::sign(&self.key, &id.signed_bytes());
         id.tag.copy_from_slice(&tag.as_ref()[..LeaseId::TAG_BYTES]);
         id
     }
 
     /// Whether this queue issued the ID.
     pub(crate) fn has_issued(&self, id: &LeaseId) -> bool {
-        let tag = hmac::sign(&self.key, &id.authenticated());
+        let tag = hmac::sign(&self.key, &id.signed_bytes());
         let expected = &tag.as_ref()[..LeaseId::TAG_BYTES];
         expected.ct_eq(&id.tag).into()
     }

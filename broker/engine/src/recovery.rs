@@ -17,7 +17,7 @@ use crate::views::quarantine::Quarantine;
 use crate::views::recovery::PartitionReader;
 use crate::views::snapshot::{self, Snapshot};
 use crate::views::table::DurableViews;
-use expected::known_with;
+use expected::expected_state_with;
 
 /// The recovered state.
 pub(crate) struct RecoveredState {
@@ -41,7 +41,7 @@ pub(crate) async fn recover(
 ) -> Result<(OpenLog, RecoveredState), Error> {
     let objects = store.objects();
     let snapshot = snapshot::load(&*objects).await;
-    let known = known_with(&*objects, snapshot.as_ref()).await;
+    let known = expected_state_with(&*objects, snapshot.as_ref()).await;
     let opened = store.open(known, on_fatal).await?;
     let state = recover_state(&*opened.log, &opened.recovered, snapshot).await?;
     Ok((opened, state))
@@ -54,7 +54,7 @@ async fn recover_state(
 ) -> Result<RecoveredState, Error> {
     PartitionId::INTERNAL.iter().for_each(|partition| log.ensure_partition(*partition));
     let partitions = match snapshot {
-        Some(snapshot) if snapshot.is_of(log, recovered.cluster).await => snapshot.partitions,
+        Some(snapshot) if snapshot.matches_log(log, recovered.cluster).await => snapshot.partitions,
         _ => Vec::new(),
     };
     let (views, start) = DurableViews::recover(log, &partitions).await?;
@@ -69,13 +69,14 @@ async fn recover_state(
         tracing::error!(why, "all deployments are halted and the catalog is read-only");
     }
     let existing = PartitionId::INTERNAL.iter().copied().chain(catalog.partitions());
-    let ends: HashMap<_, _> = existing.map(|it| (it, log.end_offset(it))).collect();
+    let ends: HashMap<_, _> =
+        existing.map(|partition| (partition, log.end_offset(partition))).collect();
     let deleted = match quarantine.everything() {
         None => log
             .partitions()
             .into_iter()
-            .map(|(it, _)| it)
-            .filter(|it| !ends.contains_key(it))
+            .map(|(partition, _)| partition)
+            .filter(|partition| !ends.contains_key(partition))
             .collect(),
         // The record that created its topic may be lost.
         Some(_) => Vec::new(),
@@ -84,10 +85,15 @@ async fn recover_state(
     let mut producers = views.producers.update(Producers::take);
     recover_producers(log, &mut producers, are_producers_lost).await?;
     producers.keep_partitions(|partition| ends.contains_key(&partition));
-    let last = (recovered.last_csn, recovered.last_time);
     let sequenced = Catalog::clone(&catalog);
-    let mut validator =
-        CommitValidator::recovered(sequenced, ends, start.revisions, producers, last);
+    let mut validator = CommitValidator::recovered(
+        sequenced,
+        ends,
+        start.revisions,
+        producers,
+        recovered.last_csn,
+        recovered.last_time,
+    );
     recover_keys(log, &catalog, recovered.last_time, validator.keys()).await?;
     let read_bytes = start.read_bytes;
     Ok(RecoveredState { validator, views, quarantine, deleted, read_bytes })
@@ -106,12 +112,14 @@ async fn recover_producers(
     let (mut next, mut is_complete) = (producers.checkpoint(), true);
     while next < log.durable_csn() {
         let page = log.envelopes_after(next).await?;
-        page.envelopes.iter().for_each(|(partition, it)| producers.recover(*partition, it));
+        page.envelopes
+            .iter()
+            .for_each(|(partition, envelope)| producers.recover(*partition, envelope));
         is_complete &= page.is_whole;
         next = page.up_to;
     }
     if !is_complete || is_lost {
-        tracing::warn!("records of producers may be lost: all producers have to register again");
+        tracing::warn!("producer state may be lost; all producers must re-register");
         producers.forget_all();
     }
     Ok(())
@@ -130,9 +138,9 @@ async fn recover_keys(
         let mut keys: Vec<(Timestamp, PartitionId, u128, Offset)> = Vec::new();
         for partition in topic.partition_ids() {
             let from = log.offset_at(partition, now.minus_ms(window_ms)).await?;
-            let mut reader = PartitionReader::new(log, (partition, from));
+            let mut reader = PartitionReader::new(log, partition, from);
             while let Some(batches) = reader.next().await? {
-                keys.extend(batches.iter().flat_map(|it| keys_of(it, window_ms, now)));
+                keys.extend(batches.iter().flat_map(|stored| keys_of(stored, window_ms, now)));
             }
         }
         keys.sort_unstable_by_key(|(time, ..)| *time);
@@ -155,7 +163,7 @@ fn keys_of(
     if time.ms_until(now) >= window_ms {
         return Vec::new();
     }
-    let keys = fingerprints::of_batch(records).keys.into_iter();
+    let keys = fingerprints::from_batch(records).keys.into_iter();
     keys.map(|(delta, key)| (time, stored.partition, key, RecordBatch::offset_at(base, delta)))
         .collect()
 }

@@ -52,7 +52,7 @@ pub(crate) struct Replays {
     modules: Arc<Modules>,
     running: Mutex<BTreeMap<ReplayId, (CancelFlag, JoinHandle<()>)>>,
     /// Locked while a replay is started, paused, resumed or canceled.
-    pub(crate) turn: tokio::sync::Mutex<()>,
+    pub(crate) control: tokio::sync::Mutex<()>,
 }
 
 /// A running replay, across all its partitions.
@@ -74,14 +74,16 @@ struct Job {
 
 impl Replays {
     pub(crate) fn new(services: Arc<Services>, modules: Arc<Modules>) -> Self {
-        let (running, turn) = Default::default();
-        Self { services, modules, running, turn }
+        let (running, control) = Default::default();
+        Self { services, modules, running, control }
     }
 
     /// Resumes the replays that were running when the broker stopped.
     pub(crate) fn resume_all(&self, store_of: impl Fn(&ReplayRecord) -> Arc<DeploymentStore>) {
         let replays = self.services.views.replays();
-        for (id, record, _) in replays.all().filter(|(_, it, _)| it.state == ReplayState::Running) {
+        for (id, record, _) in
+            replays.all().filter(|(_, record, _)| record.state == ReplayState::Running)
+        {
             self.start(id, Arc::clone(record), store_of(record));
         }
     }
@@ -124,7 +126,7 @@ impl Replays {
             };
             // If the broker stops first, the replay finishes after the restart.
             if let Err(error) = services.end_replay(id, state, reason).await {
-                tracing::warn!(replay = %id, %error, "can't end a replay");
+                tracing::warn!(replay = %id, %error, "failed to record the end of a replay");
             }
         });
         let mut running = self.running.lock();
@@ -161,7 +163,7 @@ impl Services {
         let mut records = self.views.replays().forget(others);
         records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
         let records: Vec<Record> = records.iter().map(ReplaysRecord::encode).collect();
-        let append = Append::new(PartitionId::REPLAYS, RecordBatch::of(&records)?);
+        let append = Append::new(PartitionId::REPLAYS, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
         self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         Ok(())
@@ -175,7 +177,7 @@ impl Services {
         reason: Option<String>,
     ) -> Result<(), Error> {
         let record = self.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
-        let Some(record) = record.filter(|it| !it.state.has_ended()) else { return Ok(()) };
+        let Some(record) = record.filter(|record| !record.state.has_ended()) else { return Ok(()) };
         let ended_ts = Some(self.clock.now());
         self.commit_replay(id, ReplayRecord { state, reason, ended_ts, ..record }).await
     }
@@ -185,7 +187,7 @@ impl Services {
 fn kept_differences(services: &Services, id: ReplayId) -> (usize, usize) {
     let replays = services.views.replays();
     let Some((_, replay)) = replays.get(id) else { return (0, 0) };
-    (replay.differences().len(), replay.differences().map(|it| it.bytes()).sum())
+    (replay.differences().len(), replay.differences().map(|difference| difference.bytes()).sum())
 }
 
 async fn compile(
@@ -218,14 +220,18 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
         };
         match std::thread::Builder::new().name("replay".to_owned()).spawn(work) {
             Ok(_) => ended.push(end),
-            // Those that have started do the work.
-            Err(error) if !ended.is_empty() => tracing::warn!(%error, "can't start a thread"),
-            Err(error) => return Err(End::Failed(format!("can't start a thread: {error}"))),
+            // The threads that did start do the work.
+            Err(error) if !ended.is_empty() => {
+                tracing::warn!(%error, "failed to spawn a replay thread")
+            }
+            Err(error) => {
+                return Err(End::Failed(format!("failed to spawn a replay thread: {error}")));
+            }
         }
     }
     let mut result = Ok(());
     for end in ended {
-        let end = end.await.unwrap_or_else(|_| Err(End::Failed("a thread has panicked".into())));
+        let end = end.await.unwrap_or_else(|_| Err(End::Failed("a replay thread panicked".into())));
         match end {
             Err(End::Stopped) if result.is_ok() => result = Err(End::Stopped),
             Err(End::Failed(why)) => result = Err(End::Failed(why)),
@@ -257,8 +263,8 @@ impl Job {
         let catalog = self.services.views.catalog();
         let name = &self.record.name;
         match catalog.deployment(name) {
-            Some(it) if it.id == self.record.deployment => Ok(()),
-            _ => Err(Error::ReplayRefused(format!("deployment {name} was deleted"))),
+            Some(record) if record.id == self.record.deployment => Ok(()),
+            _ => Err(Error::ReplayRejected(format!("deployment {name} was deleted"))),
         }
     }
 
@@ -298,8 +304,8 @@ impl Job {
         let (world, limits, log) = (World::Consumer, *limits, Arc::default());
         let seed_key = self.services.views.catalog().existing(&self.record.name)?.as_ref().into();
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
-        let place = (&source.topic, source.partition.index);
-        Ok(Consumer::new(&self.record.name, (*number, version), place, &guest))
+        let partition = source.partition.index;
+        Ok(Consumer::new(&self.record.name, *number, version, &source.topic, partition, &guest))
     }
 
     /// Returns the deployment's claims, and a function that finds their records.
@@ -307,15 +313,16 @@ impl Job {
         // Use the active window; any other would replace the lanes' claims.
         let catalog = self.services.views.catalog();
         let active = catalog.active_version(&self.record.name);
-        let window_ms = active.map_or(window_ms, |it| it.settings.idempotency_window_ms);
+        let window_ms = active.map_or(window_ms, |version| version.settings.idempotency_window_ms);
         let claims = self.store.claims(window_ms);
         self.wait(claims.recover(&self.services))?;
         let (services, runtime) = (Arc::clone(&self.services), self.runtime.clone());
         let partition = PartitionId::claims_of(self.record.deployment);
         let mut last: Option<StoredBatch> = None;
         let find = move |position: Offset| {
-            let found =
-                |it: &StoredBatch| Some((claim_at(it, position).ok()?, it.envelope.append_ts));
+            let found = |batch: &StoredBatch| {
+                Some((claim_at(batch, position).ok()?, batch.envelope.append_ts))
+            };
             if let Some(claim) = last.as_ref().and_then(found) {
                 return Ok(Some(claim));
             }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use logmill_model::internal::SchedulePlace;
+use logmill_model::internal::ScheduleLocation;
 use logmill_model::{Epoch, PartitionId, ScheduleId, ShardId, Timestamp, TopicId};
 use tokio::sync::watch;
 
@@ -49,14 +49,15 @@ impl ScheduleIds {
     }
 
     /// The id of a record with an idempotency key.
-    pub(crate) fn of_key(&self, fingerprint: u128) -> ScheduleId {
-        ScheduleId::of_key(self.shard, fingerprint)
+    pub(crate) fn for_key(&self, fingerprint: u128) -> ScheduleId {
+        ScheduleId::from_key(self.shard, fingerprint)
     }
 }
 
 /// Delivers due records until the engine stops.
 pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
-    let watched = engine.upgrade().map(|it| it.services().views.watch(PartitionId::SCHEDULES));
+    let watched =
+        engine.upgrade().map(|engine| engine.services().views.watch(PartitionId::SCHEDULES));
     let (Some(mut changes), mut deliverer) = (watched, Deliverer::default()) else { return };
     loop {
         changes.mark_unchanged();
@@ -75,13 +76,13 @@ pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
 /// Tracks failed deliveries and when to retry them.
 #[derive(Default)]
 struct Deliverer {
-    topics: HashMap<TopicId, Obstacle>,
+    topics: HashMap<TopicId, TopicBackoff>,
     /// Single records and cron entries.
     skipped: HashMap<ScheduleId, Timestamp>,
 }
 
-/// Why a topic's records are not delivered as usual.
-struct Obstacle {
+/// The retry state of a topic whose deliveries have failed.
+struct TopicBackoff {
     retry_at: Timestamp,
     /// A reduced group size, to isolate a rejected record.
     records_max: usize,
@@ -120,21 +121,21 @@ impl Deliverer {
         let catalog = services.views.catalog();
         let mut groups = Vec::new();
         for topic in view.topics() {
-            let obstacle = self.topics.get(&topic);
-            if obstacle.is_some_and(|it| now < it.retry_at) {
+            let backoff = self.topics.get(&topic);
+            if backoff.is_some_and(|backoff| now < backoff.retry_at) {
                 continue;
             }
-            let max = obstacle.map_or(SCHEDULE_GROUP_MAX, |it| it.records_max);
+            let max = backoff.map_or(SCHEDULE_GROUP_MAX, |backoff| backoff.records_max);
             let name = catalog.topic_name(topic).cloned();
-            let is_due = |it: &SchedulePlace| name.is_none() || it.due <= now;
-            let due = view.of_topic(topic).take_while(is_due);
-            let due = due.filter(|it| !self.is_skipped(it.id, now));
-            let places: Vec<SchedulePlace> = due.take(max * SCHEDULE_GROUPS_AHEAD).collect();
+            let is_due = |place: &ScheduleLocation| name.is_none() || place.due <= now;
+            let due = view.pending(topic).take_while(is_due);
+            let due = due.filter(|place| !self.is_skipped(place.id, now));
+            let places: Vec<ScheduleLocation> = due.take(max * SCHEDULE_GROUPS_AHEAD).collect();
             let locks = &services.schedule_ids.locks;
-            let of_topic = places
+            let topic_groups = places
                 .chunks(max)
-                .filter_map(|it| Group::lock(locks, (topic, name.clone()), it.to_vec()));
-            groups.extend(of_topic);
+                .filter_map(|chunk| Group::lock(locks, topic, name.clone(), chunk.to_vec()));
+            groups.extend(topic_groups);
         }
         groups
     }
@@ -156,41 +157,42 @@ impl Deliverer {
                 Err(error) => Err(error),
             };
             for (id, why) in &group.unreadable {
-                tracing::error!(%id, why, "can't read a delayed record; trying again later");
+                tracing::error!(%id, why, "failed to read a delayed record; will retry");
                 self.skipped.insert(*id, now.plus_ms(SCHEDULE_SKIP_MS));
             }
             match result {
-                Ok(()) => self.note_delivered(&group),
+                Ok(()) => self.on_delivered(&group),
                 Err(error @ (Error::ShuttingDown | Error::Unknown)) => return Err(error),
-                Err(error) => self.note_failed(&group, &error, now),
+                Err(error) => self.on_failed(&group, &error, now),
             }
         }
         Ok(())
     }
 
-    fn note_delivered(&mut self, group: &Group) {
+    fn on_delivered(&mut self, group: &Group) {
         metrics::counter!("logmill_delayed_delivered_total").increment(group.places.len() as u64);
-        let Some(obstacle) = self.topics.get_mut(&group.topic) else { return };
-        obstacle.records_max *= 2;
-        if obstacle.records_max >= SCHEDULE_GROUP_MAX {
+        let Some(backoff) = self.topics.get_mut(&group.topic) else { return };
+        backoff.records_max *= 2;
+        if backoff.records_max >= SCHEDULE_GROUP_MAX {
             self.topics.remove(&group.topic);
-            tracing::info!(topic = group.name(), "delayed records are delivered again");
+            tracing::info!(topic = group.name(), "delivery of delayed records resumed");
         }
     }
 
-    fn note_failed(&mut self, group: &Group, error: &Error, now: Timestamp) {
+    fn on_failed(&mut self, group: &Group, error: &Error, now: Timestamp) {
         let (topic, records) = (group.name(), group.places.len());
-        let is_of_record = matches!(error, Error::Invalid(_) | Error::RouterRefused { .. });
-        if is_of_record && let [place] = group.places[..] {
+        let is_record_error = matches!(error, Error::Invalid(_) | Error::RouterRejected { .. });
+        if is_record_error && let [place] = group.places[..] {
             let id = place.id;
-            tracing::error!(%id, topic, %error, "can't deliver a delayed record; trying again later");
+            tracing::error!(%id, topic, %error, "failed to deliver a delayed record; will retry");
             self.skipped.insert(id, now.plus_ms(SCHEDULE_SKIP_MS));
             return;
         }
-        let records_max = if is_of_record { (records / 2).max(1) } else { SCHEDULE_GROUP_MAX / 2 };
-        let retry_at = if is_of_record { now } else { now.plus_ms(SCHEDULE_RETRY_MS) };
-        if self.topics.insert(group.topic, Obstacle { retry_at, records_max }).is_none() {
-            tracing::warn!(topic, %error, "can't deliver the delayed records of a topic; trying again");
+        let records_max =
+            if is_record_error { (records / 2).max(1) } else { SCHEDULE_GROUP_MAX / 2 };
+        let retry_at = if is_record_error { now } else { now.plus_ms(SCHEDULE_RETRY_MS) };
+        if self.topics.insert(group.topic, TopicBackoff { retry_at, records_max }).is_none() {
+            tracing::warn!(topic, %error, "failed to deliver a topic's delayed records; will retry");
         }
     }
 
@@ -201,12 +203,12 @@ impl Deliverer {
         if view.len() == 0 {
             self.topics.clear();
         }
-        let of_topic = |topic| match self.topics.get(&topic) {
-            Some(obstacle) if now < obstacle.retry_at => Some(obstacle.retry_at),
-            _ => view.of_topic(topic).map(|it| it.due).find(|due| *due > now),
+        let next_due = |topic| match self.topics.get(&topic) {
+            Some(backoff) if now < backoff.retry_at => Some(backoff.retry_at),
+            _ => view.pending(topic).map(|place| place.due).find(|due| *due > now),
         };
-        let records = view.topics().filter_map(of_topic);
-        let entries = view.crons().values().map(|it| it.next_ts).filter(|it| *it > now);
+        let records = view.topics().filter_map(next_due);
+        let entries = view.crons().values().map(|cron| cron.next_ts).filter(|next| *next > now);
         let next = records.chain(entries).min();
         next.map_or(SCHEDULE_CHECK, |next| {
             Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK)

@@ -27,12 +27,12 @@ const ID_DOMAIN: &[u8] = b"logmill secrets key";
 pub enum SecretsKeyError {
     /// The broker has no key.
     #[error(
-        "secret not stored: this broker has no secrets key; start all brokers of the cluster with the same `--secrets-key FILE`"
+        "cannot store secret: this broker has no secrets key; start all brokers of the cluster with the same `--secrets-key FILE`"
     )]
     Missing,
     /// It was sealed with another key.
     #[error(
-        "secret not readable: it was encrypted with secrets key {sealed}, and this broker has {own}; start it with the `--secrets-key FILE` that belongs to this log, or set the secret again"
+        "cannot decrypt secret: it was encrypted with secrets key {sealed}, and this broker has {own}; start it with the `--secrets-key FILE` that belongs to this log, or set the secret again"
     )]
     Other {
         /// The id of the key that opens it.
@@ -40,11 +40,11 @@ pub enum SecretsKeyError {
         /// The id of the broker's key.
         own: String,
     },
-    /// It was changed, or is one for another purpose.
-    #[error("secret not readable: it is damaged, or was stored for something else; set it again")]
+    /// The secret was modified, or sealed for another purpose.
+    #[error("cannot decrypt secret: it is corrupt or was stored for another purpose; set it again")]
     Damaged,
-    /// The machine gives no random numbers.
-    #[error("secret not stored: this machine has no random numbers; try again")]
+    /// The system's random number generator failed.
+    #[error("cannot store secret: the system random number generator failed; try again")]
     NoRandom,
 }
 
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn each_changed_byte_of_a_sealed_secret_is_found() {
+    fn each_changed_byte_of_a_sealed_secret_is_detected() {
         let key = SecretsKey::new(&[7; 32]);
         let sealed = key.seal("p", &Secret::new("secret")).unwrap();
         for at in 0..sealed.sealed.len() {
@@ -179,11 +179,11 @@ mod tests {
         let seal = || key.seal("p", &Secret::new("secret")).unwrap().sealed;
         let (one, two) = (seal(), seal());
         assert_ne!(one, two);
-        assert!(!one.windows(6).any(|it| it == b"secret"));
+        assert!(!one.windows(6).any(|window| window == b"secret"));
     }
 
     #[test]
-    fn a_key_is_known_by_its_hash_and_not_printed() {
+    fn a_key_is_identified_by_its_hash_and_not_printed() {
         let key = SecretsKey::new(&[7; 32]);
         assert_eq!(format!("{key:?}"), format!("SecretsKey({})", key.id()));
         assert!(key.id().len() == 16 && !key.id().contains("0707"));

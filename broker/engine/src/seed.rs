@@ -45,7 +45,7 @@ impl SeedKey {
 pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| Error::Io {
-        what: "can't generate a secret".to_owned(),
+        what: "failed to generate a secret".to_owned(),
         source: std::io::Error::last_os_error(),
     })?;
     Ok(bytes)

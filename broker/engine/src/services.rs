@@ -5,11 +5,11 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_log::{Cluster, Log, LogUpkeep, OpenLog, Recovered, StoredBatch};
+use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
 use logmill_model::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
 use logmill_model::{
     Append, Commit, CommitClass, Committed, DiskLevel, Envelope, Offset, Outcome, PartitionId,
-    Precondition, Record, RecordBatch, Refusal, Timestamp,
+    Precondition, Record, RecordBatch, Rejection, Timestamp,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -79,14 +79,14 @@ pub(crate) struct CatalogChange {
 enum Changed<T> {
     Done(T),
     /// These names must be claimed first.
-    Not(NewNames),
+    NeedsClaim(NewNames),
 }
 
 /// The started services, and the tasks that the caller must start.
 pub(crate) struct Started {
     pub(crate) services: Arc<Services>,
     pub(crate) recovered: Recovered,
-    pub(crate) upkeep: Box<dyn LogUpkeep>,
+    pub(crate) upkeep: Box<dyn LogMaintenance>,
 }
 
 impl Services {
@@ -108,9 +108,9 @@ impl Services {
         writer.watch_disk_level(Box::new(move |now| {
             level.send_replace(now);
         }));
-        let (epoch, of_log) = (recovered.epoch, Arc::clone(&views));
+        let (epoch, shared_views) = (recovered.epoch, Arc::clone(&views));
         let validator = validator.in_shard(recovered.shard);
-        let sequencer = Sequencer::new(validator, writer, of_log, epoch, clock.clone());
+        let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let pool = Pool::start(cores, CONSUMER_NICENESS)?;
         let front_pool = Pool::start(cores, 0)?;
@@ -202,7 +202,7 @@ impl Services {
         read.map_err(|error| match error {
             // The next owner of the log has the records: clients try again there.
             logmill_log::Error::Fenced { .. } => Error::ShuttingDown,
-            error => self.views.catalog().unread(error),
+            error => self.views.catalog().read_error(error),
         })
     }
 
@@ -210,7 +210,7 @@ impl Services {
     pub(crate) async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
         match self.sequencer.commit(commit).await? {
             Outcome::Committed(committed) => Ok(committed),
-            Outcome::Refused(refusal) => Err(self.views.named(refusal)),
+            Outcome::Rejected(rejection) => Err(self.views.to_error(rejection)),
             Outcome::Unknown => Err(Error::Unknown),
         }
     }
@@ -225,7 +225,7 @@ impl Services {
         loop {
             match self.try_change_catalog(&mut plan, claimed.as_ref()).await? {
                 Changed::Done(planned) => return Ok(planned),
-                Changed::Not(names) => claimed = Some(self.directory.claim(names).await?),
+                Changed::NeedsClaim(names) => claimed = Some(self.directory.claim(names).await?),
             }
         }
     }
@@ -238,9 +238,9 @@ impl Services {
         if let Some(why) = self.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        let _turn = self.catalog_changes.lock().await;
+        let _guard = self.catalog_changes.lock().await;
         self.clear_orphans().await?;
-        let mut refused = None;
+        let mut conflict = None;
         for _ in 0..CATALOG_TRIES_MAX {
             let catalog = self.views.catalog();
             let (change, planned) = plan(&catalog)?;
@@ -253,19 +253,20 @@ impl Services {
             if let Some((name, shard)) = names.keys().find_map(place) {
                 return Err(Error::OtherShard { name, shard });
             }
-            let is_claimed = names.is_empty() || claimed.is_some_and(|it| it.includes(&names));
+            let is_claimed =
+                names.is_empty() || claimed.is_some_and(|claimed| claimed.includes(&names));
             if self.directory.needs_claims() && !is_claimed {
-                return Ok(Changed::Not(names));
+                return Ok(Changed::NeedsClaim(names));
             }
             match self.commit(change.into_commit(catalog.end())?).await {
                 Ok(_) => return Ok(Changed::Done(planned)),
-                Err(Error::Refused(
-                    refusal @ Refusal::EndMoved { partition: PartitionId::CATALOG, .. },
-                )) => refused = Some(refusal),
+                Err(Error::Rejected(
+                    rejection @ Rejection::EndMoved { partition: PartitionId::CATALOG, .. },
+                )) => conflict = Some(rejection),
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.map_or(Error::ShuttingDown, Error::Refused))
+        Err(conflict.map_or(Error::ShuttingDown, Error::Rejected))
     }
 }
 
@@ -285,7 +286,7 @@ impl Services {
             let class = CommitClass::Housekeeping;
             let change = CatalogChange { cursors, dead_letters, class, ..CatalogChange::default() };
             match self.commit(change.into_commit(Offset::ZERO)?).await {
-                Err(error) if error.is_overtaken() && tries < DEAD_LETTERS_TRIES_MAX => tries += 1,
+                Err(error) if error.is_conflict() && tries < DEAD_LETTERS_TRIES_MAX => tries += 1,
                 done => drop(done?),
             }
         }
@@ -299,7 +300,7 @@ impl CatalogChange {
             Commit { appends: Vec::new(), preconditions: preconditions.clone(), class: *class };
         if !self.catalog.is_empty() {
             let records: Vec<Record> = self.catalog.iter().map(CatalogRecord::encode).collect();
-            let append = Append::new(PartitionId::CATALOG, RecordBatch::of(&records)?);
+            let append = Append::new(PartitionId::CATALOG, RecordBatch::from_records(&records)?);
             commit.appends.push(append);
             commit
                 .preconditions
@@ -307,11 +308,15 @@ impl CatalogChange {
         }
         if !self.cursors.is_empty() {
             let records: Vec<Record> = self.cursors.iter().map(CursorsRecord::encode).collect();
-            commit.appends.push(Append::new(PartitionId::CURSORS, RecordBatch::of(&records)?));
+            commit
+                .appends
+                .push(Append::new(PartitionId::CURSORS, RecordBatch::from_records(&records)?));
         }
         if !self.segments.is_empty() {
             let records: Vec<Record> = self.segments.iter().map(SegmentsRecord::encode).collect();
-            commit.appends.push(Append::new(PartitionId::SEGMENTS, RecordBatch::of(&records)?));
+            commit
+                .appends
+                .push(Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?));
         }
         if let Some(dead_letters) = self.dead_letters {
             commit.appends.extend(dead_letters.appends);

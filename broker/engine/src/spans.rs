@@ -1,8 +1,8 @@
 //! Tracing spans for producing a traced record (`requests/produce/traced.rs`) and for each attempt
 //! at it (`lanes/traced.rs`), whose outputs continue the trace.
 //!
-//! A record belongs to a trace if it has the header `traceparent`, as in <https://www.w3.org/TR/trace-context/>. While nobody
-//! wants spans, this costs the check of an option.
+//! A record is traced if it has a [`traceparent`](https://www.w3.org/TR/trace-context/) header.
+//! Without a tracer, the only cost is checking an `Option`.
 
 use std::time::Duration;
 
@@ -66,8 +66,8 @@ pub(crate) struct TraceParent {
 }
 
 impl TraceParent {
-    /// Reads the value of the header.
-    pub(crate) fn read(header: &[u8]) -> Option<Self> {
+    /// Parses the header value.
+    pub(crate) fn parse(header: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(header).ok()?;
         let mut parts = text.split('-');
         let (version, trace, span, flags) =
@@ -75,8 +75,8 @@ impl TraceParent {
         if version.len() != 2 || version == "ff" || (trace.len(), span.len()) != (32, 16) {
             return None;
         }
-        let trace = u128::from_str_radix(trace, 16).ok().filter(|it| *it != 0)?;
-        let span = u64::from_str_radix(span, 16).ok().filter(|it| *it != 0)?;
+        let trace = u128::from_str_radix(trace, 16).ok().filter(|id| *id != 0)?;
+        let span = u64::from_str_radix(span, 16).ok().filter(|id| *id != 0)?;
         let is_sampled = u8::from_str_radix(flags, 16).ok()? & 1 == 1;
         Some(Self { trace, span, is_sampled })
     }
@@ -92,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_traceparent_is_read_and_written_as_the_standard_says() {
+    fn traceparent_round_trips_and_invalid_values_are_rejected() {
         let text = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let parent = TraceParent::read(text.as_bytes()).unwrap();
+        let parent = TraceParent::parse(text.as_bytes()).unwrap();
         assert_eq!((parent.span, parent.is_sampled), (0x00f0_67aa_0ba9_02b7, true));
         assert_eq!(parent.header(), Header::new(HEADER, text));
         for bad in [
@@ -105,7 +105,7 @@ mod tests {
             "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000000-01",
             "00-xbf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
         ] {
-            assert_eq!(TraceParent::read(bad.as_bytes()), None, "{bad}");
+            assert_eq!(TraceParent::parse(bad.as_bytes()), None, "{bad}");
         }
     }
 }

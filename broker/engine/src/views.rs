@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_log::Log;
 use logmill_model::internal::{CursorsRecord, RecordPosition};
-use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Refusal, Timestamp};
+use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Rejection, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
@@ -104,12 +104,12 @@ impl Views {
         self.views.catalog.snapshot()
     }
 
-    /// Converts a refusal to an error that names the topic.
-    pub(crate) fn named(&self, refusal: Refusal) -> Error {
-        let Refusal::Full { partition, bytes, max } = refusal else { return refusal.into() };
+    /// Converts a rejection to an error that names the topic.
+    pub(crate) fn to_error(&self, rejection: Rejection) -> Error {
+        let Rejection::Full { partition, bytes, max } = rejection else { return rejection.into() };
         match self.catalog().topic_name(partition.topic).cloned() {
             Some(topic) => Error::TopicFull { topic, partition: partition.index, bytes, max },
-            None => Refusal::NoSuchPartition(partition).into(),
+            None => Rejection::NoSuchPartition(partition).into(),
         }
     }
 

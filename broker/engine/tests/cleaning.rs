@@ -49,7 +49,7 @@ async fn produce(engine: &Engine, name: &TopicName, numbers: std::ops::Range<u64
         let key = format!("key {}", n % KEYS);
         let record =
             Record { key: Some(key.into()), value: Some(value(n).into()), ..Record::default() };
-        let batch = RecordBatch::of([&record]).unwrap();
+        let batch = RecordBatch::from_records([&record]).unwrap();
         let Ok(ack) = engine.produce(name, 0, batch).await else { return n - begin };
         if ack.await.is_err() {
             return n - begin;
@@ -61,7 +61,10 @@ async fn produce(engine: &Engine, name: &TopicName, numbers: std::ops::Range<u64
 async fn wait(engine: &Engine, happened: impl Fn(&CleanerStats) -> bool) -> CleanerStats {
     let mut stats = engine.watch_cleaner();
     let waiting = stats.wait_for(|stats| happened(stats));
-    *tokio::time::timeout(DEADLINE, waiting).await.expect("the cleaner does not get there").unwrap()
+    *tokio::time::timeout(DEADLINE, waiting)
+        .await
+        .expect("timed out waiting for the cleaner")
+        .unwrap()
 }
 
 /// The last value of each key according to a reader from the start, and the number of records.
@@ -88,7 +91,7 @@ fn expected(written: u64) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 fn bytes_on(storage: &FaultyStorage) -> usize {
-    let bytes = |path: &String| storage.contents(path).map_or(0, |it| it.len());
+    let bytes = |path: &String| storage.contents(path).map_or(0, |contents| contents.len());
     storage.paths().iter().map(bytes).sum()
 }
 

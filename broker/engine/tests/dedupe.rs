@@ -12,13 +12,13 @@ use logmill_model::{
 };
 use tempfile::TempDir;
 
-use crate::harness::hands::Hands;
+use crate::harness::hands::MockClock;
 use crate::harness::{options, topic};
 
 const WINDOW_MS: u64 = 60_000;
 
-async fn open(storage: &FaultyStorage, modules: &TempDir, hands: &Hands) -> Engine {
-    let clock = Clock::of(Box::new(hands.clone()));
+async fn open(storage: &FaultyStorage, modules: &TempDir, mock_clock: &MockClock) -> Engine {
+    let clock = Clock::new(Box::new(mock_clock.clone()));
     let retention_interval = Duration::from_secs(3600);
     let options = Options { clock, retention_interval, ..options(storage, modules.path()) };
     Engine::open(options).await.unwrap()
@@ -39,7 +39,7 @@ fn record(key: &str) -> Record {
 
 /// A batch with a record for each of these keys. An empty key stands for a record without one.
 fn batch(keys: &[&str]) -> RecordBatch {
-    RecordBatch::of(&keys.iter().map(|key| record(key)).collect::<Vec<_>>()).unwrap()
+    RecordBatch::from_records(&keys.iter().map(|key| record(key)).collect::<Vec<_>>()).unwrap()
 }
 
 async fn send(engine: &Engine, partition: u32, keys: &[&str]) -> Ack {
@@ -73,13 +73,13 @@ async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_stored_once_per_window_in_all_partitions_and_across_power_cuts() {
-    let (storage, modules, hands) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), Hands::new());
-    let mut engine = open(&storage, &modules, &hands).await;
+    let (storage, modules, mock_clock) =
+        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let mut engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let first = send(&engine, 0, &["a", "", "b"]).await;
     assert_eq!((first.base_offset, first.duplicates), (Offset(0), vec![]));
-    hands.pass(WINDOW_MS / 2);
+    mock_clock.advance(WINDOW_MS / 2);
     for round in 0..2 {
         // Another partition, a key that is in the batch twice, and a record without a key.
         let ack = send(&engine, 1, &["b", "c", "", "c", "a"]).await;
@@ -94,36 +94,37 @@ async fn a_key_is_stored_once_per_window_in_all_partitions_and_across_power_cuts
         assert_eq!(all.duplicates, [duplicate(0, 0, 0), duplicate(1, 0, 2)]);
         drop(engine);
         storage.power_cut(round);
-        engine = open(&storage, &modules, &hands).await;
+        engine = open(&storage, &modules, &mock_clock).await;
     }
     assert_eq!(values(&engine, &topic(), 0).await, ["of a", "of ", "of b"]);
     assert_eq!(values(&engine, &topic(), 1).await, ["of c", "of ", "of "]);
     // The window is exact to the millisecond, by entry time.
-    hands.pass(WINDOW_MS / 2 - 1);
+    mock_clock.advance(WINDOW_MS / 2 - 1);
     assert_eq!(send(&engine, 0, &["a"]).await.duplicates, [duplicate(0, 0, 0)]);
-    hands.pass(1);
+    mock_clock.advance(1);
     let again = send(&engine, 0, &["a", "c"]).await;
     assert_eq!((again.base_offset, again.duplicates), (Offset(3), vec![duplicate(1, 1, 0)]));
-    hands.pass(WINDOW_MS - 1);
+    mock_clock.advance(WINDOW_MS - 1);
     drop(engine);
     storage.power_cut(7);
-    let engine = open(&storage, &modules, &hands).await;
+    let engine = open(&storage, &modules, &mock_clock).await;
     assert_eq!(send(&engine, 1, &["a"]).await.duplicates, [duplicate(0, 0, 3)]);
-    hands.pass(1);
+    mock_clock.advance(1);
     assert_eq!(send(&engine, 1, &["a"]).await.duplicates, []);
     engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
-    let (storage, modules, hands) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), Hands::new());
-    let mut engine = open(&storage, &modules, &hands).await;
+    let (storage, modules, mock_clock) =
+        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let mut engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let producer = engine.register_producer(None).await.unwrap();
     send(&engine, 1, &["x"]).await;
-    let of = |it: ProducerIdentity, first_sequence, keys: &[&str]| {
-        let producer = Some(ProducerStamp { id: it.id, epoch: it.epoch, first_sequence });
+    let stamped = |identity: ProducerIdentity, first_sequence, keys: &[&str]| {
+        let producer =
+            Some(ProducerStamp { id: identity.id, epoch: identity.epoch, first_sequence });
         Produce { producer, ..Produce::new(0, batch(keys)) }
     };
     let sent = [
@@ -133,7 +134,7 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
     ];
     for round in 0..3 {
         for (first, keys, base, duplicates) in &sent {
-            let produced = of(producer, *first, keys);
+            let produced = stamped(producer, *first, keys);
             let acks = engine.produce_all(&topic(), vec![produced]).await.unwrap().await;
             let ack = acks.unwrap().remove(0);
             assert_eq!((ack.is_duplicate, ack.base_offset), (round > 0, Offset(*base)));
@@ -142,7 +143,7 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
         assert_eq!(values(&engine, &topic(), 0).await, ["of a", "of b", "of c"]);
         drop(engine);
         storage.power_cut(round);
-        engine = open(&storage, &modules, &hands).await;
+        engine = open(&storage, &modules, &mock_clock).await;
     }
     engine.shutdown().await.unwrap();
 }
@@ -150,9 +151,9 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
 /// Copies from two batches share one batch, which keeps only the copies of stored records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_duplicates_are_left_out() {
-    let (storage, modules, hands) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), Hands::new());
-    let engine = open(&storage, &modules, &hands).await;
+    let (storage, modules, mock_clock) =
+        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let copies: TopicName = "copies".parse().unwrap();
     engine.create_topic(&copies, 1, TopicPolicy::default()).await.unwrap();
@@ -180,10 +181,10 @@ async fn copies_of_duplicates_are_left_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_with_an_empty_key_is_refused_with_the_index_of_the_record() {
-    let (storage, modules, hands) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), Hands::new());
-    let engine = open(&storage, &modules, &hands).await;
+async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
+    let (storage, modules, mock_clock) =
+        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let with_key = |key: &str| Record {
         headers: vec![Header::new("idempotency-key", key.to_owned())],
@@ -191,13 +192,13 @@ async fn a_batch_with_an_empty_key_is_refused_with_the_index_of_the_record() {
     };
     for compression in [Compression::None, Compression::Zstd] {
         let records = [record("a"), with_key(" "), with_key(""), with_key("")];
-        let batch = RecordBatch::of(&records).unwrap().compress(compression);
+        let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
         let sent = vec![Produce::new(1, batch), Produce::new(0, self::batch(&["b"]))];
-        let refused = engine.produce_all(&topic(), sent).await.err();
+        let rejected = engine.produce_all(&topic(), sent).await.err();
         let is_named = |error: &Error| {
             matches!(error, Error::Invalid(logmill_model::Error::EmptyIdempotencyKey { index: 2 }))
         };
-        assert!(refused.as_ref().is_some_and(is_named), "{refused:?}");
+        assert!(rejected.as_ref().is_some_and(is_named), "{rejected:?}");
     }
     assert!(
         values(&engine, &topic(), 0).await.is_empty()
@@ -209,9 +210,9 @@ async fn a_batch_with_an_empty_key_is_refused_with_the_index_of_the_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_without_a_dedupe_window_stores_duplicates() {
-    let (storage, modules, hands) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), Hands::new());
-    let engine = open(&storage, &modules, &hands).await;
+    let (storage, modules, mock_clock) =
+        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let engine = open(&storage, &modules, &mock_clock).await;
     engine.create_topic(&topic(), 2, TopicPolicy::default()).await.unwrap();
     for _ in 0..2 {
         assert_eq!(send(&engine, 0, &["a", "a"]).await.duplicates, []);
@@ -219,7 +220,7 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
     assert_eq!(values(&engine, &topic(), 0).await.len(), 4);
     let compact =
         TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..TopicPolicy::default() };
-    let refused = engine.create_topic(&"u".parse().unwrap(), 1, compact).await;
-    assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+    let rejected = engine.create_topic(&"u".parse().unwrap(), 1, compact).await;
+    assert!(matches!(rejected, Err(Error::Invalid(_))), "{rejected:?}");
     engine.shutdown().await.unwrap();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Offset, OnFull, ProducerIdentity, ProducerStamp, Record, RecordBatch, Refusal, TopicPolicy,
+    Offset, OnFull, ProducerIdentity, ProducerStamp, Record, RecordBatch, Rejection, TopicPolicy,
 };
 use tempfile::TempDir;
 
@@ -20,7 +20,7 @@ async fn open(storage: &FaultyStorage, modules: &TempDir) -> Engine {
 
 fn batch(records: usize, bytes: usize) -> RecordBatch {
     let record = Record { value: Some(vec![b'x'; bytes].into()), ..Record::default() };
-    RecordBatch::of(&vec![record; records]).unwrap()
+    RecordBatch::from_records(&vec![record; records]).unwrap()
 }
 
 async fn send_all(engine: &Engine, batches: Vec<Produce>) -> Result<Vec<Ack>, Error> {
@@ -28,13 +28,17 @@ async fn send_all(engine: &Engine, batches: Vec<Produce>) -> Result<Vec<Ack>, Er
 }
 
 /// A batch of two records to a partition.
-fn of(it: ProducerIdentity, partition: u32, first_sequence: u64) -> Produce {
-    let producer = Some(ProducerStamp { id: it.id, epoch: it.epoch, first_sequence });
+fn stamped(identity: ProducerIdentity, partition: u32, first_sequence: u64) -> Produce {
+    let producer = Some(ProducerStamp { id: identity.id, epoch: identity.epoch, first_sequence });
     Produce { producer, ..Produce::new(partition, batch(2, 10)) }
 }
 
-async fn send(engine: &Engine, it: ProducerIdentity, first: u64) -> Result<(Offset, bool), Error> {
-    let ack = send_all(engine, vec![of(it, 0, first)]).await?.remove(0);
+async fn send(
+    engine: &Engine,
+    identity: ProducerIdentity,
+    first: u64,
+) -> Result<(Offset, bool), Error> {
+    let ack = send_all(engine, vec![stamped(identity, 0, first)]).await?.remove(0);
     Ok((ack.base_offset, ack.is_duplicate))
 }
 
@@ -71,10 +75,10 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     let start = engine.topic(&topic()).unwrap().partitions[0].start;
     assert!(start > Offset(40), "the producer's batches were not removed: {start}");
     let old = send(&engine, producer, 0).await;
-    assert!(matches!(old, Err(Error::Refused(Refusal::ExpiredDuplicate { .. }))), "{old:?}");
+    assert!(matches!(old, Err(Error::Rejected(Rejection::ExpiredDuplicate { .. }))), "{old:?}");
     let gap = send(&engine, producer, 42).await;
     assert!(
-        matches!(gap, Err(Error::Refused(Refusal::SequenceGap { last: Some(39), .. }))),
+        matches!(gap, Err(Error::Rejected(Rejection::SequenceGap { last: Some(39), .. }))),
         "{gap:?}"
     );
     drop(engine);
@@ -90,7 +94,7 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     assert_eq!((next.id, next.epoch), (producer.id, producer.epoch + 1));
     assert!(other.id > producer.id && other.epoch == 1);
     let fenced = send(&engine, producer, 42).await;
-    assert!(matches!(fenced, Err(Error::Refused(Refusal::Fenced { .. }))), "{fenced:?}");
+    assert!(matches!(fenced, Err(Error::Rejected(Rejection::Fenced { .. }))), "{fenced:?}");
     engine.shutdown().await.unwrap();
 }
 
@@ -126,10 +130,11 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
     let engine = open(&storage, &modules).await;
     create(&engine, 3).await;
     let producer = engine.register_producer(None).await.unwrap();
-    let all = |first| (0..3).map(|partition| of(producer, partition, first)).collect::<Vec<_>>();
+    let all =
+        |first| (0..3).map(|partition| stamped(producer, partition, first)).collect::<Vec<_>>();
     let ends = || {
         let partitions = engine.topic(&topic()).unwrap().partitions;
-        partitions.iter().map(|it| it.end.0).collect::<Vec<_>>()
+        partitions.iter().map(|partition| partition.end.0).collect::<Vec<_>>()
     };
     let acks = send_all(&engine, all(0)).await.unwrap();
     assert!(acks.iter().all(|ack| ack.csn == acks[0].csn && ack.base_offset == Offset(0)));
@@ -138,20 +143,20 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
     assert_eq!(ends(), [2, 2, 2]);
     // If one batch is out of sequence, or expects another end, the broker rejects them all.
     let mut gap = all(2);
-    gap[1] = of(producer, 1, 4);
+    gap[1] = stamped(producer, 1, 4);
     let gap = send_all(&engine, gap).await;
-    assert!(matches!(gap, Err(Error::Refused(Refusal::SequenceGap { .. }))), "{gap:?}");
+    assert!(matches!(gap, Err(Error::Rejected(Rejection::SequenceGap { .. }))), "{gap:?}");
     let mut moved = all(2);
     moved[2].expected_end = Some(Offset(1));
     let moved = send_all(&engine, moved).await;
     assert!(
-        matches!(moved, Err(Error::Refused(Refusal::EndMoved { end: Offset(2), .. }))),
+        matches!(moved, Err(Error::Rejected(Rejection::EndMoved { end: Offset(2), .. }))),
         "{moved:?}"
     );
     let mut half = all(2);
-    half[0] = of(producer, 0, 0);
+    half[0] = stamped(producer, 0, 0);
     let half = send_all(&engine, half).await;
-    assert!(matches!(half, Err(Error::Refused(Refusal::Invalid { .. }))), "{half:?}");
+    assert!(matches!(half, Err(Error::Rejected(Rejection::Invalid { .. }))), "{half:?}");
     assert_eq!(ends(), [2, 2, 2]);
     let mut expected = all(2);
     expected[2].expected_end = Some(Offset(2));

@@ -4,13 +4,13 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Engine, Options, Polled, Principal};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Answer, AnswerOutcome, Backoff, BuiltIn, DeployRequest, DeploymentName, LaneDescription,
-    LeaseId, ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange, QueuePoll, Record,
-    RecordBatch, RetentionLimit, TopicPolicy, World,
+    Backoff, BuiltIn, DeployRequest, DeploymentName, Disposition, LaneDescription, LeaseId,
+    ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange, QueuePoll, Record, RecordBatch,
+    RetentionLimit, SettleOutcome, TopicPolicy, World,
 };
 use tempfile::TempDir;
 
-use crate::harness::hands::Hands;
+use crate::harness::hands::MockClock;
 use crate::harness::{options, topic};
 
 const LEASE_MS: u64 = 30_000;
@@ -18,7 +18,7 @@ const LEASE_MS: u64 = 30_000;
 struct Bench {
     storage: FaultyStorage,
     modules: TempDir,
-    hands: Hands,
+    mock_clock: MockClock,
     engine: Engine,
 }
 
@@ -41,16 +41,16 @@ impl Bench {
     async fn new(request: DeployRequest) -> Self {
         let storage = FaultyStorage::default();
         let modules = tempfile::tempdir().unwrap();
-        let hands = Hands::new();
-        let engine = open(&storage, &modules, &hands).await;
+        let mock_clock = MockClock::new();
+        let engine = open(&storage, &modules, &mock_clock).await;
         engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
         engine.deploy(&Principal::Operator, request).await.unwrap();
-        Self { storage, modules, hands, engine }
+        Self { storage, modules, mock_clock, engine }
     }
 
     async fn restart(&mut self) {
         self.engine.shutdown().await.unwrap();
-        self.engine = open(&self.storage, &self.modules, &self.hands).await;
+        self.engine = open(&self.storage, &self.modules, &self.mock_clock).await;
     }
 
     async fn produce(&self, keys: &[&str]) {
@@ -60,61 +60,68 @@ impl Bench {
             ..Record::default()
         };
         let records: Vec<Record> = keys.iter().map(record).collect();
-        let batch = RecordBatch::of(&records).unwrap();
+        let batch = RecordBatch::from_records(&records).unwrap();
         self.engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
-    async fn poll(&self, max: u32, answers: Vec<(LeaseId, Answer)>) -> Polled {
+    async fn poll(&self, max: u32, answers: Vec<(LeaseId, Disposition)>) -> Polled {
         let poll = QueuePoll { max, answers, ..QueuePoll::new(queue()) };
         self.engine.poll_queue(poll).await.unwrap()
     }
 
     async fn receive(&self, max: u32) -> Vec<(LeaseId, u64, u32)> {
         let records = self.poll(max, Vec::new()).await.records.into_iter();
-        records.map(|(id, it)| (id, it.offset.0, it.attempt)).collect()
+        records.map(|(id, record)| (id, record.offset.0, record.attempt)).collect()
     }
 
-    async fn answer(&self, id: LeaseId, answer: Answer) -> AnswerOutcome {
+    async fn answer(&self, id: LeaseId, answer: Disposition) -> SettleOutcome {
         self.poll(0, vec![(id, answer)]).await.outcomes.remove(0)
     }
 
     fn dead_letters(&self) -> u64 {
         let topics = self.engine.topics();
-        let dlq = topics.iter().find(|it| it.name.as_str() == "q.dlq");
-        dlq.map_or(0, |it| it.partitions.iter().map(|it| it.end.0).sum())
+        let dlq = topics.iter().find(|topic| topic.name.as_str() == "q.dlq");
+        dlq.map_or(0, |dlq| dlq.partitions.iter().map(|partition| partition.end.0).sum())
     }
 }
 
-async fn open(storage: &FaultyStorage, modules: &TempDir, hands: &Hands) -> Engine {
-    let clock = Clock::of(Box::new(hands.clone()));
+async fn open(storage: &FaultyStorage, modules: &TempDir, mock_clock: &MockClock) -> Engine {
+    let clock = Clock::new(Box::new(mock_clock.clone()));
     let options = Options { clock, create_topics: true, ..options(storage, modules.path()) };
     Engine::open(options).await.unwrap()
 }
 
-fn retry() -> Answer {
-    Answer::Retry { after_ms: None, reason: "busy".to_owned() }
+fn retry() -> Disposition {
+    Disposition::Retry { after_ms: None, reason: "busy".to_owned() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_is_leased_to_one_worker_until_its_lease_ends() {
+async fn a_record_is_leased_to_one_worker_until_its_lease_expires() {
     let mut bench = Bench::new(settings()).await;
     bench.produce(&["", "", ""]).await;
     let first = bench.receive(2).await;
-    assert_eq!(first.iter().map(|it| (it.1, it.2)).collect::<Vec<_>>(), [(0, 1), (1, 1)]);
+    assert_eq!(
+        first.iter().map(|leased| (leased.1, leased.2)).collect::<Vec<_>>(),
+        [(0, 1), (1, 1)]
+    );
     let rest = bench.receive(10).await;
-    assert_eq!(rest.iter().map(|it| it.1).collect::<Vec<_>>(), [2]);
+    assert_eq!(rest.iter().map(|leased| leased.1).collect::<Vec<_>>(), [2]);
     assert_eq!(bench.receive(10).await, []);
-    assert_eq!(bench.answer(first[0].0, Answer::Ack).await, AnswerOutcome::Done);
-    assert_eq!(bench.answer(first[0].0, Answer::Ack).await, AnswerOutcome::LeaseLost);
+    assert_eq!(bench.answer(first[0].0, Disposition::Ack).await, SettleOutcome::Done);
+    assert_eq!(bench.answer(first[0].0, Disposition::Ack).await, SettleOutcome::LeaseLost);
     // Leases outlive the process.
     bench.restart().await;
     assert_eq!(bench.receive(10).await, []);
-    assert_eq!(bench.answer(rest[0].0, Answer::Ack).await, AnswerOutcome::Done);
-    bench.hands.pass(LEASE_MS);
+    assert_eq!(bench.answer(rest[0].0, Disposition::Ack).await, SettleOutcome::Done);
+    bench.mock_clock.advance(LEASE_MS);
     let again = bench.receive(10).await;
-    assert_eq!(again.iter().map(|it| (it.1, it.2)).collect::<Vec<_>>(), [(1, 2)]);
-    assert_eq!(bench.answer(first[1].0, Answer::Ack).await, AnswerOutcome::LeaseLost, "too late");
-    assert_eq!(bench.answer(again[0].0, Answer::Ack).await, AnswerOutcome::Done);
+    assert_eq!(again.iter().map(|leased| (leased.1, leased.2)).collect::<Vec<_>>(), [(1, 2)]);
+    assert_eq!(
+        bench.answer(first[1].0, Disposition::Ack).await,
+        SettleOutcome::LeaseLost,
+        "too late"
+    );
+    assert_eq!(bench.answer(again[0].0, Disposition::Ack).await, SettleOutcome::Done);
     let described = bench.engine.describe_deployment(&queue()).unwrap();
     assert_eq!((described.counts.done, described.counts.timed_out), (3, 1));
     assert_eq!((described.lanes[0].lag, described.lanes[0].cursor), (0, Offset(3)));
@@ -128,13 +135,13 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
     for expected in [1, 1, 1] {
         let [(id, _, attempt)] = bench.receive(1).await[..] else { unreachable!() };
         assert_eq!(attempt, expected);
-        assert_eq!(bench.answer(id, Answer::Release).await, AnswerOutcome::Done);
+        assert_eq!(bench.answer(id, Disposition::Release).await, SettleOutcome::Done);
     }
     for expected in [1, 2] {
         assert_eq!(bench.dead_letters(), 0);
         let [(id, _, attempt)] = bench.receive(1).await[..] else { unreachable!() };
         assert_eq!(attempt, expected);
-        assert_eq!(bench.answer(id, retry()).await, AnswerOutcome::Done);
+        assert_eq!(bench.answer(id, retry()).await, SettleOutcome::Done);
     }
     assert_eq!((bench.receive(1).await, bench.dead_letters()), (Vec::new(), 1));
     // It can be redriven like that of a module.
@@ -142,8 +149,8 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
     assert_eq!(marked.marked, 1);
     let [(id, offset, attempt)] = bench.receive(1).await[..] else { unreachable!() };
     assert_eq!((offset, attempt), (0, 1));
-    let reject = Answer::Reject { reason: "no such user".to_owned() };
-    assert_eq!(bench.answer(id, reject).await, AnswerOutcome::Done);
+    let reject = Disposition::Reject { reason: "no such user".to_owned() };
+    assert_eq!(bench.answer(id, reject).await, SettleOutcome::Done);
     assert_eq!(bench.dead_letters(), 2);
     bench.engine.shutdown().await.unwrap();
 }
@@ -152,29 +159,31 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
 async fn with_an_order_only_one_record_of_a_key_is_leased() {
     let bench = Bench::new(DeployRequest { order: Some(Order::Key), ..settings() }).await;
     bench.produce(&["a", "a", "b", "a", "b"]).await;
-    let offsets = |it: &[(LeaseId, u64, u32)]| it.iter().map(|it| it.1).collect::<Vec<_>>();
+    let offsets =
+        |leases: &[(LeaseId, u64, u32)]| leases.iter().map(|leased| leased.1).collect::<Vec<_>>();
     let first = bench.receive(10).await;
     assert_eq!(offsets(&first), [0, 2]);
     assert_eq!(bench.receive(10).await, []);
-    assert_eq!(bench.answer(first[0].0, retry()).await, AnswerOutcome::Done);
+    assert_eq!(bench.answer(first[0].0, retry()).await, SettleOutcome::Done);
     let again = bench.receive(10).await;
     assert_eq!(offsets(&again), [0], "a failed record comes before later ones of its key");
-    // One request answers, and receives the next.
-    let polled = bench.poll(10, vec![(again[0].0, Answer::Ack), (first[1].0, Answer::Ack)]).await;
-    assert_eq!(polled.outcomes, [AnswerOutcome::Done, AnswerOutcome::Done]);
-    let mut next: Vec<u64> = polled.records.iter().map(|(_, it)| it.offset.0).collect();
+    // One request both acks and receives.
+    let polled =
+        bench.poll(10, vec![(again[0].0, Disposition::Ack), (first[1].0, Disposition::Ack)]).await;
+    assert_eq!(polled.outcomes, [SettleOutcome::Done, SettleOutcome::Done]);
+    let mut next: Vec<u64> = polled.records.iter().map(|(_, record)| record.offset.0).collect();
     next.extend(offsets(&bench.receive(10).await));
     assert_eq!(next, [1, 4]);
     bench.engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_of_a_last_attempt_does_not_end_while_its_dead_letter_cannot_be_written() {
+async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_be_written() {
     let bench = Bench::new(DeployRequest { max_attempts: Some(1), ..settings() }).await;
     bench.produce(&["", ""]).await;
     let leased = bench.receive(2).await;
     let dlq = "q.dlq".parse().unwrap();
-    let other = RecordBatch::of(&[Record::default()]).unwrap();
+    let other = RecordBatch::from_records(&[Record::default()]).unwrap();
     bench.engine.produce(&dlq, 0, other).await.unwrap().await.unwrap();
     let full = |on_full| PolicyChange {
         on_full: Some(on_full),
@@ -182,17 +191,17 @@ async fn a_lease_of_a_last_attempt_does_not_end_while_its_dead_letter_cannot_be_
         ..PolicyChange::default()
     };
     bench.engine.alter_topic(&dlq, &full(OnFull::Reject)).await.unwrap();
-    bench.hands.pass(LEASE_MS);
+    bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.receive(1).await, []);
-    let reject = Answer::Reject { reason: String::new() };
+    let reject = Disposition::Reject { reason: String::new() };
     let outcome = bench.answer(leased[0].0, reject).await;
-    assert!(matches!(&outcome, AnswerOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
-    assert_eq!(bench.answer(leased[0].0, Answer::Ack).await, AnswerOutcome::Done);
+    assert!(matches!(&outcome, SettleOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
+    assert_eq!(bench.answer(leased[0].0, Disposition::Ack).await, SettleOutcome::Done);
     bench.engine.alter_topic(&dlq, &full(OnFull::DropOldest)).await.unwrap();
     while bench.dead_letters() == 1 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(bench.answer(leased[1].0, Answer::Ack).await, AnswerOutcome::LeaseLost);
+    assert_eq!(bench.answer(leased[1].0, Disposition::Ack).await, SettleOutcome::LeaseLost);
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -202,8 +211,8 @@ async fn a_forged_lease_settles_nothing() {
     bench.produce(&["", ""]).await;
     let [(id, ..)] = bench.receive(1).await[..] else { unreachable!() };
     let forged = LeaseId { attempt: id.attempt + 1, ..id };
-    assert_eq!(bench.answer(forged, Answer::Ack).await, AnswerOutcome::LeaseLost);
-    assert_eq!(bench.answer(id, Answer::Ack).await, AnswerOutcome::Done);
+    assert_eq!(bench.answer(forged, Disposition::Ack).await, SettleOutcome::LeaseLost);
+    assert_eq!(bench.answer(id, Disposition::Ack).await, SettleOutcome::Done);
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -230,11 +239,11 @@ async fn no_worker_gets_an_expired_record() {
         };
         bench.engine.alter_topic(&topic(), &change).await.unwrap();
         bench.produce(&["a", "b"]).await;
-        bench.hands.pass(1000);
+        bench.mock_clock.advance(1000);
         bench.produce(&["c"]).await;
         let received = bench.receive(10).await;
-        assert_eq!(received.iter().map(|it| it.1).collect::<Vec<_>>(), [2]);
-        assert_eq!(bench.answer(received[0].0, Answer::Ack).await, AnswerOutcome::Done);
+        assert_eq!(received.iter().map(|leased| leased.1).collect::<Vec<_>>(), [2]);
+        assert_eq!(bench.answer(received[0].0, Disposition::Ack).await, SettleOutcome::Done);
         assert_eq!(bench.dead_letters(), dead_letters);
         let queue = bench.engine.describe_deployment(&queue()).unwrap();
         assert_eq!((queue.counts.done, queue.counts.expired), (1, 2 - dead_letters));
@@ -243,16 +252,16 @@ async fn no_worker_gets_an_expired_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_whose_records_nobody_wants_says_so() {
+async fn a_queue_without_workers_reports_it() {
     let bench = Bench::new(settings()).await;
     bench.produce(&[""]).await;
     let waiting = || bench.engine.describe_deployment(&queue()).unwrap().lanes.remove(0).waiting;
     assert_eq!(waiting(), None);
-    bench.hands.pass(61_000);
+    bench.mock_clock.advance(61_000);
     assert_eq!(waiting().as_deref(), Some(LaneDescription::NO_WORKER));
     let [(id, ..)] = bench.receive(1).await[..] else { panic!("one record is due") };
     assert_eq!(waiting(), None);
-    assert_eq!(bench.answer(id, Answer::Ack).await, AnswerOutcome::Done);
-    bench.hands.pass(61_000);
+    assert_eq!(bench.answer(id, Disposition::Ack).await, SettleOutcome::Done);
+    bench.mock_clock.advance(61_000);
     assert_eq!(waiting(), None, "it is empty");
 }

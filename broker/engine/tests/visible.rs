@@ -39,10 +39,10 @@ fn describe(engine: &Engine, shown: &SharedShown) {
     // Hold the lock, so that no reader records a higher end in between.
     let mut shown = shown.lock();
     let Ok(described) = engine.topic(&topic()) else { return };
-    for it in described.partitions {
-        let end = shown.ends.entry(it.partition).or_default();
-        assert!(*end <= it.end, "the end of a partition moved back");
-        *end = it.end;
+    for partition in described.partitions {
+        let end = shown.ends.entry(partition.partition).or_default();
+        assert!(*end <= partition.end, "the end of a partition moved back");
+        *end = partition.end;
     }
 }
 
@@ -70,7 +70,7 @@ async fn produce(engine: Engine, producer: u64, shown: SharedShown) -> Result<()
             |index| format!("{producer}/{number}/{index}").repeat(1 + (number % 15) as usize * 5);
         let record = |index| Record { value: Some(value(index).into()), ..Record::default() };
         let records: Vec<Record> = (0..1 + number % 4).map(record).collect();
-        let batch = RecordBatch::of(&records).unwrap();
+        let batch = RecordBatch::from_records(&records).unwrap();
         let ack = engine.produce(&topic(), partition, batch.clone()).await?;
         waiting.push((partition, batch, ack));
         if number % 3 == producer % 3 {
@@ -91,9 +91,9 @@ async fn run(storage: &FaultyStorage, modules: &TempDir, nth: u64, shown: &Share
     let created = engine.create_topic(&topic(), PARTITIONS, TopicPolicy::default()).await;
     describe(&engine, shown);
     let follow = |partition| follow(engine.clone(), partition, Arc::clone(shown));
-    let readers: Vec<_> = (0..PARTITIONS).map(|it| tokio::spawn(follow(it))).collect();
+    let readers: Vec<_> = (0..PARTITIONS).map(|index| tokio::spawn(follow(index))).collect();
     let produce = |producer| produce(engine.clone(), producer, Arc::clone(shown));
-    let producers: Vec<_> = (0..PRODUCERS).map(|it| tokio::spawn(produce(it))).collect();
+    let producers: Vec<_> = (0..PRODUCERS).map(|index| tokio::spawn(produce(index))).collect();
     let mut cut = created.is_err();
     for producer in producers {
         cut |= producer.await.unwrap().is_err();
@@ -113,37 +113,37 @@ async fn check(storage: &FaultyStorage, modules: &TempDir, shown: &Shown) -> Res
     let mut there = Shown::default();
     if !shown.ends.is_empty() {
         let described = engine.topic(&topic()).map_err(|error| error.to_string())?;
-        for it in described.partitions {
-            let seen = shown.ends.get(&it.partition).copied().unwrap_or_default();
-            if it.end < seen {
+        for partition in described.partitions {
+            let seen = shown.ends.get(&partition.partition).copied().unwrap_or_default();
+            if partition.end < seen {
                 return Err(format!(
                     "partition {} ended at {seen}, now at {}",
-                    it.partition, it.end
+                    partition.partition, partition.end
                 ));
             }
             let wanted = Subscribe {
                 topic: topic(),
-                partition: it.partition,
+                partition: partition.partition,
                 from: StartPosition::Earliest,
                 filter: None,
             };
             let mut subscription = engine.subscribe(wanted).await.unwrap();
-            while subscription.position() < it.end {
+            while subscription.position() < partition.end {
                 let chunk = subscription.next(1 << 20).await.map_err(|error| error.to_string())?;
                 let batches = chunk.batches.into_iter();
                 let placed =
-                    batches.map(|batch| ((it.partition, batch.envelope.base_offset), batch));
+                    batches.map(|batch| ((partition.partition, batch.envelope.base_offset), batch));
                 there.batches.extend(placed);
             }
         }
     }
-    for (place, batch) in &shown.batches {
-        if there.batches.get(place) != Some(batch) {
-            return Err(format!("the batch read at {place:?} is missing or changed"));
+    for (position, batch) in &shown.batches {
+        if there.batches.get(position) != Some(batch) {
+            return Err(format!("the batch read at {position:?} is missing or changed"));
         }
     }
     for (partition, offset, batch) in &shown.acked {
-        if there.batches.get(&(*partition, *offset)).map(|it| &it.batch) != Some(batch) {
+        if there.batches.get(&(*partition, *offset)).map(|stored| &stored.batch) != Some(batch) {
             return Err(format!(
                 "the batch acknowledged at {partition}/{offset} is missing or changed"
             ));

@@ -29,7 +29,7 @@ struct Sent {
 /// Responds with the status that `respond` returns for a body and its earlier request count; `None`
 /// hangs.
 struct Receiver {
-    answer: fn(&str, usize) -> Option<u16>,
+    respond: fn(&str, usize) -> Option<u16>,
     sent: watch::Sender<Vec<Sent>>,
 }
 
@@ -39,8 +39,8 @@ impl HttpClient for Receiver {
         let (key, signatures) = (header("idempotency-key"), header("webhook-signature"));
         assert_eq!(key, header("webhook-id"));
         let body = String::from_utf8(request.body.to_vec()).unwrap();
-        let before = self.sent.borrow().iter().filter(|it| it.body == body).count();
-        let status = (self.answer)(&body, before);
+        let before = self.sent.borrow().iter().filter(|request| request.body == body).count();
+        let status = (self.respond)(&body, before);
         let signatures = signatures.split(' ').count();
         self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures }));
         Box::pin(async move {
@@ -90,34 +90,34 @@ fn request() -> CreateWebhook {
 async fn open(
     storage: &FaultyStorage,
     modules: &TempDir,
-    answer: fn(&str, usize) -> Option<u16>,
+    respond: fn(&str, usize) -> Option<u16>,
 ) -> (Engine, watch::Receiver<Vec<Sent>>) {
     let (log, sent) = watch::channel(Vec::new());
     let options = Options {
         create_topics: true,
         secrets_key: Some(Arc::new(SecretsKey::new(&[7; 32]))),
-        http_client: Some(Arc::new(Receiver { answer, sent: log })),
+        http_client: Some(Arc::new(Receiver { respond, sent: log })),
         ..options(storage, modules.path())
     };
     (Engine::open(options).await.unwrap(), sent)
 }
 
 impl Bench {
-    async fn new(answer: fn(&str, usize) -> Option<u16>) -> Self {
-        Self::with(request(), answer).await
+    async fn new(respond: fn(&str, usize) -> Option<u16>) -> Self {
+        Self::with(request(), respond).await
     }
 
-    async fn with(request: CreateWebhook, answer: fn(&str, usize) -> Option<u16>) -> Self {
+    async fn with(request: CreateWebhook, respond: fn(&str, usize) -> Option<u16>) -> Self {
         let (storage, modules) = (FaultyStorage::default(), tempfile::tempdir().unwrap());
-        let (engine, sent) = open(&storage, &modules, answer).await;
+        let (engine, sent) = open(&storage, &modules, respond).await;
         engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
         engine.create_webhook(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, engine, sent }
     }
 
-    async fn restart(&mut self, answer: fn(&str, usize) -> Option<u16>) {
+    async fn restart(&mut self, respond: fn(&str, usize) -> Option<u16>) {
         self.engine.shutdown().await.unwrap();
-        (self.engine, self.sent) = open(&self.storage, &self.modules, answer).await;
+        (self.engine, self.sent) = open(&self.storage, &self.modules, respond).await;
     }
 
     async fn produce(&self, values: &[(&str, &str)]) {
@@ -127,20 +127,23 @@ impl Bench {
             ..Record::default()
         };
         let records: Vec<Record> = values.iter().map(record).collect();
-        let batch = RecordBatch::of(&records).unwrap();
+        let batch = RecordBatch::from_records(&records).unwrap();
         self.engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
     /// Waits for `count` requests and returns them.
     async fn sent(&mut self, count: usize) -> Vec<Sent> {
-        let sent = timeout(Duration::from_secs(30), self.sent.wait_for(|it| it.len() >= count));
+        let sent = timeout(
+            Duration::from_secs(30),
+            self.sent.wait_for(|requests| requests.len() >= count),
+        );
         sent.await.expect("the requests are sent").unwrap().clone()
     }
 
     /// Waits until `count` records are settled. Returns the done and dead-lettered counts.
     async fn outcomes(&self, count: u64) -> (u64, u64) {
-        self.described(|it| {
-            let Counts { done, dead_lettered, .. } = it.counts;
+        self.described(|description| {
+            let Counts { done, dead_lettered, .. } = description.counts;
             (done + dead_lettered >= count).then_some((done, dead_lettered))
         })
         .await
@@ -162,7 +165,7 @@ impl Bench {
 }
 
 fn bodies(sent: &[Sent]) -> Vec<&str> {
-    sent.iter().map(|it| it.body.as_str()).collect()
+    sent.iter().map(|request| request.body.as_str()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,15 +174,15 @@ async fn a_record_is_sent_again_with_the_same_key_until_it_is_accepted() {
         Bench::new(|body, before| Some(if body == "a" && before < 2 { 500 } else { 200 })).await;
     bench.produce(&[("k", "a"), ("k", "b"), ("l", "c")]).await;
     let sent = bench.sent(5).await;
-    let of_k: Vec<&Sent> = sent.iter().filter(|it| it.body != "c").collect();
-    let order: Vec<&str> = of_k.iter().map(|it| it.body.as_str()).collect();
+    let of_k: Vec<&Sent> = sent.iter().filter(|request| request.body != "c").collect();
+    let order: Vec<&str> = of_k.iter().map(|request| request.body.as_str()).collect();
     assert_eq!(order, ["a", "a", "a", "b"], "b is of the same key and waits");
     assert!(of_k[0].key == of_k[1].key && of_k[0].key == of_k[2].key && of_k[0].key != of_k[3].key);
     assert_eq!(bench.outcomes(3).await, (3, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_that_is_refused_or_fails_too_often_is_a_dead_letter_and_can_be_redriven() {
+async fn a_record_that_is_rejected_or_fails_too_often_is_a_dead_letter_and_can_be_redriven() {
     let mut bench = Bench::new(|body, before| {
         Some(match body {
             "gone" if before == 0 => 410,
@@ -202,7 +205,7 @@ async fn a_record_that_is_refused_or_fails_too_often_is_a_dead_letter_and_can_be
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_sends_what_was_on_its_way_again_and_counts_no_attempt() {
+async fn a_restart_resends_in_flight_records_without_counting_an_attempt() {
     let mut bench = Bench::new(|_, _| None).await;
     bench.produce(&[("a", "1"), ("b", "2")]).await;
     let mut first = bench.sent(2).await;
@@ -226,7 +229,8 @@ async fn a_host_that_is_down_gets_a_few_requests_and_costs_the_other_records_no_
         bench.produce(&[(value, value)]).await;
     }
     let is_down = |why: &String| why.contains("example.com:443 is down");
-    let why = bench.described(|it| it.lanes[0].waiting.clone().filter(is_down)).await;
+    let why =
+        bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
     assert!(why.contains("connection refused"), "{why}");
     // The requests in flight when the host went down, plus the probes since.
     let sent = bench.sent(5).await.len();
@@ -256,11 +260,11 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
         "the name is in use"
     );
     let (name, url) = ("other".parse().unwrap(), "https://user:pw@example.com/".to_owned());
-    let refused = bench
+    let rejected = bench
         .engine
         .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })
         .await;
-    assert!(refused.unwrap_err().to_string().contains("belong in a header"));
+    assert!(rejected.unwrap_err().to_string().contains("belong in a header"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -279,7 +283,7 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     let request = CreateWebhook { name, url, on: vec![other.clone()], ..request() };
     bench.engine.create_webhook(&Principal::Operator, request).await.unwrap();
     let record = Record { value: Some("fast".into()), ..Record::default() };
-    let batch = RecordBatch::of([&record]).unwrap();
+    let batch = RecordBatch::from_records([&record]).unwrap();
     bench.engine.produce(&other, 0, batch).await.unwrap().await.unwrap();
     let sent = bench.sent(9).await;
     assert_eq!(bodies(&sent).last(), Some(&"fast"));

@@ -64,12 +64,12 @@ async fn collect(
     loop {
         let frame = tokio::select! {
             frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame,
-            () = permit.given_up() => return Err(slow()),
+            () = permit.evicted() => return Err(slow()),
         };
         let Some(frame) = frame else { break };
         let frame =
-            frame.map_err(|error| Failure::bad(format!("the body ended early: {error}")))?;
-        // Trailers mean nothing here.
+            frame.map_err(|error| Failure::bad(format!("incomplete request body: {error}")))?;
+        // Ignore trailers.
         let Ok(data) = frame.into_data() else { continue };
         let bytes = first.len() + all.len() + data.len();
         if bytes > max {
@@ -93,11 +93,11 @@ async fn collect(
 }
 
 fn too_large(max: usize) -> Failure {
-    let text = format!("the body is too large; at most {max} bytes are allowed");
+    let text = format!("request body is too large; the limit is {max} bytes");
     Fault::new(ErrorCode::RecordTooLarge, text).into()
 }
 
 fn slow() -> Failure {
-    let text = "the body came too slowly; send it again";
+    let text = "timed out reading the request body; retry the request";
     Fault::new(ErrorCode::Overloaded, text).into()
 }

@@ -43,7 +43,7 @@ impl Visitor {
                 self.sign_in_as(token.trim()).await
             }
             _ => {
-                let text = "unknown authorization; send `Authorization: Bearer TOKEN`";
+                let text = "unsupported authorization scheme; send `Authorization: Bearer TOKEN`";
                 Err(Fault::new(ErrorCode::Unauthenticated, text).into())
             }
         }
@@ -52,7 +52,7 @@ impl Visitor {
     /// Authenticates with this token, and admits the connection.
     pub(crate) async fn sign_in_as(&self, token: &str) -> Result<Caller, Failure> {
         let caller = self.peer.authenticate(&self.locate(None).await?, None, token).await;
-        let text = "this path needs a token; send `Authorization: Bearer TOKEN`, with the one in the broker's connection.json or one of `logmill token create`";
+        let text = "this path requires a token; send `Authorization: Bearer TOKEN` with the token from the broker's connection.json or from `logmill token create`";
         let caller = caller
             .map_err(|fault| if token.is_empty() { Fault::new(fault.code, text) } else { fault })?;
         self.admit()?;
@@ -89,23 +89,23 @@ impl Visitor {
     pub(crate) async fn locate(&self, topic: Option<&TopicName>) -> Result<Arc<Shard>, Failure> {
         match self.peer.service.locate(topic).await? {
             Owner::Here(shard) => Ok(shard),
-            Owner::Elsewhere(owner) => Err(self.elsewhere(
+            Owner::Elsewhere(owner) => Err(self.redirect_to(
                 &owner,
                 &topic.map_or_else(|| "the log".to_owned(), |topic| format!("topic {topic}")),
             )),
         }
     }
 
-    /// Names the broker that has something, and sends the client there if it can reach it.
-    fn elsewhere(&self, owner: &BrokerView, what: &str) -> Failure {
+    /// Builds an error that names the owner, as a redirect if the client can reach the owner.
+    fn redirect_to(&self, owner: &BrokerView, what: &str) -> Failure {
         let address = &owner.address.http;
-        let text = format!("{what} is at another broker, {address}; send the request there");
+        let text = format!("{what} is on another broker, {address}; send the request there");
         let fault = Fault::new(ErrorCode::NotOwner, text);
         if self.exposure.is_behind_proxy || address.is_empty() {
             return fault.into();
         }
         let scheme = if self.connection.arrival.is_tls { "https" } else { "http" };
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
-        Failure::elsewhere(&format!("{scheme}://{address}{path}"), fault)
+        Failure::redirect(&format!("{scheme}://{address}{path}"), fault)
     }
 }

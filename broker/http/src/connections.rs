@@ -40,30 +40,30 @@ use logmill_service::{Peer, Service};
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Set when a connection becomes a client.
-type Place = Arc<SetOnce<ConnectionPermit>>;
+type Slot = Arc<SetOnce<ConnectionPermit>>;
 
 /// The state of a client connection.
 pub(crate) struct Connection {
     pub(super) address: SocketAddr,
     pub(super) arrival: Arrival,
-    /// Its place among the clients, once it has one.
-    place: Place,
-    /// Its budgets, once the log is open.
+    /// The connection slot, once admitted.
+    slot: Slot,
+    /// The memory budgets, once the log is open.
     peer: OnceLock<Peer>,
 }
 
 impl Connection {
     /// Promotes the connection from visitor to client.
     pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
-        if self.place.get().is_some() {
+        if self.slot.get().is_some() {
             return Ok(());
         }
         let permit = service.admission.admit(self.address.ip()).ok_or_else(|| {
             let text = "connection limit reached; try again later";
             Fault::new(ErrorCode::Overloaded, text)
         })?;
-        // An error: it has one, since another of its requests came first.
-        let _ = self.place.set(permit);
+        // Fails if a concurrent request has already set the slot.
+        let _ = self.slot.set(permit);
         Ok(())
     }
 
@@ -89,11 +89,11 @@ pub(super) async fn accept(
             Some(_) = connections.join_next() => {}
             (stream, address) = Listener::accept(&mut listener) => {
                 let (endpoint, routes, stop) = (Arc::clone(&endpoint), routes.clone(), stop.clone());
-                let place = Place::default();
-                let visit = visitors.admit(Arc::clone(&place));
+                let slot = Slot::default();
+                let visit = visitors.admit(Arc::clone(&slot));
                 connections.spawn(async move {
                     tokio::select! {
-                        () = serve(stream, address, place, (endpoint, routes), stop) => {}
+                        () = serve(stream, address, slot, endpoint, routes, stop) => {}
                         () = visit => {}
                     }
                 });
@@ -116,9 +116,9 @@ impl Visitors {
         Self { open: VecDeque::new(), max, visit_max }
     }
 
-    /// Takes the place of the oldest one if there are too many. The future ends with the visit, unless the visitor
-    /// has become a client by then.
-    fn admit(&mut self, place: Place) -> impl Future<Output = ()> + Send + use<> {
+    /// Adds a visitor, evicting the oldest if full. The future resolves on timeout or eviction,
+    /// unless the visitor has become a client by then.
+    fn admit(&mut self, slot: Slot) -> impl Future<Output = ()> + Send + use<> {
         self.open.retain(|visitor| !visitor.is_closed());
         if self.open.len() >= self.max {
             self.open.pop_front();
@@ -130,7 +130,7 @@ impl Visitors {
             tokio::select! {
                 // Resolves when the sender is dropped.
                 _ = timeout(visit_max, displaced) => {}
-                _ = place.wait() => std::future::pending().await,
+                _ = slot.wait() => std::future::pending().await,
             }
         }
     }
@@ -140,8 +140,9 @@ impl Visitors {
 async fn serve(
     stream: TcpStream,
     address: SocketAddr,
-    place: Place,
-    (endpoint, routes): (Arc<Endpoint>, Router),
+    slot: Slot,
+    endpoint: Arc<Endpoint>,
+    routes: Router,
     stopped: watch::Receiver<bool>,
 ) {
     let mut first = [0];
@@ -150,22 +151,22 @@ async fn serve(
     let _ = stream.set_nodelay(true);
     let is_tls = first[0] == TLS_HANDSHAKE;
     let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
-    let peer = Arc::new(Connection { address, arrival, place, peer: OnceLock::new() });
+    let peer = Arc::new(Connection { address, arrival, slot, peer: OnceLock::new() });
     if !is_tls {
-        return answer(stream, peer, routes, stopped).await;
+        return serve_requests(stream, peer, routes, stopped).await;
     }
     // Before the log is open, there is no certificate.
     let Some(started) = endpoint.started.get() else { return };
     let tls = TlsAcceptor::from(Arc::clone(&started.tls.borrow()));
     match timeout(limits::HELLO_DEADLINE, tls.accept(stream)).await {
-        Ok(Ok(stream)) => answer(stream, peer, routes, stopped).await,
+        Ok(Ok(stream)) => serve_requests(stream, peer, routes, stopped).await,
         Ok(Err(error)) => debug!(%address, %error, "TLS handshake failed"),
-        Err(_) => debug!(%address, "TLS handshake took too long"),
+        Err(_) => debug!(%address, "TLS handshake timed out"),
     }
 }
 
-/// Answers requests until the client disconnects or is idle for too long.
-async fn answer(
+/// Serves requests until the client disconnects or the idle timeout expires.
+async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: Arc<Connection>,
     routes: Router,
@@ -194,7 +195,7 @@ async fn answer(
         }
     };
     if let Err(error) = end {
-        debug!(%address, %error, "HTTP connection ended");
+        debug!(%address, %error, "HTTP connection closed");
     }
 }
 

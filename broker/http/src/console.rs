@@ -51,7 +51,7 @@ impl FromStr for ConsoleMode {
             "full" => Ok(Self::Full),
             "read-only" => Ok(Self::ReadOnly),
             "off" => Ok(Self::Off),
-            _ => Err(format!("bad console {text:?}; use full, read-only or off")),
+            _ => Err(format!("invalid console mode {text:?}; use full, read-only or off")),
         }
     }
 }
@@ -66,8 +66,8 @@ pub(super) fn routes(endpoint: &Arc<Endpoint>) -> Router {
         .route("/sign-out", post(session::sign_out))
         .layer(DefaultBodyLimit::max(limits::HANDSHAKE_BYTES_MAX))
         .layer(Extension(Arc::clone(endpoint)));
-    let all = pages.merge(sign_in).route_layer(from_fn(uncached));
-    let all = all.merge(logmill_console::assets()).route_layer(from_fn(protected));
+    let all = pages.merge(sign_in).route_layer(from_fn(disable_caching));
+    let all = all.merge(logmill_console::assets()).route_layer(from_fn(add_security_headers));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), check_mode))
 }
 
@@ -82,14 +82,14 @@ async fn check_mode(
     }
 }
 
-/// What a page shows is gone when somebody has signed out.
-async fn uncached(request: Request, next: Next) -> Response {
+/// Disables caching, so that no page content remains after sign-out.
+async fn disable_caching(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-async fn protected(request: Request, next: Next) -> Response {
+async fn add_security_headers(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let headers = [
         (CONTENT_SECURITY_POLICY, POLICY),

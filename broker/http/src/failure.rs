@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::header::{HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
-use logmill_console::Refusal;
+use logmill_console::ErrorResponse;
 use logmill_service::metrics;
 use logmill_wire::{ErrorCode, Fault};
 use serde_json::json;
@@ -34,14 +34,14 @@ impl Failure {
         self.status
     }
 
-    /// The same for a page.
-    pub(crate) fn into_refusal(self) -> Refusal {
+    /// Converts the failure for a console page.
+    pub(crate) fn into_error_response(self) -> ErrorResponse {
         metrics::fault(self.fault.code);
-        Refusal { status: self.status, text: self.fault.text }
+        ErrorResponse { status: self.status, text: self.fault.text }
     }
 
-    /// The broker at this address has what was asked for.
-    pub(crate) fn elsewhere(url: &str, fault: Fault) -> Self {
+    /// Creates a redirect to the broker at `url`.
+    pub(crate) fn redirect(url: &str, fault: Fault) -> Self {
         let moved = Self::new(StatusCode::TEMPORARY_REDIRECT, fault);
         let header = HeaderValue::from_str(url).ok().map(|url| (LOCATION, url));
         Self { header, ..moved }
@@ -50,7 +50,7 @@ impl Failure {
 
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
-        let status = status_of(fault.code);
+        let status = status_for(fault.code);
         let header = match status {
             StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, "Bearer")),
             StatusCode::SERVICE_UNAVAILABLE => Some((RETRY_AFTER, "1")),
@@ -81,7 +81,7 @@ impl IntoResponse for Failure {
     }
 }
 
-fn status_of(code: ErrorCode) -> StatusCode {
+fn status_for(code: ErrorCode) -> StatusCode {
     use ErrorCode as E;
     match code {
         E::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -100,7 +100,7 @@ fn status_of(code: ErrorCode) -> StatusCode {
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         E::OffsetOutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
-        E::RouterRefused | E::ModuleRefused | E::DeploymentRefused => {
+        E::RouterRejected | E::ModuleRejected | E::DeploymentRejected => {
             StatusCode::UNPROCESSABLE_ENTITY
         }
         E::DiskFull | E::TopicFull => StatusCode::INSUFFICIENT_STORAGE,
@@ -131,10 +131,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn senders_repeat_only_what_may_succeed_later() {
+    fn retryable_codes_map_to_server_errors() {
         for code in ErrorCode::ALL {
-            let status = status_of(*code);
-            // A checksum is not part of a request over HTTP.
+            let status = status_for(*code);
+            // HTTP requests carry no checksum.
             if code.is_retryable() && *code != ErrorCode::Checksum {
                 assert!(status.is_server_error(), "{code}: {status}");
             }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unauthenticated_client_learns_the_scheme() {
+    fn unauthorized_response_names_the_scheme() {
         let fault = Fault::new(ErrorCode::Unauthenticated, "unknown token");
         let response = Failure::from(fault).into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);

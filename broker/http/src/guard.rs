@@ -46,7 +46,7 @@ pub(super) async fn check(
     };
     let peer = request.extensions().get::<Arc<Connection>>();
     let peer = Arc::clone(peer.expect("each connection adds it"));
-    if let Err(text) = judge(peer.arrival, started.exposure, request.headers()) {
+    if let Err(text) = check_access(peer.arrival, started.exposure, request.headers()) {
         return Failure::from(Fault::new(ErrorCode::Forbidden, text)).into_response();
     }
     let visitor = Visitor::new(started, peer, request.uri().clone());
@@ -54,31 +54,31 @@ pub(super) async fn check(
     next.run(request).await
 }
 
-/// An error is the reason to refuse a request.
-fn judge(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), String> {
+/// Returns the reason to deny a request as an error.
+fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), String> {
     let Arrival { is_loopback, is_tls } = arrival;
     let Exposure { is_behind_proxy, has_certificate } = exposure;
     let is_private = is_loopback || is_behind_proxy || (is_tls && has_certificate);
     if !is_private {
-        let todo = match has_certificate {
+        let hint = match has_certificate {
             true => "use https://",
             false => "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE",
         };
         return Err(format!(
-            "request refused: other machines need TLS for this path; {todo}, or with --http-behind-proxy if a proxy has TLS"
+            "request denied: remote clients must use TLS for this path; {hint}, or with --http-behind-proxy if a proxy terminates TLS"
         ));
     }
-    let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let host = text_of(HOST).unwrap_or_default();
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let host = header(HOST).unwrap_or_default();
     if is_loopback && !is_tls && !is_behind_proxy && !is_local(host) {
         return Err(format!(
-            "request refused: its host is {host:?}, and this address is for programs on this machine; use localhost, or start the broker with --http-behind-proxy if a proxy sent it"
+            "request denied: host {host:?} is not allowed on a loopback address; use localhost, or start the broker with --http-behind-proxy if a proxy sent it"
         ));
     }
-    let forwarded = text_of(FORWARDED_HOST).filter(|_| is_behind_proxy);
-    match headers.get(ORIGIN).map(|it| it.to_str().unwrap_or_default()) {
-        Some(origin) if !is_of_host(origin, forwarded.unwrap_or(host)) => Err(format!(
-            "request refused: it comes from a web page of {origin:?}; only the broker's own pages may send requests"
+    let forwarded = header(FORWARDED_HOST).filter(|_| is_behind_proxy);
+    match headers.get(ORIGIN).map(|value| value.to_str().unwrap_or_default()) {
+        Some(origin) if !is_same_origin(origin, forwarded.unwrap_or(host)) => Err(format!(
+            "request denied: it comes from a web page at {origin:?}; only the broker's own pages may send requests"
         )),
         _ => Ok(()),
     }
@@ -99,8 +99,8 @@ fn is_local(host: &str) -> bool {
     }
 }
 
-/// Whether a page of this origin came from this host and port.
-fn is_of_host(origin: &str, host: &str) -> bool {
+/// Whether `origin` matches this host and port.
+fn is_same_origin(origin: &str, host: &str) -> bool {
     let (authority, port) = match origin.split_once("://") {
         Some(("http", authority)) => (authority, ":80"),
         Some(("https", authority)) => (authority, ":443"),
@@ -114,7 +114,7 @@ fn is_of_host(origin: &str, host: &str) -> bool {
 mod tests {
     use super::*;
 
-    const ALONE: Exposure = Exposure { is_behind_proxy: false, has_certificate: false };
+    const DIRECT: Exposure = Exposure { is_behind_proxy: false, has_certificate: false };
     const PLAIN: Arrival = Arrival { is_loopback: true, is_tls: false };
 
     fn headers(all: &[(HeaderName, &str)]) -> HeaderMap {
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn on_loopback_only_local_hosts_are_served() {
-        let judge = |host: &str| judge(PLAIN, ALONE, &headers(&[(HOST, host)]));
+        let check_access = |host: &str| check_access(PLAIN, DIRECT, &headers(&[(HOST, host)]));
         for good in [
             "localhost",
             "LOCALHOST:7461",
@@ -132,7 +132,7 @@ mod tests {
             "[::1]:7461",
             "a.localhost",
         ] {
-            assert_eq!(judge(good), Ok(()), "{good}");
+            assert_eq!(check_access(good), Ok(()), "{good}");
         }
         for bad in [
             "evil.example",
@@ -142,19 +142,19 @@ mod tests {
             "[::2]",
             "127.0.0.1.nip.io",
         ] {
-            assert!(judge(bad).unwrap_err().contains("--http-behind-proxy"), "{bad}");
+            assert!(check_access(bad).unwrap_err().contains("--http-behind-proxy"), "{bad}");
         }
-        assert!(super::judge(PLAIN, ALONE, &HeaderMap::new()).is_err(), "it has no host");
+        assert!(super::check_access(PLAIN, DIRECT, &HeaderMap::new()).is_err(), "it has no host");
     }
 
     #[test]
     fn only_the_brokers_own_pages_may_send_requests() {
-        let judged = |origin: &str, exposure| {
+        let checked = |origin: &str, exposure| {
             let all =
                 [(HOST, "127.0.0.1:7461"), (ORIGIN, origin), (FORWARDED_HOST, "mill.example")];
-            judge(PLAIN, exposure, &headers(&all))
+            check_access(PLAIN, exposure, &headers(&all))
         };
-        assert_eq!(judged("http://127.0.0.1:7461", ALONE), Ok(()));
+        assert_eq!(checked("http://127.0.0.1:7461", DIRECT), Ok(()));
         for bad in [
             "http://evil.example",
             "null",
@@ -164,16 +164,16 @@ mod tests {
             "file://127.0.0.1:7461",
             "https://mill.example",
         ] {
-            assert!(judged(bad, ALONE).unwrap_err().contains("web page"), "{bad}");
+            assert!(checked(bad, DIRECT).unwrap_err().contains("web page"), "{bad}");
         }
-        let proxy = Exposure { is_behind_proxy: true, ..ALONE };
-        assert_eq!(judged("https://mill.example", proxy), Ok(()));
-        assert_eq!(judged("https://mill.example:443", proxy), Ok(()));
-        assert!(judged("http://127.0.0.1:7461", proxy).is_err());
+        let proxy = Exposure { is_behind_proxy: true, ..DIRECT };
+        assert_eq!(checked("https://mill.example", proxy), Ok(()));
+        assert_eq!(checked("https://mill.example:443", proxy), Ok(()));
+        assert!(checked("http://127.0.0.1:7461", proxy).is_err());
     }
 
     #[test]
-    fn other_machines_need_tls_or_a_proxy_that_has_it() {
+    fn remote_clients_need_tls_or_a_proxy() {
         let headers = headers(&[(HOST, "mill.example")]);
         for (is_tls, is_behind_proxy, has_certificate, is_served) in [
             (false, false, false, false),
@@ -183,8 +183,9 @@ mod tests {
             (false, true, false, true),
         ] {
             let arrival = Arrival { is_loopback: false, is_tls };
-            let judged = judge(arrival, Exposure { is_behind_proxy, has_certificate }, &headers);
-            assert_eq!(judged.is_ok(), is_served, "{judged:?}");
+            let checked =
+                check_access(arrival, Exposure { is_behind_proxy, has_certificate }, &headers);
+            assert_eq!(checked.is_ok(), is_served, "{checked:?}");
         }
     }
 }

@@ -75,22 +75,23 @@ pub(crate) struct Endpoint {
     phase: watch::Receiver<Phase>,
     /// Metric samples for the console's charts.
     history: Mutex<Arc<History>>,
-    /// Places for pages of the console that follow the broker. Other clients of the same machine need connections too.
-    followed: Arc<Semaphore>,
+    /// Permits for live console pages, limited to leave connections for other clients on the same
+    /// host.
+    live_pages: Arc<Semaphore>,
 }
 
 impl Endpoint {
     /// Returns the post-recovery state. Call only behind [`guard::check`].
     fn started(&self) -> &Started {
-        self.started.get().expect("the guard refuses requests until then")
+        self.started.get().expect("the guard rejects requests until then")
     }
 
     fn history(&self) -> Arc<History> {
         Arc::clone(&self.history.lock())
     }
 
-    /// Adds to the figures, as long as the server runs.
-    async fn keep_history(self: Arc<Self>) {
+    /// Samples metrics periodically while the server runs.
+    async fn sample_metrics(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -129,15 +130,15 @@ impl HttpServer {
             started: OnceLock::new(),
             phase,
             history: Mutex::default(),
-            followed: Arc::new(Semaphore::new(limits::FOLLOWED_PAGES_MAX)),
+            live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
         });
         let (stop, stopped) = watch::channel(false);
         let routes = monitor::routes(Arc::clone(&endpoint)).merge(guarded(&endpoint));
         let routes = routes.fallback(|| async { no_such_path() });
         let serving =
             tokio::spawn(connections::accept(listener, Arc::clone(&endpoint), routes, stopped));
-        let history = Arc::clone(&endpoint).keep_history();
-        let upkeep = tokio::spawn(async { tokio::join!(metrics::keep_up(), history) });
+        let history = Arc::clone(&endpoint).sample_metrics();
+        let upkeep = tokio::spawn(async { tokio::join!(metrics::run_maintenance(), history) });
         Ok(Self { address, endpoint, serving, upkeep, stop })
     }
 
@@ -166,6 +167,7 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
 }
 
 fn no_such_path() -> Failure {
-    let text = "nothing is at this path; the console is at /, and /healthz, /readyz and /metrics are for monitors";
+    let text =
+        "path not found; the console is at /, and monitoring at /healthz, /readyz and /metrics";
     Failure::new(axum::http::StatusCode::NOT_FOUND, Fault::bad_request(text))
 }

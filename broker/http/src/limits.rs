@@ -13,9 +13,9 @@ pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum size of a multi-record request, which is a single commit.
 pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Pages of the console that follow the broker at the same time.
-pub(crate) const FOLLOWED_PAGES_MAX: usize = 100;
-/// Maximum records of a response, and how many there are by default.
+/// Maximum number of concurrent live console pages.
+pub(crate) const LIVE_PAGES_MAX: usize = 100;
+/// Maximum and default number of records in a response.
 pub(crate) const HTTP_RESPONSE_RECORDS: (usize, usize) = (10_000, 1000);
 /// How long a request may wait for records.
 pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);

@@ -28,7 +28,7 @@ pub(super) fn routes() -> Router {
     Router::new().route(PATH, get(read::read).post(produce::produce))
 }
 
-fn topic_of(path: &str) -> Result<TopicName, Failure> {
+fn parse_topic(path: &str) -> Result<TopicName, Failure> {
     Ok(path.parse::<TopicName>()?)
 }
 
@@ -39,16 +39,16 @@ type Parameter<'a> = (Cow<'a, str>, Cow<'a, str>);
 fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
     let query = query.unwrap_or_default();
     percent_decode_str(query).decode_utf8().map_err(|_| {
-        Failure::bad("the query is not UTF-8; send binary keys and headers as NDJSON")
+        Failure::bad("the query must be UTF-8; send binary keys and headers as NDJSON")
     })?;
     let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
     let mut seen = HashSet::new();
     match parameters.iter().find(|(name, _)| name != "header" && !seen.insert(name)) {
-        Some((name, _)) => Err(Failure::bad(format!("the parameter {name:?} is given twice"))),
+        Some((name, _)) => Err(Failure::bad(format!("duplicate parameter {name:?}"))),
         None => Ok(parameters),
     }
 }
 
 fn number<T: std::str::FromStr>(name: &str, value: &str) -> Result<T, Failure> {
-    value.parse().map_err(|_| Failure::bad(format!("bad {name} {value:?}; use a number")))
+    value.parse().map_err(|_| Failure::bad(format!("invalid {name} {value:?}; use a number")))
 }

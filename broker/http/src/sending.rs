@@ -11,15 +11,15 @@ use tokio::time::{Sleep, sleep};
 /// A stream with a deadline for each write.
 pub(super) struct Sending<S> {
     stream: S,
-    patience: Duration,
+    timeout: Duration,
     /// Set while a write waits for the client.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: AsyncWrite + Unpin> Sending<S> {
-    /// Its client has to receive something within `patience`.
-    pub(super) fn new(stream: S, patience: Duration) -> Self {
-        Self { stream, patience, deadline: None }
+    /// Fails any write that makes no progress within `timeout`.
+    pub(super) fn new(stream: S, timeout: Duration) -> Self {
+        Self { stream, timeout, deadline: None }
     }
 
     fn write<T>(
@@ -29,7 +29,7 @@ impl<S: AsyncWrite + Unpin> Sending<S> {
     ) -> Poll<io::Result<T>> {
         match write(Pin::new(&mut self.stream), cx) {
             Poll::Pending => {
-                let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(self.patience)));
+                let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
                 ready!(deadline.as_mut().poll(cx));
                 Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
             }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_receives_nothing_is_disconnected() {
+    async fn stalled_write_times_out() {
         let (stream, _silent) = duplex(4);
         let mut stream = Sending::new(stream, Duration::from_millis(20));
         stream.write_all(b"much").await.unwrap();

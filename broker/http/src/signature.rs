@@ -36,7 +36,8 @@ pub(super) fn is_signed(headers: &HeaderMap) -> bool {
 
 /// Verifies a signature. Returns the reason to deny the request as an error.
 pub(super) fn verify(
-    (scheme, key): (WebhookScheme, &Secret),
+    scheme: WebhookScheme,
+    key: &Secret,
     headers: &HeaderMap,
     body: &[u8],
     now: Timestamp,
@@ -50,11 +51,15 @@ pub(super) fn verify(
 
 fn github(key: &hmac::Key, headers: &HeaderMap, body: &[u8]) -> Result<Delivery, String> {
     let signature = text(headers, GITHUB_SIGNATURE)?.strip_prefix("sha256=").and_then(from_hex);
-    let signature = signature.ok_or("X-Hub-Signature-256 is not sha256= and 64 digits")?;
-    hmac::verify(key, body, &signature).map_err(|_| wrong())?;
+    let signature =
+        signature.ok_or("X-Hub-Signature-256 must be sha256= followed by 64 hex digits")?;
+    hmac::verify(key, body, &signature).map_err(|_| mismatch())?;
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     if kind.starts_with(b"application/x-www-form-urlencoded") {
-        return Err("it is a form; set the webhook's content type to application/json".to_owned());
+        return Err(
+            "form bodies are not supported; set the webhook's content type to application/json"
+                .to_owned(),
+        );
     }
     text(headers, GITHUB_DELIVERY)?;
     let event = Header::new("event", text(headers, GITHUB_EVENT)?.to_owned());
@@ -68,18 +73,17 @@ fn standard(
     now: Timestamp,
 ) -> Result<Delivery, String> {
     let (id, time) = (text(headers, STANDARD_ID)?, text(headers, STANDARD_TIME)?);
-    let seconds: u64 = time.parse().map_err(|_| "webhook-timestamp is not in seconds")?;
+    let seconds: u64 = time.parse().map_err(|_| "webhook-timestamp must be in seconds")?;
     let signed = [id.as_bytes(), b".", time.as_bytes(), b".", body].concat();
     let signatures = text(headers, STANDARD_SIGNATURE)?.split(' ').take(SIGNATURES_MAX);
-    let mut signatures =
-        signatures.filter_map(|it| BASE64_STANDARD.decode(it.strip_prefix("v1,")?).ok());
+    let mut signatures = signatures
+        .filter_map(|signature| BASE64_STANDARD.decode(signature.strip_prefix("v1,")?).ok());
     if !signatures.any(|signature| hmac::verify(key, &signed, &signature).is_ok()) {
-        return Err(wrong());
+        return Err(mismatch());
     }
     if seconds.saturating_mul(1000).abs_diff(now.0) > TOLERANCE_MS {
-        return Err(
-            "its time is more than 5 minutes off; check the clocks of both machines".to_owned()
-        );
+        return Err("the timestamp is more than 5 minutes off; check the clocks of both machines"
+            .to_owned());
     }
     Ok(Delivery { id: headers[STANDARD_ID].clone(), headers: Vec::new() })
 }
@@ -87,11 +91,11 @@ fn standard(
 /// Returns a required header.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
     let found = headers.get(name).and_then(|value| value.to_str().ok());
-    found.filter(|text| !text.is_empty()).ok_or_else(|| format!("it has no {name}"))
+    found.filter(|text| !text.is_empty()).ok_or_else(|| format!("missing header {name}"))
 }
 
-fn wrong() -> String {
-    "it is wrong; set the sender's secret again with `logmill topic alter --webhook-secret`"
+fn mismatch() -> String {
+    "the signature does not match; set the sender's secret again with `logmill topic alter --webhook-secret`"
         .to_owned()
 }
 
@@ -123,14 +127,14 @@ mod tests {
         let signature = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
         let all = [(GITHUB_SIGNATURE, signature), (GITHUB_DELIVERY, "d-1"), (GITHUB_EVENT, "push")];
         let verify = |all: &[(&'static str, &str)], body: &[u8]| {
-            verify((WebhookScheme::GitHub, &key), &headers(all), body, Timestamp(0))
+            verify(WebhookScheme::GitHub, &key, &headers(all), body, Timestamp(0))
         };
         let delivery = verify(&all, b"Hello, World!").unwrap();
         assert_eq!(
             (delivery.id.as_bytes(), delivery.headers),
             (&b"d-1"[..], vec![Header::new("event", "push")])
         );
-        assert!(verify(&all, b"Hello, World?").unwrap_err().contains("wrong"));
+        assert!(verify(&all, b"Hello, World?").unwrap_err().contains("does not match"));
         assert!(verify(&all[..2], b"Hello, World!").unwrap_err().contains(GITHUB_EVENT));
         assert!(verify(&all[1..], b"Hello, World!").unwrap_err().contains(GITHUB_SIGNATURE));
         for bad in ["sha256=", "sha1=757107ea", "757107ea", &signature.replace('7', "x")] {
@@ -158,7 +162,7 @@ mod tests {
         let verify = |signature: &str, ms: u64| {
             let now = Timestamp(1_614_265_330_000 + ms - TOLERANCE_MS);
             let body = br#"{"test": 2432232314}"#;
-            verify((WebhookScheme::Standard, &key), &all(signature), body, now)
+            verify(WebhookScheme::Standard, &key, &all(signature), body, now)
         };
         let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
         let several = format!("v1,AAAA v2,x {signature}");

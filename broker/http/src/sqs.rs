@@ -31,31 +31,31 @@ const REGION: &str = "us-east-1";
 /// Clients post to the API's URL or to a queue URL. Some, such as Celery, cannot be configured with
 /// a path.
 pub(super) fn routes() -> Router {
-    let root = post(answer).fallback(|| async { super::no_such_path() });
+    let root = post(serve).fallback(|| async { super::no_such_path() });
     let paths = [PATH, "/sqs/", "/sqs/{*queue}"];
-    let routes = paths.into_iter().fold(Router::new(), |all, it| all.route(it, post(answer)));
+    let routes = paths.into_iter().fold(Router::new(), |all, path| all.route(path, post(serve)));
     routes.route("/", root).with_state(Arc::new(Api::default()))
 }
 
-async fn answer(
+async fn serve(
     State(api): State<Arc<Api>>,
     Extension(visitor): Extension<Visitor>,
     request: Request,
 ) -> Response {
-    let target = request.headers().get(TARGET).and_then(|it| it.to_str().ok());
-    let Some(operation) = target.and_then(|it| it.strip_prefix(TARGET_PREFIX)) else {
-        return old_protocol();
+    let target = request.headers().get(TARGET).and_then(|value| value.to_str().ok());
+    let Some(operation) = target.and_then(|value| value.strip_prefix(TARGET_PREFIX)) else {
+        return reject_query_protocol();
     };
     let operation = operation.to_owned();
-    let answered = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
-    let mut response = match answered {
+    let result = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
+    let mut response = match result {
         Ok(body) => (StatusCode::OK, Bytes::from_owner(body)).into_response(),
-        Err(Refused::Error(error)) => refuse(&error),
-        Err(Refused::Response(response)) => return *response,
+        Err(SqsFailure::Error(error)) => error_response(&error),
+        Err(SqsFailure::Response(response)) => return *response,
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-    if let Ok(id) = random_token().map(|it| it[..32].to_owned())
+    if let Ok(id) = random_token().map(|token| token[..32].to_owned())
         && let Ok(id) = HeaderValue::from_str(&id)
     {
         headers.insert(REQUEST_ID, id);
@@ -63,38 +63,38 @@ async fn answer(
     response
 }
 
-/// Why there is no answer.
-enum Refused {
+/// A failed SQS request.
+enum SqsFailure {
     Error(Error),
     /// A generic HTTP error, as on other paths.
     Response(Box<Response>),
 }
 
-impl From<Error> for Refused {
+impl From<Error> for SqsFailure {
     fn from(error: Error) -> Self {
         Self::Error(error)
     }
 }
 
-impl From<Fault> for Refused {
+impl From<Fault> for SqsFailure {
     fn from(error: Fault) -> Self {
         Self::Error(error.into())
     }
 }
 
-impl From<super::Failure> for Refused {
+impl From<super::Failure> for SqsFailure {
     fn from(failure: super::Failure) -> Self {
         Self::Response(Box::new(failure.into_response()))
     }
 }
 
-/// The body of an answer, with its memory until it was sent.
-struct Held {
+/// A response body that holds its memory permit until it has been sent.
+struct ChargedBody {
     json: Vec<u8>,
     _memory: MemoryPermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ChargedBody {
     fn as_ref(&self) -> &[u8] {
         &self.json
     }
@@ -105,7 +105,7 @@ async fn handle(
     visitor: &Visitor,
     operation: &str,
     request: Request,
-) -> Result<Held, Refused> {
+) -> Result<ChargedBody, SqsFailure> {
     let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
         return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
     };
@@ -117,7 +117,7 @@ async fn handle(
             // Before the body, so that only clients with a key can send a large one.
             let key = visitor.peer.access_key(&shard, &signature.access_key)?;
             let verify = |body: &[u8]| {
-                key.verify(|secret| signature.check(secret, &head, body).map_err(Refused::from))
+                key.verify(|secret| signature.check(secret, &head, body).map_err(SqsFailure::from))
             };
             receive_signed(body, max, visitor, verify).await?
         }
@@ -127,16 +127,16 @@ async fn handle(
         ),
     };
     let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
-    let client = Client { caller, url: url_of(visitor, &head.headers), region };
-    let json = api.answer(&client, operation, &body).await?;
+    let client = Client { caller, url: endpoint_url(visitor, &head.headers), region };
+    let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
-    Ok(Held { json, _memory: memory })
+    Ok(ChargedBody { json, _memory: memory })
 }
 
-/// Where the client reaches this API.
-fn url_of(client: &Visitor, headers: &HeaderMap) -> String {
-    let text = |name| headers.get(name).and_then(|it| it.to_str().ok());
+/// Returns the URL at which the client reaches this API.
+fn endpoint_url(client: &Visitor, headers: &HeaderMap) -> String {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let forwarded = text(FORWARDED_HOST).filter(|_| client.is_behind_proxy());
     let host = forwarded.or_else(|| text(HOST)).unwrap_or("localhost");
     let is_tls = match client.is_behind_proxy() {
@@ -146,7 +146,7 @@ fn url_of(client: &Visitor, headers: &HeaderMap) -> String {
     format!("{}://{host}{PATH}", if is_tls { "https" } else { "http" })
 }
 
-fn refuse(error: &Error) -> Response {
+fn error_response(error: &Error) -> Response {
     let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::BAD_REQUEST);
     let mut response = (status, error.to_json()).into_response();
     if let Ok(code) = HeaderValue::from_str(&error.query_error()) {
@@ -156,8 +156,8 @@ fn refuse(error: &Error) -> Response {
 }
 
 /// SDKs before November 2023 send forms and expect XML.
-fn old_protocol() -> Response {
+fn reject_query_protocol() -> Response {
     const XML: &str = r#"<?xml version="1.0"?>
-<ErrorResponse xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><Error><Type>Sender</Type><Code>AWS.SimpleQueueService.UnsupportedOperation</Code><Message>this broker speaks only the JSON protocol of SQS; use an SDK of November 2023 or later, such as boto3 1.28.82, AWS SDK for Java 2.21.19 or 1.12.585, for JavaScript 3.447.0, for Go 1.47.7 or v2 1.28.0, or the AWS CLI 1.29.82</Message></Error><RequestId>none</RequestId></ErrorResponse>"#;
+<ErrorResponse xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><Error><Type>Sender</Type><Code>AWS.SimpleQueueService.UnsupportedOperation</Code><Message>this broker supports only the SQS JSON protocol; use an SDK from November 2023 or later, such as boto3 1.28.82, AWS SDK for Java 2.21.19 or 1.12.585, for JavaScript 3.447.0, for Go 1.47.7 or v2 1.28.0, or the AWS CLI 1.29.82</Message></Error><RequestId>none</RequestId></ErrorResponse>"#;
     (StatusCode::BAD_REQUEST, [(CONTENT_TYPE, "text/xml")], XML).into_response()
 }

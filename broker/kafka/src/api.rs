@@ -7,7 +7,7 @@ use crate::codec::{Field, Malformed, Reader, Writer};
 use crate::error::{NONE, UNSUPPORTED_VERSION};
 use crate::messages::{ApiVersion, ApiVersionsResponse};
 use crate::requests;
-use crate::session::{Answer, Frame, Session};
+use crate::session::{Frame, ResponseFuture, Session};
 
 const API_VERSIONS: i16 = 18;
 const PRODUCE: i16 = 0;
@@ -42,14 +42,13 @@ pub enum Rejected {
     Unauthenticated(i16),
 }
 
-/// The beginning of a request.
-struct Head {
+struct RequestHeader {
     key: i16,
     version: i16,
     correlation: i32,
 }
 
-impl Head {
+impl RequestHeader {
     fn unsupported(&self) -> Rejected {
         Rejected::Unsupported { key: self.key, version: self.version }
     }
@@ -67,16 +66,16 @@ macro_rules! apis {
             }
         }
 
-        async fn answer(session: &mut Session, head: Head, reader: Reader) -> Result<Answer, Rejected> {
-            match head.key {
-                PRODUCE => produce(session, head, reader).await,
+        async fn dispatch(session: &mut Session, header: RequestHeader, reader: Reader) -> Result<ResponseFuture, Rejected> {
+            match header.key {
+                PRODUCE => produce(session, header, reader).await,
                 $($key => {
-                    let request = decode(session, &head, reader).await?;
-                    let response = requests::$name(session, head.version, request).await;
+                    let request = decode(session, &header, reader).await?;
+                    let response = requests::$name(session, header.version, request).await;
                     session.reserve(response.encoded_max()).await;
-                    Ok(ready(Frame { bytes: written(&head, &response), memory: session.reserved.take() }))
+                    Ok(ready(Frame { bytes: encode_response(&header, &response), memory: session.reserved.take() }))
                 })*
-                _ => Err(head.unsupported()),
+                _ => Err(header.unsupported()),
             }
         }
     };
@@ -119,29 +118,32 @@ const PRODUCE_FLEXIBLE: i16 = 9;
 /// The maximum size of requests without records.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 
-pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answer, Rejected> {
+pub(crate) async fn handle(
+    session: &mut Session,
+    request: Bytes,
+) -> Result<ResponseFuture, Rejected> {
     let size = request.len();
-    if std::mem::take(&mut session.has_shaken_hands) && !is_request(&request) {
-        // As clients do that know only version 0 of the handshake: credentials without a head.
+    if std::mem::take(&mut session.expects_raw_credentials) && !is_request(&request) {
+        // After SaslHandshake v0, clients send credentials without a request header.
         let bytes = requests::raw_credentials(session, &request).await?;
         return Ok(ready(Frame { bytes, memory: None }));
     }
     let mut reader = Reader { bytes: request, elements: 0, version: 0, is_flexible: false };
     let (key, version) = (i16::read(&mut reader)?, i16::read(&mut reader)?);
-    let head = Head { key, version, correlation: i32::read(&mut reader)? };
+    let header = RequestHeader { key, version, correlation: i32::read(&mut reader)? };
     session.client = Option::<String>::read(&mut reader)?.unwrap_or_default();
     session.client.truncate(session.client.floor_char_boundary(CLIENT_ID_BYTES_MAX));
     reader.version = version;
     if key == API_VERSIONS {
-        return Ok(ready(Frame { bytes: api_versions(&head), memory: None }));
+        return Ok(ready(Frame { bytes: api_versions(&header), memory: None }));
     }
-    let versions = std::iter::once(&PRODUCE_VERSIONS).chain(APIS).find(|it| it.key == key);
-    let versions = versions.ok_or_else(|| head.unsupported())?;
+    let versions = std::iter::once(&PRODUCE_VERSIONS).chain(APIS).find(|api| api.key == key);
+    let versions = versions.ok_or_else(|| header.unsupported())?;
     if size > REQUEST_BYTES_MAX && key != PRODUCE {
-        return Err(Malformed("it is too large").into());
+        return Err(Malformed("too large").into());
     }
     if !(versions.min..=versions.max).contains(&version) || key == PRODUCE && version < 3 {
-        return Err(head.unsupported());
+        return Err(header.unsupported());
     }
     // Metadata reveals nothing before authentication, but its errors show users what is missing.
     if !session.is_authenticated() && ![SASL_HANDSHAKE, SASL_AUTHENTICATE, METADATA].contains(&key)
@@ -151,30 +153,36 @@ pub(crate) async fn handle(session: &mut Session, request: Bytes) -> Result<Answ
     }
     reader.is_flexible = has_tags(key, version);
     reader.skip_tags()?;
-    answer(session, head, reader).await
+    dispatch(session, header, reader).await
 }
 
 /// Decodes a request and charges its memory to the client's budget.
 async fn decode<T: Field>(
     session: &mut Session,
-    head: &Head,
+    header: &RequestHeader,
     mut reader: Reader,
 ) -> Result<T, Malformed> {
     // The first pass only counts, so that a client that waits for memory holds none.
     let mut counter = reader.clone();
     T::read(&mut counter)?;
     let element_bytes =
-        if head.key == DESCRIBE_CONFIGS { CONFIG_ELEMENT_BYTES } else { ELEMENT_BYTES };
+        if header.key == DESCRIBE_CONFIGS { CONFIG_ELEMENT_BYTES } else { ELEMENT_BYTES };
     session.request_bytes = counter.elements * element_bytes;
     session.release_response().await;
     T::read(&mut reader)
 }
 
-async fn produce(session: &mut Session, head: Head, reader: Reader) -> Result<Answer, Rejected> {
-    let request = decode(session, &head, reader).await?;
+async fn produce(
+    session: &mut Session,
+    header: RequestHeader,
+    reader: Reader,
+) -> Result<ResponseFuture, Rejected> {
+    let request = decode(session, &header, reader).await?;
     let response = requests::produce(session, request).await;
     let memory = session.reserved.take();
-    Ok(Box::pin(async move { Some(Frame { bytes: written(&head, &response.await?), memory }) }))
+    Ok(Box::pin(async move {
+        Some(Frame { bytes: encode_response(&header, &response.await?), memory })
+    }))
 }
 
 fn has_tags(key: i16, version: i16) -> bool {
@@ -186,46 +194,46 @@ fn is_request(request: &[u8]) -> bool {
     request.starts_with(&SASL_AUTHENTICATE.to_be_bytes())
 }
 
-/// The versions of all requests. A client that asks with an unknown version learns the known ones in version 0.
-fn api_versions(head: &Head) -> Bytes {
+/// Lists the supported versions. Responds with version 0 if the request's version is unknown.
+fn api_versions(header: &RequestHeader) -> Bytes {
     const VERSIONS: ApiVersion = ApiVersion { key: API_VERSIONS, min: 0, max: 3 };
-    let is_known = (VERSIONS.min..=VERSIONS.max).contains(&head.version);
-    let version = if is_known { head.version } else { 0 };
+    let is_known = (VERSIONS.min..=VERSIONS.max).contains(&header.version);
+    let version = if is_known { header.version } else { 0 };
     let mut apis: Vec<ApiVersion> =
         [&PRODUCE_VERSIONS, &VERSIONS].into_iter().chain(APIS).cloned().collect();
-    apis.sort_by_key(|it| it.key);
+    apis.sort_by_key(|api| api.key);
     let error = if is_known { NONE } else { UNSUPPORTED_VERSION };
     let response = ApiVersionsResponse { error, apis, throttle_ms: 0 };
-    // The head never has tags, so that old clients can read it.
-    let mut writer = begin(head, version, version >= 3);
+    // This response header never has tagged fields, so that old clients can read it.
+    let mut writer = begin(header, version, version >= 3);
     response.write(&mut writer);
-    framed(writer)
+    finish(writer)
 }
 
-/// Leaves room for the length.
-fn begin(head: &Head, version: i16, is_flexible: bool) -> Writer {
+/// Starts a response, leaving room for the length prefix.
+fn begin(header: &RequestHeader, version: i16, is_flexible: bool) -> Writer {
     let mut bytes = BytesMut::with_capacity(64);
     bytes.put_i32(0);
-    bytes.put_i32(head.correlation);
+    bytes.put_i32(header.correlation);
     Writer { bytes, version, is_flexible }
 }
 
-/// An answer with its length before it.
-fn framed(mut writer: Writer) -> Bytes {
+/// Fills in the length prefix.
+fn finish(mut writer: Writer) -> Bytes {
     let length = u32::try_from(writer.bytes.len() - 4).unwrap_or(u32::MAX);
     writer.bytes[..4].copy_from_slice(&length.to_be_bytes());
     writer.bytes.freeze()
 }
 
-/// An answer with its head.
-fn written(head: &Head, response: &impl Field) -> Bytes {
-    let mut writer = begin(head, head.version, has_tags(head.key, head.version));
+/// Encodes a response with its header and length prefix.
+fn encode_response(header: &RequestHeader, response: &impl Field) -> Bytes {
+    let mut writer = begin(header, header.version, has_tags(header.key, header.version));
     writer.bytes.reserve(1 + response.encoded_max());
     writer.end_tags();
     response.write(&mut writer);
-    framed(writer)
+    finish(writer)
 }
 
-fn ready(answer: Frame) -> Answer {
-    Box::pin(std::future::ready(Some(answer)))
+fn ready(frame: Frame) -> ResponseFuture {
+    Box::pin(std::future::ready(Some(frame)))
 }

@@ -16,7 +16,7 @@ const ELEMENTS_MAX: usize = 65_536;
 /// An upper bound for the encoded size of a length.
 const LENGTH_BYTES_MAX: usize = 5;
 
-const CUT: Malformed = Malformed("it ends too early");
+const TRUNCATED: Malformed = Malformed("unexpected end of input");
 
 /// Decodes a message of a given version.
 #[derive(Debug, Clone)]
@@ -84,7 +84,7 @@ impl Reader {
     fn varint(&mut self) -> Result<u32, Malformed> {
         let mut value = 0;
         for shift in (0..35).step_by(7) {
-            let byte = self.bytes.try_get_u8().map_err(|_| CUT)?;
+            let byte = self.bytes.try_get_u8().map_err(|_| TRUNCATED)?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return u32::try_from(value).map_err(|_| Malformed("a length is too large"));
@@ -102,7 +102,7 @@ impl Reader {
             true => self.bytes.try_get_i16().map(i32::from),
             false => self.bytes.try_get_i32(),
         };
-        match length.map_err(|_| CUT)? {
+        match length.map_err(|_| TRUNCATED)? {
             -1 => Ok(None),
             length => {
                 usize::try_from(length).map(Some).map_err(|_| Malformed("a length is negative"))
@@ -111,7 +111,7 @@ impl Reader {
     }
 
     fn take(&mut self, length: usize) -> Result<Bytes, Malformed> {
-        if length > self.bytes.len() { Err(CUT) } else { Ok(self.bytes.split_to(length)) }
+        if length > self.bytes.len() { Err(TRUNCATED) } else { Ok(self.bytes.split_to(length)) }
     }
 
     pub(crate) fn skip_tags(&mut self) -> Result<(), Malformed> {
@@ -156,7 +156,7 @@ macro_rules! numbers {
     ($($type:ident $get:ident $put:ident)*) => {$(
         impl Field for $type {
             fn read(from: &mut Reader) -> Result<Self, Malformed> {
-                from.bytes.$get().map_err(|_| CUT)
+                from.bytes.$get().map_err(|_| TRUNCATED)
             }
 
             fn write(&self, to: &mut Writer) {
@@ -186,7 +186,7 @@ impl Field for Option<String> {
     fn read(from: &mut Reader) -> Result<Self, Malformed> {
         let Some(length) = from.length(true)? else { return Ok(None) };
         let text = String::from_utf8(from.take(length)?.into());
-        text.map(Some).map_err(|_| Malformed("a text is not UTF-8"))
+        text.map(Some).map_err(|_| Malformed("a string is not valid UTF-8"))
     }
 
     fn write(&self, to: &mut Writer) {
@@ -221,18 +221,18 @@ impl<T: Field> Field for Option<Vec<T>> {
         let Some(count) = from.length(false)? else { return Ok(None) };
         // Each element takes at least one byte.
         if count > from.bytes.len() {
-            return Err(CUT);
+            return Err(TRUNCATED);
         }
         from.elements += count;
         if from.elements > ELEMENTS_MAX {
-            return Err(Malformed("its arrays have more than 65,536 elements"));
+            return Err(Malformed("more than 65,536 elements in arrays"));
         }
         (0..count).map(|_| T::read(from)).collect::<Result<_, _>>().map(Some)
     }
 
     fn write(&self, to: &mut Writer) {
         to.length(self.as_ref().map(Vec::len), false);
-        self.iter().flatten().for_each(|it| it.write(to));
+        self.iter().flatten().for_each(|element| element.write(to));
     }
 }
 
@@ -305,7 +305,7 @@ impl<T: Field> Present for Vec<T> {
     }
 
     fn content(&self, to: &mut Writer) {
-        self.iter().for_each(|it| it.write(to));
+        self.iter().for_each(|element| element.write(to));
     }
 }
 
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_lies_allocates_nothing() {
+    fn oversized_count_allocates_nothing() {
         for bytes in [&b"\0\0\0\x01\x7f\xff\xff\xff"[..], b"\0\0\0\x01\xff\xff\xff\xff\x0f"] {
             for is_flexible in [false, true] {
                 assert!(read::<Outer>(Bytes::from_static(bytes), 2, is_flexible).is_err());
@@ -355,7 +355,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes: Vec<u8>, version in 0..4_i16, is_flexible: bool) {
+        fn decoding_never_panics(bytes: Vec<u8>, version in 0..4_i16, is_flexible: bool) {
             let _ = read::<Outer>(bytes.into(), version, is_flexible);
         }
     }

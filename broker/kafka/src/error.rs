@@ -67,7 +67,7 @@ pub(crate) fn code(fault: Fault) -> i16 {
         E::NotMember => UNKNOWN_MEMBER_ID,
         E::Checksum => CORRUPT_MESSAGE,
         E::BatchTooLarge | E::RecordTooLarge => MESSAGE_TOO_LARGE,
-        E::MalformedBatch | E::ReservedHeader | E::RouterRefused => INVALID_RECORD,
+        E::MalformedBatch | E::ReservedHeader | E::RouterRejected => INVALID_RECORD,
         E::SequenceGap => OUT_OF_ORDER_SEQUENCE,
         E::Duplicate => DUPLICATE_SEQUENCE,
         E::Fenced => INVALID_PRODUCER_EPOCH,
@@ -87,8 +87,8 @@ pub(crate) fn code(fault: Fault) -> i16 {
         | E::EndMoved
         | E::UnknownDeployment
         | E::UnknownModule
-        | E::ModuleRefused
-        | E::DeploymentRefused
+        | E::ModuleRejected
+        | E::DeploymentRejected
         | E::FilterFailed => INVALID_REQUEST,
         E::Internal | E::Unlisted(_) => UNKNOWN,
     }
@@ -104,11 +104,11 @@ pub(crate) fn group_code(fault: Fault) -> i16 {
     }
 }
 
-/// An error number and its message.
-pub(crate) type Refused = (i16, Option<String>);
+/// A Kafka error code and its message.
+pub(crate) type ApiError = (i16, Option<String>);
 
-/// Converts errors of a request that has its own number for invalid input.
-pub(crate) fn refused(invalid: i16) -> impl Fn(Fault) -> Refused {
+/// Returns a fault converter for an API that reports invalid input with its own code.
+pub(crate) fn reject(invalid: i16) -> impl Fn(Fault) -> ApiError {
     move |fault| match code(fault.clone()) {
         INVALID_REQUEST => (invalid, Some(fault.text)),
         code => (code, Some(fault.text)),
@@ -128,8 +128,8 @@ pub(crate) fn member_code(error: &MemberError) -> i16 {
     }
 }
 
-/// The number for a batch of a client.
-pub(crate) fn of_batch(error: &BadBatch) -> i16 {
+/// Maps an invalid batch to a Kafka error code.
+pub(crate) fn batch_code(error: &BadBatch) -> i16 {
     match error {
         BadBatch::Corrupt(_) => CORRUPT_MESSAGE,
         BadBatch::Unsupported(_) => UNSUPPORTED_FOR_MESSAGE_FORMAT,

@@ -25,4 +25,4 @@ mod session;
 pub use api::Rejected;
 pub use codec::Malformed;
 pub use listener::{serve, split_host};
-pub use session::{Answer, Frame, Session};
+pub use session::{Frame, ResponseFuture, Session};

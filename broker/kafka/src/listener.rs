@@ -24,14 +24,14 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
 use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
-use crate::session::{Answer, Session};
+use crate::session::{ResponseFuture, Session};
 
 /// The first byte of a TLS handshake. A request starts with 0, given the size limit.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// How much of a frame is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// How long a request may take after its client has gone. Those that wait for something end.
-const GONE_WAIT: Duration = Duration::from_millis(500);
+/// How long a request may run after its client disconnects. Blocked requests are then canceled.
+const DISCONNECT_GRACE: Duration = Duration::from_millis(500);
 /// A client that accepts no byte of a response for this long is stalled.
 const STALL_TIME: Duration = Duration::from_secs(1);
 
@@ -89,14 +89,14 @@ impl Visitor {
     async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, &'static str> {
         tokio::select! {
             done = step => Ok(done),
-            () = sleep_until(self.deadline) => Err("it did not authenticate in time"),
+            () = sleep_until(self.deadline) => Err("the client did not authenticate in time"),
             () = self.handshake.displaced() => Err("too many connections are unauthenticated"),
         }
     }
 
     /// Exchanges the handshake slot for a connection slot.
     fn admit(self, service: &Service) -> Result<ConnectionPermit, &'static str> {
-        service.admission.admit(self.peer.ip()).ok_or("the connection limit is reached")
+        service.admission.admit(self.peer.ip()).ok_or("connection limit reached")
     }
 }
 
@@ -107,9 +107,9 @@ async fn accept(
     tls: TlsAcceptor,
     advertised: Advertised,
 ) -> Result<(), String> {
-    let broken = |error: std::io::Error| error.to_string();
-    stream.set_nodelay(true).map_err(broken)?;
-    let local = stream.local_addr().map_err(broken)?;
+    let io_error = |error: std::io::Error| error.to_string();
+    stream.set_nodelay(true).map_err(io_error)?;
+    let local = stream.local_addr().map_err(io_error)?;
     let address = advertised.unwrap_or_else(|| (local.ip().to_string(), local.port()));
     let mut first = [0];
     visitor.handshake.set_silent(true);
@@ -118,7 +118,7 @@ async fn accept(
     visitor.handshake.set_silent(false);
     let is_tls = first[0] == TLS_HANDSHAKE;
     if !is_tls && !local.ip().is_loopback() {
-        return Err("it has no TLS: set security.protocol to SSL or SASL_SSL".to_owned());
+        return Err("TLS is required; set security.protocol to SSL or SASL_SSL".to_owned());
     }
     // The connection reaches all local shards, and Metadata lists the owners of the others.
     let broker = match visitor.step(service.locate(None)).await?.map_err(|fault| fault.text)? {
@@ -133,7 +133,7 @@ async fn accept(
     };
     let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), broker, address);
     if is_tls {
-        let stream = visitor.step(tls.accept(stream)).await?.map_err(broken)?;
+        let stream = visitor.step(tls.accept(stream)).await?.map_err(io_error)?;
         return serve_client(session, stream, visitor).await;
     }
     serve_client(session, stream, visitor).await
@@ -149,8 +149,8 @@ async fn relay(
     let owner =
         owner.address.kafka.as_ref().ok_or("the owner of the log serves no Kafka clients")?;
     let connected = timeout(HELLO_DEADLINE, TcpStream::connect(owner)).await;
-    let connected = connected.map_err(|_| format!("{owner} does not answer"))?;
-    let mut owner = connected.map_err(|error| format!("can't reach {owner}: {error}"))?;
+    let connected = connected.map_err(|_| format!("timed out connecting to {owner}"))?;
+    let mut owner = connected.map_err(|error| format!("failed to connect to {owner}: {error}"))?;
     owner.set_nodelay(true).map_err(|error| error.to_string())?;
     let (mut from_client, mut to_client) = client.split();
     let (mut from_owner, mut to_owner) = owner.split();
@@ -184,19 +184,19 @@ async fn serve_client(
     let _permit = visitor.admit(&service)?;
     let (reader, writer) = tokio::io::split(stream);
     let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
-    let (answers, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
-    let gone = SetOnce::new();
+    let (responses, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
+    let disconnected = SetOnce::new();
     let read = async {
         let end = tokio::select! {
             end = read(reader, &memory, frames) => end,
             () = home.stopping() => Ok(()),
         };
-        // It is set once, here.
-        let _ = gone.set(());
+        // Cannot fail: this is the only place that sets it.
+        let _ = disconnected.set(());
         end
     };
     let serve = async {
-        let handle = handle(session, received, answers, &gone);
+        let handle = handle(session, received, responses, &disconnected);
         tokio::try_join!(read, handle, write(writer, ready, &response_memory)).map(drop)
     };
     tokio::select! {
@@ -210,27 +210,28 @@ async fn authenticate(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     session: &mut Session,
 ) -> Result<(), String> {
-    let broken = |error: std::io::Error| format!("it disconnected before authentication: {error}");
+    let io_error =
+        |error: std::io::Error| format!("the client disconnected before authentication: {error}");
     for _ in 0..limits::KAFKA_HANDSHAKE_REQUESTS_MAX {
         if session.is_authenticated() {
             return Ok(());
         }
-        let length = stream.read_u32().await.map_err(broken)? as usize;
+        let length = stream.read_u32().await.map_err(io_error)? as usize;
         let max = limits::HANDSHAKE_BYTES_MAX;
         if length > max {
             return Err(format!(
-                "a request has {length} bytes, at most {max} are allowed before authentication"
+                "request of {length} bytes exceeds the limit of {max} before authentication"
             ));
         }
         let mut request = vec![0; length];
-        stream.read_exact(&mut request).await.map_err(broken)?;
+        stream.read_exact(&mut request).await.map_err(io_error)?;
         let response = session.handle(request.into()).await.map_err(|error| error.to_string())?;
         if let Some(response) = response.await {
-            stream.write_all(&response.bytes).await.map_err(broken)?;
-            stream.flush().await.map_err(broken)?;
+            stream.write_all(&response.bytes).await.map_err(io_error)?;
+            stream.flush().await.map_err(io_error)?;
         }
     }
-    Err("it sent too many requests without authenticating".to_owned())
+    Err("too many requests before authentication".to_owned())
 }
 
 /// Waits until the client's token is no longer accepted.
@@ -270,10 +271,10 @@ async fn read(
         let length = u32::from_be_bytes(length) as usize;
         if length > limits::KAFKA_REQUEST_BYTES_MAX {
             let max = limits::KAFKA_REQUEST_BYTES_MAX;
-            return Err(format!("a request has {length} bytes, at most {max} are allowed"));
+            return Err(format!("request of {length} bytes exceeds the limit of {max}"));
         }
         let frame = timeout(FRAME_DEADLINE, read_frame(&mut reader, length, memory)).await;
-        let Some(frame) = frame.map_err(|_| "a request took too long to arrive")?? else {
+        let Some(frame) = frame.map_err(|_| "timed out reading a request")?? else {
             return Ok(());
         };
         // Fails if the handler stopped on a malformed request.
@@ -300,7 +301,7 @@ async fn read_frame(
                 Ok(0) | Err(_) => return Ok(None),
                 Ok(_) => {}
             },
-            () = permit.given_up() => return Err("a request came too slowly while others waited".to_owned()),
+            () = permit.evicted() => return Err("a request arrived too slowly while other clients waited for memory".to_owned()),
         }
     }
     Ok(Some((bytes.freeze(), permit)))
@@ -310,20 +311,20 @@ async fn read_frame(
 async fn handle(
     mut session: Session,
     mut frames: mpsc::Receiver<Frame>,
-    answers: mpsc::Sender<(Answer, MemoryPermit)>,
-    gone: &SetOnce<()>,
+    responses: mpsc::Sender<(ResponseFuture, MemoryPermit)>,
+    disconnected: &SetOnce<()>,
 ) -> Result<(), String> {
     while let Some((frame, permit)) = frames.recv().await {
         let ended = async {
-            gone.wait().await;
-            sleep(GONE_WAIT).await;
+            disconnected.wait().await;
+            sleep(DISCONNECT_GRACE).await;
         };
-        let answer = tokio::select! {
-            answer = session.handle(frame) => answer.map_err(|error| error.to_string())?,
+        let response = tokio::select! {
+            response = session.handle(frame) => response.map_err(|error| error.to_string())?,
             () = ended => continue,
         };
-        // An error: the client has disconnected.
-        if answers.send((answer, permit)).await.is_err() {
+        // Fails if the client has disconnected.
+        if responses.send((response, permit)).await.is_err() {
             return Ok(());
         }
     }
@@ -333,17 +334,17 @@ async fn handle(
 /// Sends responses in request order.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
-    mut answers: mpsc::Receiver<(Answer, MemoryPermit)>,
+    mut responses: mpsc::Receiver<(ResponseFuture, MemoryPermit)>,
     memory: &MemoryBudget,
 ) -> Result<(), String> {
-    while let Some((answer, permit)) = answers.recv().await {
-        let Some(answer) = answer.await else { continue };
+    while let Some((response, permit)) = responses.recv().await {
+        let Some(response) = response.await else { continue };
         drop(permit);
-        let sent = timeout(REPLY_DEADLINE, send(&mut writer, &answer.bytes, memory)).await;
+        let sent = timeout(REPLY_DEADLINE, send(&mut writer, &response.bytes, memory)).await;
         match sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut => {
-                return Err("it does not read its responses".to_owned());
+                return Err("the client does not read its responses".to_owned());
             }
             // The client has disconnected.
             Err(_) => return Ok(()),
@@ -384,7 +385,7 @@ async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             Ok(connection) => return connection,
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
             Err(error) => {
-                tracing::warn!(%error, "can't accept a Kafka connection");
+                tracing::warn!(%error, "failed to accept a Kafka connection");
                 sleep(Duration::from_secs(1)).await;
             }
         }

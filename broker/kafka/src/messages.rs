@@ -147,7 +147,7 @@ messages! {
     SaslHandshakeResponse { error: i16, mechanisms: Vec<String>, }
     SaslAuthenticateRequest { credentials: Bytes, }
     SaslAuthenticateResponse {
-        error: i16, text: Option<String>, answer: Bytes, lifetime_ms [1..]: i64,
+        error: i16, text: Option<String>, auth_bytes: Bytes, lifetime_ms [1..]: i64,
     }
 
     CreateTopicsRequest { topics: Vec<CreateTopic>, timeout_ms: i32, is_dry_run [1..]: bool, }

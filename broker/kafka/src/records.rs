@@ -52,7 +52,7 @@ pub(crate) enum BadBatch {
     Invalid(#[from] Error),
 }
 
-const CUT: BadBatch = BadBatch::Corrupt("it ends too early");
+const TRUNCATED: BadBatch = BadBatch::Corrupt("unexpected end of input");
 
 /// A produced batch, split into several if it is large.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,14 +71,14 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     if bytes.get(16).is_some_and(|version| *version != 2) {
         return Err(BadBatch::Unsupported("only version 2 of record batches is supported"));
     }
-    let mut head = bytes.get(..HEADER_BYTES).ok_or(CUT)?;
+    let mut head = bytes.get(..HEADER_BYTES).ok_or(TRUNCATED)?;
     head.advance(8);
     if usize::try_from(head.get_i32()) != Ok(bytes.len() - 12) {
-        return Err(BadBatch::Corrupt("its length is wrong, or there is another batch after it"));
+        return Err(BadBatch::Corrupt("wrong length, or more than one batch"));
     }
     head.advance(5);
     if head.get_u32() != crc32c::crc32c(&bytes[CHECKED_FROM..]) {
-        return Err(BadBatch::Corrupt("it does not match its checksum"));
+        return Err(BadBatch::Corrupt("checksum mismatch"));
     }
     let attributes = head.get_i16();
     if attributes & (IS_CONTROL | IS_TRANSACTIONAL) != 0 {
@@ -94,7 +94,7 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         }
         // As in Kafka, any negative id means that the producer is not idempotent.
         (Err(_), ..) => None,
-        _ => return Err(Error::Batch { what: "its producer epoch or sequence is negative" }.into()),
+        _ => return Err(Error::Batch { what: "the producer epoch or sequence is negative" }.into()),
     };
     let count = usize::try_from(head.get_i32()).map_err(|_| BadBatch::Corrupt("negative count"))?;
     let body = decompress(attributes & COMPRESSION, bytes.slice(HEADER_BYTES..), COMMIT_BYTES_MAX)?;
@@ -118,7 +118,7 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         })?;
     }
     if !records.bytes.is_empty() {
-        return Err(BadBatch::Corrupt("it has more records than it says"));
+        return Err(BadBatch::Corrupt("more records than its header declares"));
     }
     batches.push(batch.seal());
     let compression = match attributes & COMPRESSION {
@@ -146,14 +146,14 @@ impl Records {
     fn varint(&mut self) -> Result<i64, BadBatch> {
         let (mut value, mut shift) = (0_u64, 0);
         loop {
-            let byte = self.bytes.try_get_u8().map_err(|_| CUT)?;
+            let byte = self.bytes.try_get_u8().map_err(|_| TRUNCATED)?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed());
             }
             shift += 7;
             if shift > 63 {
-                return Err(BadBatch::Corrupt("a number has too many bytes"));
+                return Err(BadBatch::Corrupt("varint is too long"));
             }
         }
     }
@@ -163,14 +163,14 @@ impl Records {
         if length < 0 {
             return Ok(None);
         }
-        let length = usize::try_from(length).ok().filter(|it| *it <= self.bytes.len());
-        Ok(Some(self.bytes.split_to(length.ok_or(CUT)?)))
+        let length = usize::try_from(length).ok().filter(|length| *length <= self.bytes.len());
+        Ok(Some(self.bytes.split_to(length.ok_or(TRUNCATED)?)))
     }
 
     fn read(&mut self) -> Result<Record, BadBatch> {
-        let length = usize::try_from(self.varint()?).map_err(|_| CUT)?;
-        let end = self.bytes.len().checked_sub(length).ok_or(CUT)?;
-        self.bytes.try_get_i8().map_err(|_| CUT)?;
+        let length = usize::try_from(self.varint()?).map_err(|_| TRUNCATED)?;
+        let end = self.bytes.len().checked_sub(length).ok_or(TRUNCATED)?;
+        self.bytes.try_get_i8().map_err(|_| TRUNCATED)?;
         let time = self.base_time.saturating_add(self.varint()?);
         self.varint()?;
         let (key, value) = (self.optional()?, self.optional()?);
@@ -181,7 +181,7 @@ impl Records {
             }
             let name = self.optional()?.unwrap_or_default();
             let name = String::from_utf8(name.into());
-            let name = name.map_err(|_| BadBatch::Corrupt("a header's name is not UTF-8"))?;
+            let name = name.map_err(|_| BadBatch::Corrupt("header name is not valid UTF-8"))?;
             headers.push(match self.optional()? {
                 Some(key) if name == Idempotency::HEADER => Header::new(name, key),
                 Some(value) => Header::data(name, value),
@@ -189,7 +189,7 @@ impl Records {
             });
         }
         if self.bytes.len() != end {
-            return Err(BadBatch::Corrupt("a record has another length than it says"));
+            return Err(BadBatch::Corrupt("record length mismatch"));
         }
         let create_ts = u64::try_from(time).map_or(self.now, Timestamp);
         Ok(Record { key, value, headers, create_ts })
@@ -227,10 +227,12 @@ pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &Plai
                 varint_bytes(name.len()) + name.len() + varint_bytes(value.len()) + value.len()
             })
             .sum();
-        let of_parts: usize =
-            parts.iter().map(|part| part.map_or(1, |it| varint_bytes(it.len()) + it.len())).sum();
+        let parts_bytes: usize = parts
+            .iter()
+            .map(|part| part.map_or(1, |bytes| varint_bytes(bytes.len()) + bytes.len()))
+            .sum();
         let count = record.headers().count();
-        let length = 1 + head.length + of_parts + varint_bytes(count) + headers;
+        let length = 1 + head.length + parts_bytes + varint_bytes(count) + headers;
         put_varint(to, length);
         to.put_u8(0);
         to.put_slice(&head.bytes[..head.length]);

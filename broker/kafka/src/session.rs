@@ -33,8 +33,8 @@ pub(crate) struct Node {
     pub shards: BTreeSet<ShardId>,
 }
 
-/// The future answer to a request; None if the client expects none.
-pub type Answer = Pin<Box<dyn Future<Output = Option<Frame>> + Send>>;
+/// A pending response. Yields `None` if the client expects no response.
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Option<Frame>> + Send>>;
 
 /// An encoded response.
 pub struct Frame {
@@ -59,8 +59,8 @@ pub struct Session {
     pub(crate) request_bytes: usize,
     /// The memory for the current request and its response.
     pub(crate) reserved: Option<MemoryPermit>,
-    /// Whether the next request has the credentials alone, as old clients send them.
-    pub(crate) has_shaken_hands: bool,
+    /// Whether the next frame holds raw credentials, as after SaslHandshake v0.
+    pub(crate) expects_raw_credentials: bool,
 }
 
 impl Session {
@@ -75,7 +75,7 @@ impl Session {
             client: String::new(),
             request_bytes: 0,
             reserved: None,
-            has_shaken_hands: false,
+            expects_raw_credentials: false,
         }
     }
 
@@ -93,8 +93,8 @@ impl Session {
     /// but the response may complete later. Responses must be sent in request order.
     ///
     /// # Errors
-    /// [`Rejected`] if there is no answer to it: the connection has to be closed.
-    pub async fn handle(&mut self, request: Bytes) -> Result<Answer, Rejected> {
+    /// [`Rejected`] if the request has no response. The connection must then be closed.
+    pub async fn handle(&mut self, request: Bytes) -> Result<ResponseFuture, Rejected> {
         api::handle(self, request).await
     }
 
@@ -130,7 +130,7 @@ impl Session {
             })
         };
         let nodes: Vec<_> = self.peer.service.brokers().into_iter().filter_map(node).collect();
-        if self.is_authenticated() && nodes.iter().any(|it| it.is_self) {
+        if self.is_authenticated() && nodes.iter().any(|node| node.is_self) {
             return nodes;
         }
         let (host, port) = self.address.clone();

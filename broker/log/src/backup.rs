@@ -36,8 +36,8 @@ pub use crate::format::{INCOMPLETE, MANIFEST};
 use manifest::Manifest;
 pub use target::Target;
 
-/// How often to retry when the files change meanwhile.
-const TRIES_MAX: u32 = 100;
+/// Maximum attempts to pin the files while they are changing.
+const ATTEMPTS_MAX: u32 = 100;
 
 /// A pinned view of the log up to one entry.
 #[derive(Debug)]
@@ -67,8 +67,8 @@ pub struct BackupRequest {
     /// Whether an object with this name is intact.
     pub is_intact: fn(&str, &[u8]) -> bool,
     pub created: Timestamp,
-    /// Receives how many bytes are copied, and of how many; returns `false` to stop.
-    pub go_on: Box<dyn Fn(u64, u64) -> bool + Send>,
+    /// Progress callback with the copied and total bytes; returns `false` to cancel.
+    pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
 }
 
 impl fmt::Debug for BackupRequest {
@@ -84,16 +84,16 @@ impl JournalLog {
     /// Same as the trait method.
     pub fn back_up(&self, request: &BackupRequest) -> Result<BackupReport, Error> {
         let (started, storage) = (Instant::now(), self.visible.files.storage());
-        let BackupRequest { to, objects, created, go_on, .. } = request;
+        let BackupRequest { to, objects, created, on_progress, .. } = request;
         let directory = directory::open(to, Path::new(&storage.place()))?;
         let log = self.pin().ok_or_else(|| {
-            directory::refused("the log's files change too fast; try again".to_owned())
+            directory::rejected("log files are changing too fast; try again".to_owned())
         })?;
         let target = Target::begin(Arc::new(directory), log.cluster(), &[objects])?;
-        let mut copied = log.copy_to(&target, &mut |done| go_on(done, log.bytes()))?;
-        // After the log was pinned, so that all objects exist that its entries name.
+        let mut copied = log.copy_to(&target, &mut |done| on_progress(done, log.bytes()))?;
+        // Copied after pinning the log, so that all objects referenced by its entries exist.
         copy::objects(storage, &target, request, &mut copied)?;
-        let manifest = Manifest::of(&log, &copied, *created).encode();
+        let manifest = Manifest::new(&log, &copied, *created).encode();
         let paths: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
         target.finish(&paths, &[objects], &manifest)?;
         Ok(BackupReport {
@@ -110,17 +110,17 @@ impl JournalLog {
     /// too fast; the caller should retry.
     #[must_use]
     pub fn pin(&self) -> Option<PinnedLog> {
-        PinnedLog::of(&self.visible)
+        PinnedLog::new(&self.visible)
     }
 }
 
 impl PinnedLog {
-    pub(crate) fn of(visible: &Arc<VisibleLog>) -> Option<Self> {
-        for _ in 0..TRIES_MAX {
+    pub(crate) fn new(visible: &Arc<VisibleLog>) -> Option<Self> {
+        for _ in 0..ATTEMPTS_MAX {
             let files = visible.sealed.snapshot()?;
             // Every segment in the snapshot was committed by an entry that is durable by now.
             let csn = visible.durable_csn();
-            if files.is_as(&visible.sealed.snapshot()?) {
+            if files.has_same_files(&visible.sealed.snapshot()?) {
                 return Some(Self { visible: Arc::clone(visible), files, csn });
             }
         }
@@ -153,9 +153,9 @@ impl PinnedLog {
     pub fn copy_to(
         &self,
         target: &Target,
-        go_on: &mut dyn FnMut(u64) -> bool,
+        on_progress: &mut dyn FnMut(u64) -> bool,
     ) -> Result<Copied, Error> {
-        if let Some(corruption) = self.visible.open_corruptions().into_iter().next() {
+        if let Some(corruption) = self.visible.unaccepted_corruptions().into_iter().next() {
             return Err(corruption.not_accepted());
         }
         let mut copied = Copied::default();
@@ -169,14 +169,13 @@ impl PinnedLog {
             let bytes = copy::sealed(&self.visible, file, target, &mut copied)?;
             self.copy_index(file, target)?;
             done += bytes;
-            if !go_on(done) {
+            if !on_progress(done) {
                 return Err(Error::Interrupted);
             }
         }
         let before = self.files.sealed.last().and_then(|file| file.seal());
         let newest = before.map(|seal| seal.newest).unwrap_or_default();
-        let range = (newest, self.csn);
-        copy::active(&self.visible, &self.files.active, range, target, &mut copied)?;
+        copy::active(&self.visible, &self.files.active, newest, self.csn, target, &mut copied)?;
         Ok(copied)
     }
 
@@ -187,9 +186,9 @@ impl PinnedLog {
         let opened = files.open(file)?;
         index_file::remove(target.storage(), &file.path);
         if index_file::first_bad(files.storage(), &file.path, &file.header, &*opened).is_none() {
-            match copy::as_it_is(files.storage(), target.storage(), &path) {
+            match copy::verbatim(files.storage(), target.storage(), &path) {
                 Ok(()) => target.add(&path)?,
-                Err(error) => tracing::debug!(%error, path, "an index was not copied"),
+                Err(error) => tracing::debug!(%error, path, "failed to copy index"),
             }
         }
         Ok(())

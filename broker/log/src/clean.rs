@@ -46,7 +46,7 @@ use stats::CleanerView;
 pub use job::{Cleaned, Job, Report};
 pub use key_compaction::KeyCompaction;
 pub use throttle::Throttle;
-pub(crate) use upkeep::JournalUpkeep;
+pub(crate) use upkeep::JournalMaintenance;
 
 /// Maximum files per job, since its record lists them all.
 const FILES_MAX: usize = 1024;
@@ -154,7 +154,7 @@ impl Cleaner {
             Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
             _ if scans_first => Some(Task::Scan(self.scan(&view, inputs))),
             Some(Planned::Rewrite(run)) => {
-                let files = view.files[run].iter().map(|it| Arc::clone(&it.file)).collect();
+                let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
                 self.rewriting(files, inputs).map(Task::Rewrite)
             }
             None => None,
@@ -183,7 +183,7 @@ impl Cleaner {
     /// Whether the log has changed since the last [`plan`](Self::plan): a file was sealed, a start
     /// offset moved, or a topic was deleted. Elapsed time does not count as a change.
     #[must_use]
-    pub fn has_news(&self) -> bool {
+    pub fn has_changes(&self) -> bool {
         self.visible.changes() != self.planned_at
     }
 
@@ -198,13 +198,13 @@ impl Cleaner {
         let mut removed = self.removed.clone();
         files.iter().filter_map(|file| range_of(file)).for_each(|range| removed.add(range));
         let mut records = vec![SegmentsRecord::Removed(Some(removed.clone()))];
-        records.extend(files.iter().filter_map(no_segment));
+        records.extend(files.iter().filter_map(segment_tombstone));
         Dropping { files, removed, records }
     }
 
     fn scan(&self, view: &CleanerView, inputs: &CleanerInputs<'_>) -> DirtyScan {
-        let readable = view.files.iter().filter(|it| !self.is_avoided(&it.file));
-        let files: Vec<_> = readable.map(|it| Arc::clone(&it.file)).collect();
+        let readable = view.files.iter().filter(|sealed| !self.is_avoided(&sealed.file));
+        let files: Vec<_> = readable.map(|sealed| Arc::clone(&sealed.file)).collect();
         let ids = files.iter().map(|file| file.id).collect();
         let due: HashMap<PartitionId, Offset> = view.due.iter().copied().collect();
         let parts = self.parts(&ids, &|partition| due.contains_key(&partition));
@@ -250,8 +250,8 @@ impl Cleaner {
     }
 
     fn horizon(&self, inputs: &CleanerInputs<'_>) -> Horizon {
-        let inputs = (inputs.now, inputs.state_since, inputs.views_csn);
-        Horizon::new(inputs, self.tombstones_kept, &self.visible.times)
+        let CleanerInputs { now, state_since, views_csn, .. } = *inputs;
+        Horizon::new(now, state_since, views_csn, self.tombstones_kept, &self.visible.times)
     }
 
     /// Installs a job's result once its records are durable. Readers switch to the new file, and
@@ -295,8 +295,8 @@ impl Cleaner {
         match error {
             Error::Corrupt { path, .. } => {
                 let all = self.visible.sealed.all();
-                let bad = all.iter().filter(|it| it.file.path == *path).map(|it| it.file.id);
-                self.avoided.extend(bad);
+                let bad = all.iter().map(|sealed| &sealed.file).filter(|file| file.path == *path);
+                self.avoided.extend(bad.map(|file| file.id));
             }
             Error::Sync { .. } => (self.on_fatal)(error),
             _ if error.is_disk_full() => self.segment_bytes /= 4,
@@ -306,14 +306,14 @@ impl Cleaner {
 
     fn apply_scan(&mut self, scanned: DirtyScanResult) {
         let DirtyScanResult { ends, superseded, keys } = scanned;
-        let looked_at: HashSet<PartitionId> =
+        let partitions: HashSet<PartitionId> =
             ends.iter().map(|(partition, _)| *partition).collect();
-        self.superseded.retain(|(_, partition), _| !looked_at.contains(partition));
+        self.superseded.retain(|(_, partition), _| !partitions.contains(partition));
         self.superseded.extend(superseded);
         self.scanned.extend(ends);
-        self.partial.retain(|partition| !looked_at.contains(partition));
-        if keys.one_of() > 1 {
-            self.partial.extend(looked_at);
+        self.partial.retain(|partition| !partitions.contains(partition));
+        if keys.sample_interval() > 1 {
+            self.partial.extend(partitions);
         }
         self.keys = Some(keys);
     }
@@ -355,8 +355,8 @@ fn range_of(file: &LogFile) -> Option<CsnRange> {
     Some(CsnRange { first: file.header.first, last: file.seal()?.newest.csn })
 }
 
-/// The record that withdraws a file as a segment, if it was one.
-fn no_segment(file: &Arc<LogFile>) -> Option<SegmentsRecord> {
+/// The tombstone for a file's segment record, if the file is a segment.
+fn segment_tombstone(file: &Arc<LogFile>) -> Option<SegmentsRecord> {
     let is_segment = file.header.kind == FileKind::Segment;
     is_segment.then(|| SegmentsRecord::Segment(file_name(&file.path).to_owned(), None))
 }
@@ -371,8 +371,8 @@ fn records_of(
     let replaces = files.iter().map(|file| file_name(&file.path).to_owned()).collect();
     let segment = SegmentRecord { first: range.first, last: range.last, replaces };
     let mut records = vec![SegmentsRecord::Segment(name.to_string(), Some(segment))];
-    records.extend(files.iter().filter_map(no_segment));
-    if removed.leave_out(range) {
+    records.extend(files.iter().filter_map(segment_tombstone));
+    if removed.remove_within(range) {
         records.push(SegmentsRecord::Removed(Some(removed.clone())));
     }
     records

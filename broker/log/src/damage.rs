@@ -7,5 +7,5 @@ pub(crate) mod inspect;
 pub(crate) mod scrubber;
 
 pub(crate) use accepted::AcceptedLosses;
-pub(crate) use corruption::{Corruptions, GONE_BYTES_MAX, entries_in};
+pub(crate) use corruption::{Corruptions, MISSING_BYTES_MAX, entries_in};
 pub(crate) use file_check::{EntryRead, read_entry};

@@ -20,7 +20,7 @@ pub enum Error {
     Fenced { place: String },
     /// A store has lost entries that a broker had. Nothing was changed.
     #[error(
-        "{place} ends with entry {newest}, but a broker had entry {expected}: objects were deleted there, perhaps by a lifecycle rule; restore them from the bucket's versions, or stop all brokers, delete the objects below `brokers/`, and start them again to continue without the lost entries"
+        "{place} ends with entry {newest}, but a broker had entry {expected}: objects were deleted there, perhaps by a lifecycle rule; restore them from the bucket's versions, or stop all brokers, delete the objects below `brokers/`, and restart them to continue without the lost entries"
     )]
     StoreLost { place: String, newest: Csn, expected: Csn },
     /// A storage operation failed. If it was a write to the journal, the broker must stop: only
@@ -30,7 +30,7 @@ pub enum Error {
     /// A sync failed. The broker must stop, and the sync must not be retried: the page cache may
     /// have marked pages clean that never reached the disk.
     #[error(
-        "cannot make the {site} durable in {path}: {source}{}; stop the broker, check the disk, and start again", advice(.source)
+        "failed to sync the {site} in {path}: {source}{}; stop the broker, check the disk, and restart", advice(.source)
     )]
     Sync { site: SyncSite, path: String, source: Arc<io::Error> },
     /// Durable bytes have changed. Nothing was changed on disk.
@@ -40,7 +40,7 @@ pub enum Error {
     Corrupt { path: String, position: u64, what: String },
     /// The requested offsets are lost: the bytes that held them have changed.
     #[error(
-        "{partition} is corrupt from offset {from} to before {to}, at byte {position} of {path}; continue at {to}, or restore from a backup"
+        "{partition} is corrupt from offset {from} to {to} (exclusive), at byte {position} of {path}; continue at {to}, or restore from a backup"
     )]
     CorruptRange {
         partition: PartitionId,
@@ -53,12 +53,12 @@ pub enum Error {
     },
     /// A backup found corruption whose loss has not been accepted.
     #[error(
-        "{path} is corrupt at byte {position}: {what}; a backup can't include losses that nobody has accepted: restore the data directory from an older backup, or stop the broker, run `logmill inspect repair --accept-loss` on the data directory, and back up again"
+        "{path} is corrupt at byte {position}: {what}; a backup cannot include unaccepted losses: restore the data directory from an older backup, or stop the broker, run `logmill inspect repair --accept-loss` on the data directory, and back up again"
     )]
     NotAccepted { path: String, position: u64, what: String },
     /// A newer Logmill wrote the file. Nothing was changed on disk.
     #[error(
-        "journal file {path} has format version {version}, this broker reads up to {newest}; start a newer broker"
+        "journal file {path} has format version {version}, but this broker supports up to {newest}; start a newer broker"
     )]
     NewerFormat {
         path: String,
@@ -121,9 +121,9 @@ pub enum Error {
     },
     /// The backup request was rejected. Nothing was changed.
     #[error("backup failed: {0}")]
-    BackupRefused(String),
-    /// An object is not what was written.
-    #[error("{name} is damaged; write it again")]
+    BackupRejected(String),
+    /// An object's content is corrupt.
+    #[error("{name} is damaged; upload it again")]
     ObjectDamaged { name: String },
     /// The operation was canceled. Nothing was changed.
     #[error("interrupted; finished parts are kept or redone")]
@@ -197,13 +197,13 @@ fn is_full(source: &io::Error) -> bool {
 
 fn advice(source: &io::Error) -> &'static str {
     match source.kind() {
-        _ if is_full(source) => "; free some space and start again",
+        _ if is_full(source) => "; free some space and restart",
         io::ErrorKind::PermissionDenied => "; grant the broker's user access to it",
         io::ErrorKind::ReadOnlyFilesystem => "; mount it writable or use another data directory",
         io::ErrorKind::NotADirectory => {
-            "; a file is in the place of a directory: move it elsewhere"
+            "; expected a directory but found a file: move it elsewhere"
         }
-        io::ErrorKind::IsADirectory => "; a directory is in the place of a file: move it elsewhere",
+        io::ErrorKind::IsADirectory => "; expected a file but found a directory: move it elsewhere",
         _ => "",
     }
 }

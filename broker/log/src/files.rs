@@ -45,7 +45,7 @@ pub(crate) struct Files {
     open: Mutex<Vec<Weak<LogFile>>>,
     points: IndexCache,
     /// Held while an index is rebuilt, so that this is not done twice.
-    making: Mutex<()>,
+    rebuilding: Mutex<()>,
 }
 
 impl Files {
@@ -56,7 +56,7 @@ impl Files {
             uses: AtomicU64::new(0),
             open: Mutex::default(),
             points: IndexCache::new(points_cache_bytes),
-            making: Mutex::default(),
+            rebuilding: Mutex::default(),
         }
     }
 
@@ -77,13 +77,13 @@ impl Files {
         let now = self.uses.fetch_add(1, Relaxed);
         let (handle, opened) = file.open(&*self.storage, now)?;
         if opened {
-            self.close_another(file);
+            self.track_open(file);
         }
         Ok(handle)
     }
 
-    /// Counts a file as open, and closes the least recently used one if there are too many.
-    fn close_another(&self, opened: &Arc<LogFile>) {
+    /// Tracks an open file, and closes the least recently used one if there are too many.
+    fn track_open(&self, opened: &Arc<LogFile>) {
         let mut open = self.open.lock();
         open.retain(|file| file.strong_count() > 0);
         open.push(Arc::downgrade(opened));
@@ -104,16 +104,16 @@ impl Files {
         &self,
         file: &Arc<LogFile>,
         partition: PartitionId,
-        place: IndexRange,
+        range: IndexRange,
     ) -> Result<Arc<[IndexEntry]>, Error> {
         if let Some(points) = self.points.get(file.id, partition) {
             return Ok(points);
         }
-        if let Some(points) = index_file::read_points(&*self.storage, &file.path, place) {
+        if let Some(points) = index_file::read_points(&*self.storage, &file.path, range) {
             return Ok(self.points.put(file.id, partition, points));
         }
-        let _making = self.making.lock();
-        let points = match index_file::read_points(&*self.storage, &file.path, place) {
+        let _rebuilding = self.rebuilding.lock();
+        let points = match index_file::read_points(&*self.storage, &file.path, range) {
             Some(points) => points,
             None => self.rebuild_index(file, partition)?,
         };
@@ -146,9 +146,9 @@ impl Files {
                 entries.skip()?;
                 continue;
             };
-            head.coverage.iter().for_each(|it| index.cover(it));
-            let place = EntryLocation::new(entries.position, head.header.length);
-            head.rows.iter().for_each(|row| index.add(row.partition, place, &row.envelope));
+            head.coverage.iter().for_each(|coverage| index.cover(coverage));
+            let location = EntryLocation::new(entries.position, head.header.length);
+            head.rows.iter().for_each(|row| index.add(row.partition, location, &row.envelope));
         }
         Ok(index)
     }

@@ -36,7 +36,7 @@ impl Journal {
         let thread = std::thread::Builder::new()
             .name("logmill-journal".to_owned())
             .spawn(move || writer.run())
-            .context("start a thread for", "journal")?;
+            .context("spawn a thread for", "journal")?;
         Ok(Self { queue, pool, last_csn, thread: Some(thread) })
     }
 

@@ -61,7 +61,7 @@ pub use settings::{OnFatal, Settings};
 pub use stats::Stats;
 pub use storage::faulty;
 pub use store::{
-    CleanerStats, JournalStore, LogHost, LogStore, LogUpkeep, MemoryStore, NotCommitted, OpenLog,
-    Recovered, TaskFuture,
+    CleanerStats, JournalStore, LogHost, LogMaintenance, LogStore, MemoryStore, NotCommitted,
+    OpenLog, Recovered, TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};

@@ -86,8 +86,8 @@ impl MemoryLog {
         self.wait_while(|queue| queue.entries.is_empty());
     }
 
-    fn wait_while(&self, is_so: impl Fn(&Queue) -> bool) {
-        self.0.queued.wait_while(&mut self.0.queue.lock(), |queue| is_so(queue));
+    fn wait_while(&self, condition: impl Fn(&Queue) -> bool) {
+        self.0.queued.wait_while(&mut self.0.queue.lock(), |queue| condition(queue));
     }
 
     /// Simulates the loss of a partition's offsets, and advances its end past them if necessary.
@@ -102,7 +102,7 @@ impl MemoryLog {
     /// The newest durable commit, and its time.
     pub(crate) fn newest(&self) -> (Csn, Timestamp) {
         let state = self.0.state.lock();
-        let time = state.envelopes.last().map_or(Timestamp(0), |(_, it)| it.append_ts);
+        let time = state.envelopes.last().map_or(Timestamp(0), |(_, envelope)| envelope.append_ts);
         (state.durable_csn, time)
     }
 
@@ -134,7 +134,7 @@ impl MemoryLog {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        let read = self.with(partition, |it| it.read(partition, from, bytes_max));
+        let read = self.with(partition, |state| state.read(partition, from, bytes_max));
         Ok(self.0.times.correct_all(read.transpose()?.unwrap_or_default()))
     }
 
@@ -154,7 +154,7 @@ impl Partition {
     /// The batches that are served, from the one that contains `from`.
     fn from(&self, from: Offset) -> &[StoredBatch] {
         let from = from.max(self.trimmed_to);
-        let first = self.batches.partition_point(|it| it.envelope.end_offset() <= from);
+        let first = self.batches.partition_point(|stored| stored.envelope.end_offset() <= from);
         &self.batches[first..]
     }
 
@@ -178,8 +178,8 @@ impl Partition {
         let mut limit = ByteLimit::new(bytes_max);
         let batches = self.from(from).iter();
         let readable = batches
-            .take_while(|it| next_loss.is_none_or(|loss| it.envelope.base_offset < loss))
-            .take_while(|it| limit.takes(it.bytes()));
+            .take_while(|stored| next_loss.is_none_or(|loss| stored.envelope.base_offset < loss))
+            .take_while(|stored| limit.admit(stored.bytes()));
         Ok(readable.cloned().collect())
     }
 }
@@ -191,20 +191,26 @@ impl Log for MemoryLog {
 
     fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)> {
         let state = self.0.state.lock();
-        state.partitions.iter().map(|(id, it)| (*id, it.start()..it.end)).collect()
+        state
+            .partitions
+            .iter()
+            .map(|(id, partition)| (*id, partition.start()..partition.end))
+            .collect()
     }
 
     fn ends(&self, partition: PartitionId) -> Range<Offset> {
-        self.with(partition, |it| it.start()..it.end).unwrap_or_default()
+        self.with(partition, |state| state.start()..state.end).unwrap_or_default()
     }
 
     fn partition_bytes(&self, partition: PartitionId) -> u64 {
-        let bytes = |it: &Partition| it.from(it.start()).iter().map(|it| it.bytes() as u64).sum();
+        let bytes = |state: &Partition| {
+            state.from(state.start()).iter().map(|stored| stored.bytes() as u64).sum()
+        };
         self.with(partition, bytes).unwrap_or_default()
     }
 
     fn losses(&self, partition: PartitionId) -> Vec<Loss> {
-        self.with(partition, |it| it.losses.clone()).unwrap_or_default()
+        self.with(partition, |state| state.losses.clone()).unwrap_or_default()
     }
 
     fn corruptions(&self) -> Vec<Corruption> {
@@ -234,34 +240,34 @@ impl Log for MemoryLog {
     }
 
     fn offset_at(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset> {
-        let find = |it: &Partition| {
+        let find = |state: &Partition| {
             let is_late = |stored: &&StoredBatch| {
                 let envelope = &stored.envelope;
                 self.0.times.time_of(envelope.csn, envelope.append_ts) >= time
             };
-            let first = it.from(it.start()).iter().find(is_late);
-            first.map_or(it.end, |stored| stored.envelope.base_offset.max(it.start()))
+            let first = state.from(state.start()).iter().find(is_late);
+            first.map_or(state.end, |stored| stored.envelope.base_offset.max(state.start()))
         };
         ready(Ok(self.with(partition, find).unwrap_or_default()))
     }
 
     fn retained_from(&self, partition: PartitionId, bytes: u64) -> LogFuture<'_, Offset> {
-        let find = |it: &Partition| {
-            let mut from = (it.end, 0);
-            for stored in it.from(it.start()).iter().rev() {
+        let find = |state: &Partition| {
+            let mut from = (state.end, 0);
+            for stored in state.from(state.start()).iter().rev() {
                 if from.1 >= bytes {
                     return from.0;
                 }
                 from = (stored.envelope.base_offset, from.1 + stored.bytes() as u64);
             }
-            if from.1 >= bytes { from.0.max(it.start()) } else { it.start() }
+            if from.1 >= bytes { from.0.max(state.start()) } else { state.start() }
         };
         ready(Ok(self.with(partition, find).unwrap_or_default()))
     }
 
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
-        let find = |it: &Partition| {
-            let stored = it.from(offset).first()?;
+        let find = |state: &Partition| {
+            let stored = state.from(offset).first()?;
             let contains = stored.envelope.base_offset <= offset;
             contains.then_some(EntryId { csn: stored.envelope.csn, crc: None })
         };
@@ -270,14 +276,14 @@ impl Log for MemoryLog {
 
     fn envelopes_after(&self, csn: Csn) -> LogFuture<'_, EnvelopePage> {
         let state = self.0.state.lock();
-        let later = state.envelopes.iter().filter(|(_, it)| it.csn > csn);
+        let later = state.envelopes.iter().filter(|(_, envelope)| envelope.csn > csn);
         let mut envelopes: Vec<(PartitionId, Envelope)> = later.copied().collect();
         envelopes.iter_mut().for_each(|(_, envelope)| self.0.times.correct(envelope));
         ready(Ok(EnvelopePage { envelopes, up_to: state.durable_csn, is_whole: true }))
     }
 
     fn back_up(&self, _: BackupRequest) -> LogFuture<'_, BackupReport> {
-        ready(Err(Error::BackupRefused("the log is only in memory".to_owned())))
+        ready(Err(Error::BackupRejected("the log is only in memory".to_owned())))
     }
 
     fn ensure_partition(&self, _: PartitionId) {}

@@ -78,11 +78,11 @@ impl JournalLog {
             if let Some(next) = next_lost {
                 batches.retain(|batch| batch.envelope.base_offset < next);
             }
-            let found = lost.filter(|it| next_lost.is_none_or(|next| it.lost.from < next));
+            let found = lost.filter(|read| next_lost.is_none_or(|next| read.lost.from < next));
             if let Some(found) = &found {
                 self.record_corruption(partition, found);
             }
-            let found = found.map(|it| it.lost);
+            let found = found.map(|read| read.lost);
             match (ranges.last(), found, next_lost) {
                 _ if !batches.is_empty() => return Ok(batches),
                 (_, Some(lost), _) if state.is_accepted(lost.from, lost.to) => from = lost.to,
@@ -194,7 +194,7 @@ impl Log for JournalLog {
     }
 
     fn ends(&self, partition: PartitionId) -> Range<Offset> {
-        self.visible.partition(partition).map_or(Offset::ZERO..Offset::ZERO, |it| it.ends())
+        self.visible.partition(partition).map_or(Offset::ZERO..Offset::ZERO, |state| state.ends())
     }
 
     fn partition_bytes(&self, partition: PartitionId) -> u64 {
@@ -207,13 +207,13 @@ impl Log for JournalLog {
             Some(state) => state.losses(&found),
             None => found
                 .iter()
-                .map(|it| Loss { offsets: it.from..it.to, is_accepted: false })
+                .map(|lost| Loss { offsets: lost.from..lost.to, is_accepted: false })
                 .collect(),
         }
     }
 
     fn corruptions(&self) -> Vec<Corruption> {
-        self.visible.open_corruptions()
+        self.visible.unaccepted_corruptions()
     }
 
     fn stats(&self) -> Stats {
@@ -227,9 +227,9 @@ impl Log for JournalLog {
         bytes_max: usize,
     ) -> Option<Vec<StoredBatch>> {
         match self.visible.partition(partition) {
-            Some(state) => {
-                state.tail_from(from, bytes_max).map(|it| self.visible.times.correct_all(it))
-            }
+            Some(state) => state
+                .tail_from(from, bytes_max)
+                .map(|batches| self.visible.times.correct_all(batches)),
             None => Some(Vec::new()),
         }
     }

@@ -90,7 +90,7 @@ pub fn open_expecting(
 ) -> Result<Opened, Error> {
     require_journal(&*storage, known)?;
     let known = known.clone().with_backup(&*storage);
-    open_as(storage, settings, &known, MissingFiles::Refused)
+    open_as(storage, settings, &known, MissingFiles::Rejected)
 }
 
 /// Rejects a directory that has no journal but evidence that one existed.
@@ -114,9 +114,9 @@ pub fn has_journal(storage: &dyn Storage) -> bool {
 /// How to handle missing files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingFiles {
-    /// Refuse the start, unless their loss was accepted.
-    Refused,
-    /// Count their entries as lost.
+    /// Fail startup, unless their loss was accepted.
+    Rejected,
+    /// Treat their entries as lost.
     Accepted,
 }
 
@@ -128,9 +128,9 @@ pub(crate) fn open_as(
     missing: MissingFiles,
 ) -> Result<Opened, Error> {
     let lock = storage.own()?;
-    refuse_incomplete_backup(&*storage)?;
-    if missing == MissingFiles::Refused {
-        expected.refuse_changed_files(&*storage)?;
+    reject_incomplete_backup(&*storage)?;
+    if missing == MissingFiles::Rejected {
+        expected.reject_changed_files(&*storage)?;
     }
     let found = FoundLog::read(&storage, settings.points_cache_bytes, expected, missing)?;
     let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch } = found;
@@ -141,16 +141,16 @@ pub(crate) fn open_as(
     preallocate::clear(&*storage)?;
     objects::clear(&*storage);
     let torn_bytes = match &history.tail {
-        Some(tail) => successor::keep_torn(&*storage, tail)?,
+        Some(tail) => successor::save_torn(&*storage, tail)?,
         None => 0,
     };
-    successor::keep_headerless(&*storage, &blank)?;
+    successor::save_headerless(&*storage, &blank)?;
     let identity = successor::identity(cluster, epoch)?;
     let current = successor::create_file(&*storage, &settings, identity, &history, &visible)?;
     history.losses.move_ends(&visible);
     successor::end_old_files(&*storage, &settings, &history, &dead, &stray_indexes)?;
     visible.accept(gaps.accepted);
-    visible.open_corruptions().iter().for_each(Corruption::report);
+    visible.unaccepted_corruptions().iter().for_each(Corruption::report);
     visible.set_durable_csn(history.newest.csn);
     visible.count(|stats| {
         stats.journal_files = history.files + 1;
@@ -158,7 +158,7 @@ pub(crate) fn open_as(
     });
 
     let recovered = recovered(identity, &history);
-    let repairs = Repairs::of(&history, torn_bytes);
+    let repairs = Repairs::new(&history, torn_bytes);
     repairs.report(&recovered);
     let log = JournalLog::new(Arc::clone(&visible));
     let cleaner = Cleaner::new(Arc::clone(&visible), identity, &settings, gaps.removed);
@@ -178,7 +178,7 @@ pub(crate) fn open_read_only(
     expected: &ExpectedState,
     missing: MissingFiles,
 ) -> Result<JournalLog, Error> {
-    refuse_incomplete_backup(&**storage)?;
+    reject_incomplete_backup(&**storage)?;
     let FoundLog { visible, history, gaps, .. } = FoundLog::read(storage, 0, expected, missing)?;
     history.losses.move_ends(&visible);
     visible.accept(gaps.accepted);
@@ -211,7 +211,8 @@ impl FoundLog {
         let last_expected = directory.last_expected(&**storage, expected);
         let cluster = directory.cluster();
         let Directory { files, headerless, segments, blank, stray_indexes, epoch } = directory;
-        let LiveFiles { live, headerless, dead } = LiveFiles::of(files, headerless, blank.clone())?;
+        let LiveFiles { live, headerless, dead } =
+            LiveFiles::select(files, headerless, blank.clone())?;
         let visible = VisibleLog::new(Files::new(Arc::clone(storage), cache_bytes));
         let candidates = Candidates {
             journal: &live,
@@ -219,7 +220,7 @@ impl FoundLog {
             headerless: &headerless,
             blank: &dead,
         };
-        let mut set = FileSet::of(&candidates, &segments_records::read)?;
+        let mut set = FileSet::select(&candidates, &segments_records::read)?;
         set.gaps.last_expected = last_expected;
         set.gaps.accept_all = missing == MissingFiles::Accepted;
         let FileSet { live, dead: replaced, gaps, starts, corrections, .. } = set;
@@ -247,7 +248,7 @@ fn recovered(identity: StartIdentity, history: &History) -> Recovered {
 }
 
 impl Repairs {
-    fn of(history: &History, torn_bytes: u64) -> Self {
+    fn new(history: &History, torn_bytes: u64) -> Self {
         Self {
             superseded_entries: history.tail.as_ref().map_or(0, |tail| tail.unproven.len() as u64),
             torn_bytes,
@@ -261,7 +262,7 @@ impl Repairs {
         if torn_bytes > 0 {
             tracing::warn!(
                 torn_bytes,
-                "the journal ended with an incomplete entry that was never acknowledged; it was cut off and kept in a .torn file"
+                "the journal ended with an incomplete entry that was never acknowledged; it was truncated and kept in a .torn file"
             );
         }
         if recovered.unclean {
@@ -270,13 +271,13 @@ impl Repairs {
                 superseded_entries,
                 torn_bytes,
                 scanned_files,
-                "the last broker did not close its journal; entries not proven durable were written again"
+                "recovered from an unclean shutdown; entries not proven durable were rewritten"
             );
         }
     }
 }
 
-fn refuse_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
+fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     if storage.exists(INCOMPLETE)? {
         return Err(Error::IncompleteBackup { place: storage.place() });
     }

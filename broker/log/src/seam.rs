@@ -130,7 +130,7 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// Copies everything that is durable now, and verifies it.
     ///
     /// # Errors
-    /// [`Error::BackupRefused`], [`Error::ObjectDamaged`]; [`Error::NotAccepted`] for corruption
+    /// [`Error::BackupRejected`], [`Error::ObjectDamaged`]; [`Error::NotAccepted`] for corruption
     /// whose loss was not accepted. [`Error::Interrupted`], [`Error::Io`], [`Error::Sync`]: the
     /// backup is then marked as incomplete, and the next one continues it.
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
@@ -180,7 +180,7 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// How many offsets of a range are in no known loss.
     fn count_outside_losses(&self, partition: PartitionId, range: Range<Offset>) -> u64 {
         let outside = self.outside_losses(partition, range).into_iter();
-        outside.map(|it| it.start.distance_to(it.end)).sum()
+        outside.map(|range| range.start.distance_to(range.end)).sum()
     }
 }
 
@@ -237,7 +237,8 @@ pub struct Loss {
 
 /// The parts of a range that are in none of these losses.
 fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
-    let mut lost: Vec<_> = losses.iter().map(|it| (it.offsets.start, it.offsets.end)).collect();
+    let mut lost: Vec<_> =
+        losses.iter().map(|loss| (loss.offsets.start, loss.offsets.end)).collect();
     lost.sort_unstable();
     let (mut next, mut outside) = (range.start, Vec::new());
     for (from, to) in lost.into_iter().chain([(range.end, range.end)]) {
@@ -272,7 +273,8 @@ mod tests {
             let more = more.into_iter().map(|range| loss(range, false));
             let losses: Vec<Loss> = losses.iter().cloned().chain(more).collect();
             let found = outside(&losses, Offset(from)..Offset(to));
-            let found: Vec<_> = found.into_iter().map(|it| (it.start.0, it.end.0)).collect();
+            let found: Vec<_> =
+                found.into_iter().map(|range| (range.start.0, range.end.0)).collect();
             assert_eq!(found, expected, "{from} to {to}");
         }
     }

@@ -49,7 +49,7 @@ pub trait LogStore: fmt::Debug + Send + Sync {
 pub struct OpenLog {
     pub log: Arc<dyn Log>,
     pub writer: Box<dyn LogWriter>,
-    pub upkeep: Box<dyn LogUpkeep>,
+    pub upkeep: Box<dyn LogMaintenance>,
     pub recovered: Recovered,
 }
 
@@ -68,9 +68,9 @@ pub struct Recovered {
     pub unclean: bool,
 }
 
-/// What a log does for itself: it reclaims space, and looks for corruption.
-pub trait LogUpkeep: fmt::Debug + Send {
-    /// Follows the progress and the backlog.
+/// Background maintenance of a log: reclaims space and scrubs for corruption.
+pub trait LogMaintenance: fmt::Debug + Send {
+    /// Subscribes to the progress and the backlog.
     fn watch(&self) -> watch::Receiver<CleanerStats>;
 
     /// Runs until `stop` is set.
@@ -109,9 +109,9 @@ pub trait LogHost: Send + Sync {
 /// Why a [`LogHost`] commit did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotCommitted {
-    /// Nothing has changed. Has the reason.
-    Refused(String),
-    /// The broker is stopping: only the next start can tell.
+    /// The commit was rejected for the given reason. Nothing has changed.
+    Rejected(String),
+    /// The broker is stopping; only recovery can determine the outcome.
     Unknown,
 }
 

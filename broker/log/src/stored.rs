@@ -29,10 +29,10 @@ impl StoredBatch {
             return Ok(None);
         }
         let records = self.batch.decompressed(BATCH_BYTES_MAX)?;
-        let is_it = |it: &RecordRef<'_>| {
-            RecordBatch::offset_at(self.envelope.base_offset, it.offset_delta) == offset
+        let is_at_offset = |record: &RecordRef<'_>| {
+            RecordBatch::offset_at(self.envelope.base_offset, record.offset_delta) == offset
         };
-        Ok(records.iter().find(is_it).map(|record| record.to_record(records.bytes())))
+        Ok(records.iter().find(is_at_offset).map(|record| record.to_record(records.bytes())))
     }
 }
 

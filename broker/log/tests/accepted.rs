@@ -31,7 +31,7 @@ fn append_one(running: &mut Running, to: &[(PartitionId, Record)]) {
     let csn = running.next;
     let append = |(partition, record): &(PartitionId, Record)| {
         let end = running.log.end_offset(*partition);
-        harness::stored(*partition, end, csn, RecordBatch::of([record]).unwrap())
+        harness::stored(*partition, end, csn, RecordBatch::from_records([record]).unwrap())
     };
     let appends = to.iter().map(append).collect();
     running.append_entry(NewEntry { csn, time: Timestamp(1000 + csn.0), appends });
@@ -39,7 +39,7 @@ fn append_one(running: &mut Running, to: &[(PartitionId, Record)]) {
 }
 
 #[test]
-fn an_accepted_loss_is_accepted_for_good() {
+fn an_accepted_loss_stays_accepted() {
     let good = history(|_| {});
     let paths = journals(&good);
     let mut bad = good.clone();
@@ -59,14 +59,14 @@ fn an_accepted_loss_is_accepted_for_good() {
         assert_eq!(accept(&storage), []);
     }
     for path in &paths[..3] {
-        assert_eq!(storage.contents(path).as_ref(), bad.get(path), "it stays as it is");
+        assert_eq!(storage.contents(path).as_ref(), bad.get(path), "the file is unchanged");
     }
 }
 
 /// The positions of findings, and their costs.
 fn findings(storage: &FaultyStorage) -> Vec<(String, u64, Cost)> {
     let findings = reports(storage).into_iter().flat_map(|report| report.findings);
-    findings.map(|it| (it.path, it.position, it.cost)).collect()
+    findings.map(|finding| (finding.path, finding.position, finding.cost)).collect()
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn verify_distinguishes_accepted_losses() {
     flip(&mut worse, &paths[1], at + 10);
     flip(&mut worse, &paths[3], 20);
     let found = findings(&restored(&worse));
-    assert!(accepted.iter().all(|it| found.contains(it)), "{found:?}");
-    let others: Vec<_> = found.into_iter().filter(|it| !accepted.contains(it)).collect();
+    assert!(accepted.iter().all(|finding| found.contains(finding)), "{found:?}");
+    let others: Vec<_> = found.into_iter().filter(|finding| !accepted.contains(finding)).collect();
     let not_accepted =
         [(paths[1].clone(), at as u64, Cost::Loss), (paths[3].clone(), 20, Cost::Nothing)];
     assert_eq!(others, not_accepted);
@@ -120,7 +120,7 @@ fn new_corruption_next_to_an_accepted_one_is_not_accepted() {
     let mut running = Running::open(&storage, settings()).unwrap();
     let corruption = running.log.corruptions().remove(0);
     assert_eq!((&corruption.path, corruption.position), (&path, entries[1].0 as u64));
-    let reads = corruption.lost.iter().map(|it| running.log.read(it.partition, it.from, 1));
+    let reads = corruption.lost.iter().map(|lost| running.log.read(lost.partition, lost.from, 1));
     assert!(reads.filter(is_corrupt).count() > 0, "it is reported to readers");
     running.close().unwrap();
     assert_eq!(accept(&storage).len(), 1);
@@ -160,10 +160,10 @@ fn a_partition_created_after_a_corruption_has_lost_nothing_in_it() {
     running.close().unwrap();
     let running = Running::open(&storage, settings()).unwrap();
     let before = PartitionId::new(TopicId(TopicId::FIRST_USER), 77);
-    let behind = PartitionId::new(TopicId(TopicId::FIRST_USER + at.0), 0);
-    [before, behind].iter().for_each(|partition| running.log.ensure_partition(*partition));
+    let after = PartitionId::new(TopicId(TopicId::FIRST_USER + at.0), 0);
+    [before, after].iter().for_each(|partition| running.log.ensure_partition(*partition));
     assert!(running.log.end_offset(before) > Offset(0), "it can have had records there");
-    assert_eq!(running.log.end_offset(behind), Offset(0));
+    assert_eq!(running.log.end_offset(after), Offset(0));
     assert!(!running.log.corruptions().is_empty());
 }
 
@@ -179,10 +179,10 @@ fn offsets_before_the_start_of_a_partition_are_not_lost() {
     }
     let lost_of = |corruptions: &[Corruption], partition| -> Vec<OffsetRange> {
         let all = corruptions.iter().flat_map(|corruption| &corruption.lost);
-        all.filter(|it| it.partition == partition).copied().collect()
+        all.filter(|lost| lost.partition == partition).copied().collect()
     };
     let corruptions = Running::open(&restored(&bad), settings()).unwrap().log.corruptions();
-    let most = harness::partitions().max_by_key(|it| lost_of(&corruptions, *it).len()).unwrap();
+    let most = harness::partitions().max_by_key(|id| lost_of(&corruptions, *id).len()).unwrap();
     let lost = lost_of(&corruptions, most);
     let last = lost[lost.len() - 1];
     assert!(lost[0].to < last.from, "{lost:?}");
@@ -193,8 +193,8 @@ fn offsets_before_the_start_of_a_partition_are_not_lost() {
     let start = SegmentsRecord::Start(most, Some(start)).encode();
     append_one(&mut running, &[(PartitionId::SEGMENTS, start)]);
     running.close().unwrap();
-    let findings = reports(&storage).into_iter().flat_map(|it| it.findings);
-    let reported: Vec<Corruption> = findings.filter_map(|it| it.corruption).collect();
+    let findings = reports(&storage).into_iter().flat_map(|report| report.findings);
+    let reported: Vec<Corruption> = findings.filter_map(|finding| finding.corruption).collect();
     assert_eq!(lost_of(&reported, most), [last]);
     let running = Running::open(&storage, settings()).unwrap();
     assert_eq!(lost_of(&running.log.corruptions(), most), [last]);
@@ -218,7 +218,7 @@ fn a_later_partition_has_lost_nothing() {
 
 /// Another batch in the entry of the acceptance record is corrupt.
 #[test]
-fn an_acceptance_record_counts_although_another_batch_of_its_entry_is_corrupt() {
+fn an_acceptance_record_applies_although_another_batch_of_its_entry_is_corrupt() {
     let mut files = without_indexes(&history(|_| {}));
     let path = journals(&files)[1].clone();
     let (at, csn) = entries_of(&files[&path]).0[1];
@@ -226,11 +226,11 @@ fn an_acceptance_record_counts_although_another_batch_of_its_entry_is_corrupt() 
     let storage = restored(&files);
     let mut running = Running::open(&storage, settings()).unwrap();
     let corruption = running.log.corruptions().remove(0);
-    let lost = corruption.lost.iter().map(|it| logmill_model::internal::AcceptedRange {
-        topic: it.partition.topic,
-        index: it.partition.index,
-        from: it.from,
-        to: it.to,
+    let lost = corruption.lost.iter().map(|range| logmill_model::internal::AcceptedRange {
+        topic: range.partition.topic,
+        index: range.partition.index,
+        from: range.from,
+        to: range.to,
     });
     let record =
         AcceptedRecord { bytes: corruption.bytes, lost: lost.collect(), csns: corruption.csns };
@@ -245,11 +245,11 @@ fn an_acceptance_record_counts_although_another_batch_of_its_entry_is_corrupt() 
 
     let mut files = snapshot(&storage);
     let found = journals(&files).into_iter().find_map(|path| {
-        let rots = files[&path].windows(100).position(|window| window == [b'v'; 100])?;
-        Some((path, rots))
+        let position = files[&path].windows(100).position(|window| window == [b'v'; 100])?;
+        Some((path, position))
     });
-    let (path, rots) = found.unwrap();
-    flip(&mut files, &path, rots);
+    let (path, position) = found.unwrap();
+    flip(&mut files, &path, position);
     let running = Running::open(&restored(&files), settings()).unwrap();
     let open: Vec<_> =
         running.log.corruptions().into_iter().map(|corruption| corruption.path).collect();
@@ -268,9 +268,9 @@ fn losses_of_a_deleted_partition_are_not_reported() {
         let mut corruptions = running.log.corruptions();
         assert_eq!(corruptions.is_empty(), is_accepted);
         running.log.forget(harness::partition(0));
-        corruptions
-            .iter_mut()
-            .for_each(|it| it.lost.retain(|it| it.partition != harness::partition(0)));
+        corruptions.iter_mut().for_each(|corruption| {
+            corruption.lost.retain(|lost| lost.partition != harness::partition(0))
+        });
         assert_eq!(running.log.corruptions(), corruptions);
         drop(running);
         accept(&storage);

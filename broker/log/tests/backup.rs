@@ -70,7 +70,7 @@ fn a_later_backup_to_the_same_directory_copies_only_new_files() {
 }
 
 #[test]
-fn an_interrupted_backup_is_refused_and_can_continue() {
+fn an_interrupted_backup_is_rejected_and_can_resume() {
     let (_storage, running) = running(200);
     let backup = FaultyStorage::new();
     let mut files = 0;
@@ -84,7 +84,7 @@ fn an_interrupted_backup_is_refused_and_can_continue() {
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("a part of a log was opened"),
     }
-    assert_eq!(reports(&backup).last().unwrap().findings[0].cost, Cost::Refused);
+    assert_eq!(reports(&backup).last().unwrap().findings[0].cost, Cost::Rejected);
     let rest = back_up(&running.log, &backup, &mut all).unwrap();
     let whole: u64 = rest.files.iter().map(|(_, bytes)| bytes).sum();
     assert!(rest.copied_bytes < whole, "{rest:?}");
@@ -178,8 +178,8 @@ fn accepted_corruption_is_copied_unchanged_and_everything_else_is_verified() {
     let bad = restored(&files);
     let running = Running::open(&bad, settings()).unwrap();
     let backup = FaultyStorage::new();
-    let refused = back_up(&running.log, &backup, &mut all);
-    assert!(matches!(refused, Err(Error::NotAccepted { .. })), "{refused:?}");
+    let rejected = back_up(&running.log, &backup, &mut all);
+    assert!(matches!(rejected, Err(Error::NotAccepted { .. })), "{rejected:?}");
     drop(running);
     assert_eq!(accept(&bad).len(), 4);
 
@@ -187,14 +187,18 @@ fn accepted_corruption_is_copied_unchanged_and_everything_else_is_verified() {
     let backup = FaultyStorage::new();
     back_up(&running.log, &backup, &mut all).unwrap();
     for path in &paths[..4] {
-        assert!(backup.contents(path) == bad.contents(path), "{path} is as it is");
+        assert!(backup.contents(path) == bad.contents(path), "{path} is unchanged");
     }
     running.run(5, 1);
     let again = back_up(&running.log, &backup, &mut all).unwrap();
-    assert!(again.copied_bytes < again.files.iter().map(|it| it.1).sum::<u64>() / 2, "{again:?}");
-    let findings: Vec<_> = reports(&backup).into_iter().flat_map(|it| it.findings).collect();
+    assert!(
+        again.copied_bytes < again.files.iter().map(|file| file.1).sum::<u64>() / 2,
+        "{again:?}"
+    );
+    let findings: Vec<_> =
+        reports(&backup).into_iter().flat_map(|report| report.findings).collect();
     assert_eq!(findings.len(), 4, "{findings:#?}");
-    assert!(findings.iter().all(|it| it.cost == Cost::Accepted), "{findings:?}");
+    assert!(findings.iter().all(|finding| finding.cost == Cost::Accepted), "{findings:?}");
     let served = Running::open(&backup, settings()).unwrap();
     let original = read_all(&running);
     assert!(!original.0.is_empty() && original.1.is_empty(), "{:?}", original.1);
@@ -219,8 +223,8 @@ fn accepted_corruption_is_copied_unchanged_and_everything_else_is_verified() {
     let mut bytes = bad.contents(&paths[1]).unwrap();
     bytes[entry(1, 2) + 10] ^= 1;
     bad.set_contents(&paths[1], &bytes);
-    let refused = back_up(&running.log, &FaultyStorage::new(), &mut all);
-    assert!(matches!(refused, Err(Error::NotAccepted { .. })), "{refused:?}");
+    let rejected = back_up(&running.log, &FaultyStorage::new(), &mut all);
+    assert!(matches!(rejected, Err(Error::NotAccepted { .. })), "{rejected:?}");
 }
 
 #[test]
@@ -233,7 +237,7 @@ fn a_header_corrupted_while_the_log_is_open_is_intact_in_a_backup() {
     paths[..2].iter().for_each(|path| storage.set_contents(path, &files[path]));
     let backup = FaultyStorage::new();
     back_up(&running.log, &backup, &mut all).unwrap();
-    assert_eq!(reports(&backup).iter().flat_map(|it| &it.findings).next(), None);
+    assert_eq!(reports(&backup).iter().flat_map(|report| &report.findings).next(), None);
     check_backup(&backup, 200).unwrap();
 }
 
@@ -251,8 +255,8 @@ fn a_failed_backup_leaves_the_previous_one_intact() {
     let mut bad = storage.contents(&path).unwrap();
     bad[4096 + 70] ^= 1;
     storage.set_contents(&path, &bad);
-    let refused = back_up(&running.log, &backup, &mut all);
-    assert!(matches!(refused, Err(Error::NotAccepted { .. })), "{refused:?}");
+    let rejected = back_up(&running.log, &backup, &mut all);
+    assert!(matches!(rejected, Err(Error::NotAccepted { .. })), "{rejected:?}");
     check_backup(&restored(&snapshot(&backup)), 60).unwrap();
 }
 

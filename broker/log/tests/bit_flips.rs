@@ -152,9 +152,10 @@ fn hit(file: &[u8], at: usize) -> Vec<(PartitionId, Range<Offset>)> {
 
 impl Flip {
     /// A flip in a file of the next kind, mostly where something was written.
-    fn of(files: &Snapshot, nth: u64, seed: u64) -> Self {
-        let turn = [0, 1, 2, 0, 1, 3, 0, 1, 2, 4][usize::try_from(nth % 10).unwrap()];
-        let of_kind: Vec<_> = files.iter().filter(|it| kind(it.0) == KINDS[turn]).collect();
+    fn new(files: &Snapshot, nth: u64, seed: u64) -> Self {
+        let kind_index = [0, 1, 2, 0, 1, 3, 0, 1, 2, 4][usize::try_from(nth % 10).unwrap()];
+        let of_kind: Vec<_> =
+            files.iter().filter(|(path, _)| kind(path) == KINDS[kind_index]).collect();
         let random = |n, below: usize| usize::try_from(mix(seed, n)).unwrap() % below;
         let (path, bytes) = of_kind[random(1, of_kind.len())];
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len(), |at| at + 1);
@@ -178,9 +179,9 @@ impl Flip {
         files.retain(|path, _| with_indexes || !is_index(path));
         let holds_log = ["journal", "segment"].contains(&kind(&self.path));
         let file = &directory.files[&self.path];
-        let may_go = if holds_log { hit(file, self.at) } else { Vec::new() };
+        let may_be_lost = if holds_log { hit(file, self.at) } else { Vec::new() };
         let is_hit = |(id, at): &(PartitionId, Offset)| {
-            may_go.iter().any(|(hit, range)| hit == id && range.contains(at))
+            may_be_lost.iter().any(|(hit, range)| hit == id && range.contains(at))
         };
         let reported = findings(&restored(&files));
         let storage = restored(&files);
@@ -188,20 +189,20 @@ impl Flip {
             open(&storage, directory.history.clone()).map_err(|error| error.to_string())?;
         let before = found(&broker.log);
         let mut lost = false;
-        for (place, record) in &directory.found {
-            match before.get(place) {
-                Some(there) if there != record => return Err(format!("{place:?} is altered")),
-                None if !is_hit(place) => return Err(format!("{place:?} is lost")),
+        for (key, record) in &directory.found {
+            match before.get(key) {
+                Some(actual) if actual != record => return Err(format!("{key:?} is altered")),
+                None if !is_hit(key) => return Err(format!("{key:?} is lost")),
                 None => lost = true,
                 Some(_) => {}
             }
         }
-        if let Some(place) = before.keys().find(|place| !directory.found.contains_key(place)) {
-            return Err(format!("{place:?} has come back"));
+        if let Some(key) = before.keys().find(|key| !directory.found.contains_key(key)) {
+            return Err(format!("{key:?} has reappeared"));
         }
-        let names = |it: &Finding| {
-            let bytes = it.position..it.position + it.bytes.max(1);
-            it.path == self.path && bytes.contains(&(self.at as u64))
+        let names = |finding: &Finding| {
+            let bytes = finding.position..finding.position + finding.bytes.max(1);
+            finding.path == self.path && bytes.contains(&(self.at as u64))
         };
         if lost && !broker.log.corruptions().is_empty() && !reported.iter().any(names) {
             return Err(format!("its position is not reported, but {reported:?}"));
@@ -211,8 +212,8 @@ impl Flip {
         storage.power_cut(self.at as u64);
         let again = open(&storage, history).map_err(|error| error.to_string())?;
         let after = found(&again.log);
-        if let Some((place, _)) = before.iter().find(|(place, it)| after.get(place) != Some(it)) {
-            return Err(format!("{place:?} is gone after another start"));
+        if let Some((key, _)) = before.iter().find(|(key, record)| after.get(key) != Some(record)) {
+            return Err(format!("{key:?} is gone after another restart"));
         }
         check_accepted(&storage, again.stop(), &after)
     }
@@ -233,7 +234,7 @@ impl Flip {
             }
             broker.set_next_offset(id, end);
             let records = vec![record(Some("key"), Some(b"value"))];
-            broker.append(&[(id, records)]).map_err(|it| it.0)?;
+            broker.append(&[(id, records)]).map_err(|stopped| stopped.0)?;
         }
         Ok(())
     }
@@ -244,8 +245,9 @@ fn check_accepted(storage: &FaultyStorage, history: History, before: &Found) -> 
     storage.restart();
     rot::accept(storage);
     // A copy of a header, or an index, may still be corrupt, and costs nothing.
-    if let Some(it) = findings(storage).into_iter().find(|it| it.cost == Cost::Loss) {
-        return Err(format!("{it:?} was not accepted"));
+    if let Some(finding) = findings(storage).into_iter().find(|finding| finding.cost == Cost::Loss)
+    {
+        return Err(format!("{finding:?} was not accepted"));
     }
     let broker = open(storage, history).map_err(|error| error.to_string())?;
     if let Some(corruption) = broker.log.corruptions().first() {
@@ -255,9 +257,9 @@ fn check_accepted(storage: &FaultyStorage, history: History, before: &Found) -> 
     if let Some(error) = losses.first() {
         return Err(format!("{error} was not accepted"));
     }
-    let is_same = |(place, record): (&(PartitionId, Offset), _)| after.get(place) == Some(record);
+    let is_same = |(key, record): (&(PartitionId, Offset), _)| after.get(key) == Some(record);
     if !before.iter().all(is_same) {
-        return Err("accepting has cost more".to_owned());
+        return Err("accepting the losses lost more data".to_owned());
     }
     check_backup(&broker, &after)
 }
@@ -267,8 +269,10 @@ fn check_backup(broker: &Broker, before: &Found) -> Result<(), String> {
     let backup = FaultyStorage::new();
     let made = back_up(&broker.log, &backup, &mut |_| true);
     made.map_err(|error| format!("no backup: {error}"))?;
-    if let Some(it) = findings(&backup).into_iter().find(|it| it.cost != Cost::Accepted) {
-        return Err(format!("{it:?} is in the backup"));
+    if let Some(finding) =
+        findings(&backup).into_iter().find(|finding| finding.cost != Cost::Accepted)
+    {
+        return Err(format!("{finding:?} is in the backup"));
     }
     let served = open(&backup, broker.history.clone()).map_err(|error| error.to_string())?;
     let (after, losses) = read(&served.log);
@@ -284,11 +288,11 @@ fn findings(storage: &FaultyStorage) -> Vec<Finding> {
 }
 
 /// Flips a bit in unused space, in the active file or a preallocated one.
-fn flip_what_is_empty(storage: &FaultyStorage, seed: u64) -> bool {
+fn flip_unused_space(storage: &FaultyStorage, seed: u64) -> bool {
     let files = snapshot(storage);
     let newest = newest_file(&files);
     let of_kind: Vec<_> =
-        files.iter().filter(|it| kind(it.0) == "ahead" || *it.0 == newest).collect();
+        files.iter().filter(|(path, _)| kind(path) == "ahead" || **path == newest).collect();
     let (path, bytes) = of_kind[usize::try_from(mix(seed, 1)).unwrap() % of_kind.len()];
     let written = if *path == newest { entries_of(bytes).1 } else { 0 };
     if written >= bytes.len() {
@@ -303,13 +307,13 @@ fn flip_what_is_empty(storage: &FaultyStorage, seed: u64) -> bool {
 
 /// Space is allocated before it is used, and may be corrupted until then.
 #[test]
-fn corruption_of_unused_space_costs_nothing() {
+fn corruption_of_unused_space_loses_nothing() {
     for seed in seeds(20) {
         let storage = FaultyStorage::new();
         let mut broker = open(&storage, History::default()).unwrap();
         let mut flips = 0;
         for n in 0..40 {
-            flips += u64::from(flip_what_is_empty(&storage, mix(seed, n)));
+            flips += u64::from(flip_unused_space(&storage, mix(seed, n)));
             broker.append_value(partition(u32::try_from(n % 3).unwrap()), 900).unwrap();
         }
         assert!(flips > 10, "{flips} flips");
@@ -323,14 +327,14 @@ fn corruption_of_unused_space_costs_nothing() {
 }
 
 #[test]
-fn a_flipped_bit_costs_at_most_the_entry_it_hits() {
+fn a_flipped_bit_loses_at_most_the_entry_it_hits() {
     let mut directory = directory(0);
     let mut kinds = BTreeSet::new();
     for nth in seeds(FLIPS) {
         if nth.is_multiple_of(FLIPS_EACH) {
             directory = self::directory(nth / FLIPS_EACH);
         }
-        let flip = Flip::of(&directory.files, nth, mix(5, nth));
+        let flip = Flip::new(&directory.files, nth, mix(5, nth));
         kinds.insert(kind(&flip.path).to_owned());
         let with_indexes = !mix(6, nth).is_multiple_of(3) || kind(&flip.path) == "index";
         let checked = flip.check(&directory, with_indexes);

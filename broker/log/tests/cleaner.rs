@@ -53,7 +53,7 @@ fn files_with_no_needed_records_are_dropped() {
 /// Recovery records that the log continues after the last entry, even if that file's seal did not
 /// reach the disk. This still holds after the record was cleaned away.
 #[test]
-fn a_file_without_its_seal_is_whole_after_later_files_were_cleaned() {
+fn a_file_without_its_seal_is_intact_after_later_files_were_cleaned() {
     for dropped in [false, true] {
         let storage = FaultyStorage::new();
         let mut broker = opened(&storage);
@@ -148,7 +148,7 @@ fn neither_verify_nor_the_scrubber_finds_anything_in_a_segment() {
 }
 
 #[test]
-fn a_long_life_leaves_only_a_few_files() {
+fn a_long_run_leaves_only_a_few_files() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     for _ in 0..60 {
@@ -212,7 +212,7 @@ fn readers_continue_while_their_files_are_replaced() {
         readers.into_iter().for_each(|reader| reader.join().unwrap());
     });
     broker.check().unwrap();
-    assert_eq!(journals(&storage), 2, "what nobody reads is gone");
+    assert_eq!(journals(&storage), 2, "files without readers are removed");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn the_throttle_counts_everything_a_job_reads_and_writes() {
 }
 
 #[test]
-fn a_job_that_is_stopped_or_refused_leaves_nothing() {
+fn a_job_that_is_stopped_or_discarded_leaves_nothing() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     mixed(&mut broker, 400);
@@ -279,7 +279,7 @@ fn a_full_disk_stops_a_job_without_harm() {
 }
 
 #[test]
-fn the_cleaner_leaves_a_corrupt_file_alone() {
+fn the_cleaner_skips_a_corrupt_file() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     mixed(&mut broker, 400);
@@ -293,7 +293,7 @@ fn the_cleaner_leaves_a_corrupt_file_alone() {
     assert!(error.to_string().contains(&bad), "{error}");
     broker.cleaner.failed(&error);
     broker.clean().unwrap();
-    assert_eq!(journals(&storage), 3, "those before and behind it are clean");
+    assert_eq!(journals(&storage), 3, "the files before and after it are cleaned");
     assert_eq!(storage.contents(&bad).unwrap(), bytes);
 }
 
@@ -318,7 +318,7 @@ fn a_missing_file_is_distinguished_from_a_dropped_one() {
         let bytes = storage.contents(gone).unwrap();
         storage.erase(gone);
         let Err(error) = Broker::open(&storage, settings(), history.clone()) else {
-            panic!("{gone} is not missed");
+            panic!("missing file {gone} was not detected");
         };
         assert!(matches!(error, Error::Missing { .. } | Error::SegmentMissing { .. }), "{error}");
         storage.restart();
@@ -328,7 +328,7 @@ fn a_missing_file_is_distinguished_from_a_dropped_one() {
 }
 
 #[test]
-fn segments_without_a_journal_are_refused_and_stay() {
+fn segments_without_a_journal_are_rejected_and_stay() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     mixed(&mut broker, 400);
@@ -339,8 +339,8 @@ fn segments_without_a_journal_are_refused_and_stay() {
         storage.erase(&path);
     }
     let before = storage.paths();
-    let refused = Broker::open(&storage, settings(), history).err().unwrap();
-    assert!(matches!(refused, Error::JournalMissing { .. }), "{refused}");
+    let rejected = Broker::open(&storage, settings(), history).err().unwrap();
+    assert!(matches!(rejected, Error::JournalMissing { .. }), "{rejected}");
     let shared = Arc::new(storage.clone()) as Arc<dyn Storage>;
     assert!(verify(&shared, &ExpectedState::default(), &mut |_| ()).unwrap() > 0);
     assert!(
@@ -362,7 +362,7 @@ fn backed_up(broker: &Broker) -> Broker {
 }
 
 #[test]
-fn a_backup_at_any_moment_of_a_cleaning_is_whole() {
+fn a_backup_at_any_point_during_cleaning_is_complete() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     for _ in 0..3 {

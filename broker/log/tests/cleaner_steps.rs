@@ -5,14 +5,14 @@ use crate::cleaning::cuts::{SEEDS, cut_all_cleanings, prepared};
 use crate::cleaning::{Broker, SEGMENTS, mix, partition, settings};
 
 #[test]
-fn a_cleaning_interrupted_at_any_step_loses_and_duplicates_nothing() {
+fn a_cleaning_interrupted_at_any_step_never_loses_or_duplicates_records() {
     let cuts = cut_all_cleanings(&|_| {}).unwrap();
     assert!(cuts > SEEDS * 2 * 15, "{cuts} cuts");
 }
 
 /// Recovery removes the leftovers of cleaning, and is itself interrupted.
 #[test]
-fn a_start_after_an_interrupted_cleaning_can_be_interrupted_anywhere() {
+fn recovery_after_an_interrupted_cleaning_can_be_interrupted_anywhere() {
     for seed in 0..SEEDS {
         for nth in 1..60 {
             let (storage, mut broker) = prepared(seed);

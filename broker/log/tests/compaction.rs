@@ -74,7 +74,7 @@ fn the_last_value_of_each_key_is_kept_at_its_offset() {
     broker.check().unwrap();
     let after = broker.found(partition(0));
     assert!(bytes_on(&storage) < bytes / 4, "{} of {bytes}", bytes_on(&storage));
-    assert!(after.len() < 120 && after.iter().all(|(offset, it)| before[offset] == *it));
+    assert!(after.len() < 120 && after.iter().all(|(offset, record)| before[offset] == *record));
     let again = reopened(&storage, broker);
     again.check().unwrap();
     assert_eq!(again.found(partition(0)), after);
@@ -162,7 +162,7 @@ fn with_tombstones(storage: &FaultyStorage) -> Broker {
 }
 
 #[test]
-fn a_tombstone_is_removed_after_its_time() {
+fn a_tombstone_is_removed_after_its_retention() {
     let storage = FaultyStorage::new();
     let mut broker = with_tombstones(&storage);
     broker.clean().unwrap();
@@ -270,7 +270,7 @@ fn a_restart_costs_one_more_scan_and_no_more_rewrites() {
 
 /// Its loss was accepted, and the file is left unchanged: recovery does not scan it again.
 #[test]
-fn the_cleaner_leaves_a_file_with_accepted_corruption_alone() {
+fn the_cleaner_skips_a_file_with_accepted_corruption() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     overwrite(&mut broker, 10, 60);
@@ -364,9 +364,9 @@ proptest! {
     fn compaction_keeps_its_guarantees(steps in prop::collection::vec(any_step(), 50..300)) {
         let storage = FaultyStorage::new();
         let mut broker = Broker::open(&storage, settings(), compacted(&[0, 1])).unwrap();
-        for it in steps {
-            let checked = !matches!(it, Step::Append(..) | Step::Wait(_));
-            broker = step(&storage, broker, it);
+        for next in steps {
+            let checked = !matches!(next, Step::Append(..) | Step::Wait(_));
+            broker = step(&storage, broker, next);
             if checked {
                 prop_assert_eq!(broker.check(), Ok(()));
             }

@@ -32,10 +32,10 @@ fn open_flipped(snapshot: &Snapshot, path: &str, at: usize) -> Running {
     Running::open(&restored(&bad), settings()).unwrap()
 }
 
-fn refusal(snapshot: &Snapshot) -> Error {
+fn open_error(snapshot: &Snapshot) -> Error {
     let storage = restored(snapshot);
     let error = Running::open(&storage, settings()).err().expect("it was opened");
-    assert_eq!(&harness::snapshot(&storage), snapshot, "a refusal changes nothing");
+    assert_eq!(&harness::snapshot(&storage), snapshot, "a failed open changes nothing");
     error
 }
 
@@ -61,7 +61,7 @@ fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
                     (path, entry as u64),
                     "bit at {at}"
                 );
-                Survivors::of(COMMITS)
+                Survivors::up_to(COMMITS)
                     .check(&running, &[entries.iter().rfind(|(begin, _)| *begin <= at).unwrap().1]);
             }
         }
@@ -70,7 +70,7 @@ fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
 
 /// Recovery does not scan a file with an index: readers find its corruption.
 #[test]
-fn a_flipped_bit_anywhere_costs_only_the_entry_it_hits() {
+fn a_flipped_bit_anywhere_loses_only_the_entry_it_hits() {
     let mut found = 0;
     for snapshot in [history(Running::drop_journal), history(|running| running.close().unwrap())] {
         for (path, bytes) in snapshot.iter().filter(|(path, _)| is_journal(path)) {
@@ -80,7 +80,7 @@ fn a_flipped_bit_anywhere_costs_only_the_entry_it_hits() {
                 let last = running.recovered.last_csn;
                 assert!(last >= Csn(COMMITS - 1), "bit at {at} of {path}");
                 let hit = entries.iter().rfind(|(begin, _)| *begin <= at).map(|(_, csn)| *csn);
-                let mut survivors = Survivors::of(last.0);
+                let mut survivors = Survivors::up_to(last.0);
                 let lost = survivors.check(&running, &hit.into_iter().collect::<Vec<_>>());
                 found += lost.len();
                 survivors.append(&mut running, 3);
@@ -106,7 +106,7 @@ fn a_checkpoint_closes_the_window_of_the_last_group() {
     let last = entries.iter().find(|(_, csn)| *csn == Csn(1)).unwrap().0;
     let mut running = open_flipped(&snapshot, &path, last + 100);
     assert_eq!(running.log.corruptions()[0].position, last as u64);
-    let mut survivors = Survivors::of(1);
+    let mut survivors = Survivors::up_to(1);
     survivors.check(&running, &[Csn(1)]);
     survivors.append(&mut running, 3);
 }
@@ -138,12 +138,13 @@ fn a_read_from_disk_verifies_what_it_returns() {
             bad[at] ^= 1 << (at % 8);
             storage.set_contents(path, &bad);
             let hit = entries.iter().rfind(|(begin, _)| *begin <= at).unwrap();
-            for lost in Survivors::of(COMMITS).check(&running, &[hit.1]) {
+            for lost in Survivors::up_to(COMMITS).check(&running, &[hit.1]) {
                 let Error::CorruptRange { path: reported, position, .. } = &lost else { panic!() };
                 assert_eq!((reported, *position), (path, hit.0 as u64), "bit at {at}");
                 let corruptions = running.log.corruptions();
-                let is_it = |it: &&Corruption| it.path == *path && it.position == hit.0 as u64;
-                let corruption = corruptions.iter().find(is_it).unwrap();
+                let is_match =
+                    |known: &&Corruption| known.path == *path && known.position == hit.0 as u64;
+                let corruption = corruptions.iter().find(is_match).unwrap();
                 assert!(corruption.bytes > 0 && !corruption.what.is_empty(), "{corruption:?}");
             }
         }
@@ -152,7 +153,7 @@ fn a_read_from_disk_verifies_what_it_returns() {
 }
 
 #[test]
-fn a_missing_file_is_refused_with_its_entries() {
+fn a_missing_file_is_rejected_with_its_entries() {
     let all = history(Running::drop_journal);
     for snapshot in [&all, &without_indexes(&all)] {
         let paths: Vec<&String> = snapshot.keys().filter(|path| is_journal(path)).collect();
@@ -161,7 +162,7 @@ fn a_missing_file_is_refused_with_its_entries() {
         for (at, missing) in paths.iter().enumerate() {
             let mut without = snapshot.clone();
             without.remove(*missing);
-            let error = refusal(&without);
+            let error = open_error(&without);
             assert!(
                 error.to_string().contains("restore the data directory from a backup"),
                 "{error}"
@@ -179,39 +180,39 @@ fn a_missing_file_is_refused_with_its_entries() {
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name_and_left_unchanged() {
+fn a_newer_format_is_rejected_by_name_and_left_unchanged() {
     let mut snapshot = history(|running| running.close().unwrap());
     let path = newest_file(&snapshot);
     let file = snapshot.get_mut(&path).unwrap();
     file[8] = 2;
     file[2048 + 8] = 2;
-    let error = refusal(&snapshot);
+    let error = open_error(&snapshot);
     assert!(matches!(error, Error::NewerFormat { version: 2, newest: 1, .. }));
     assert!(error.to_string().contains(&path));
 }
 
 #[test]
-fn files_of_another_journal_are_refused_by_name() {
+fn files_of_another_journal_are_rejected_by_name() {
     let snapshot = history(|running| running.close().unwrap());
     let other = history(|running| running.close().unwrap());
     let mut mixed = snapshot.clone();
     let path = newest_file(&other);
     mixed.insert(path.clone(), other[&path].clone());
-    let Error::Foreign { path: reported, what } = refusal(&mixed) else { panic!() };
+    let Error::Foreign { path: reported, what } = open_error(&mixed) else { panic!() };
     assert!(what.contains("cluster") && reported.starts_with("journal/"), "{reported}: {what}");
 
     let mut renamed = snapshot.clone();
     let file = renamed.remove(&newest_file(&snapshot)).unwrap();
     let name = "journal/00000000000000000500-00000000000000000009.journal";
     renamed.insert(name.to_owned(), file);
-    assert!(matches!(refusal(&renamed), Error::Foreign { path, .. } if path == name));
+    assert!(matches!(open_error(&renamed), Error::Foreign { path, .. } if path == name));
 
     for name in
         ["journal/old.journal", "journal/notes.txt", "segments/1.segment", "segments/core.123"]
     {
         let mut named = snapshot.clone();
         named.insert(name.to_owned(), b"not of a broker".to_vec());
-        let Error::Foreign { path, .. } = refusal(&named) else { panic!("{name}") };
+        let Error::Foreign { path, .. } = open_error(&named) else { panic!("{name}") };
         assert_eq!(path, name);
     }
     let mut hidden = snapshot;
@@ -237,7 +238,7 @@ fn an_old_copy_of_a_recovered_file_restores_nothing() {
 }
 
 #[test]
-fn the_scrubber_finds_corruption_that_nobody_reads_and_stops_at_once() {
+fn the_scrubber_finds_corruption_in_unread_data_and_stops_immediately() {
     let snapshot = history(|running| running.close().unwrap());
     for (path, bytes) in snapshot.iter().filter(|(path, _)| is_journal(path)) {
         let at = entries_of(bytes).0[1].0;

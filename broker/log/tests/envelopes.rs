@@ -9,7 +9,9 @@ use crate::harness::{Running, settings, values};
 fn envelopes_after(running: &Running, csn: u64) -> (Vec<(PartitionId, Csn, Offset)>, bool) {
     let page = running.log.envelopes_after(Csn(csn)).unwrap();
     assert_eq!(page.up_to, running.log.durable_csn());
-    let shown = |(partition, it): &(PartitionId, Envelope)| (*partition, it.csn, it.base_offset);
+    let shown = |(partition, envelope): &(PartitionId, Envelope)| {
+        (*partition, envelope.csn, envelope.base_offset)
+    };
     (page.envelopes.iter().map(shown).collect(), page.is_whole)
 }
 

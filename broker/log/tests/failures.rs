@@ -44,13 +44,13 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_visible_is_lost() {
         again.drop_journal();
         storage.power_cut(mix(1, nth));
         let third = Running::open(&storage, settings()).unwrap();
-        assert!(third.recovered.last_csn >= last, "sync {nth}: what was shown is gone");
+        assert!(third.recovered.last_csn >= last, "sync {nth}: visible entries were lost");
         third.check().unwrap();
     }
 }
 
 #[test]
-fn a_failed_sync_reports_its_place_and_path() {
+fn a_failed_sync_reports_its_site_and_path() {
     let storage = FaultyStorage::new();
     let reported = Reported::default();
     let mut running = Running::open(&storage, settings_with(&reported)).unwrap();
@@ -62,7 +62,7 @@ fn a_failed_sync_reports_its_place_and_path() {
 }
 
 #[test]
-fn a_disk_full_at_the_start_is_reported_and_loses_nothing() {
+fn a_disk_full_at_startup_is_reported_and_loses_nothing() {
     let storage = FaultyStorage::new();
     let mut running = Running::open(&storage, settings()).unwrap();
     let acked = running.run(20, 3);

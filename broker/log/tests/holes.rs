@@ -27,7 +27,7 @@ fn csns(file: &[u8]) -> Vec<Csn> {
 }
 
 #[test]
-fn two_or_three_flipped_bits_cost_only_the_entries_they_hit() {
+fn two_or_three_flipped_bits_lose_only_the_entries_they_hit() {
     for seed in seeds(60) {
         let with_indexes = history(Running::drop_journal);
         let good =
@@ -43,7 +43,7 @@ fn two_or_three_flipped_bits_cost_only_the_entries_they_hit() {
             hit.push(entries.iter().rfind(|(begin, _)| *begin <= at).unwrap().1);
         }
         let storage = restored(&bad);
-        let mut survivors = Survivors::of(COMMITS);
+        let mut survivors = Survivors::up_to(COMMITS);
         for _ in 0..3 {
             let mut running = Running::open(&storage, settings()).unwrap();
             survivors.check(&running, &hit);
@@ -65,7 +65,7 @@ fn a_file_without_a_header_is_one_corruption_and_all_others_are_served() {
             flip_header(&mut bad, path);
             let hit = csns(&snapshot[path]);
             let storage = restored(&bad);
-            let mut survivors = Survivors::of(COMMITS);
+            let mut survivors = Survivors::up_to(COMMITS);
             for _ in 0..2 {
                 let mut running = Running::open(&storage, settings()).unwrap();
                 let corruption = running.log.corruptions().remove(0);
@@ -77,13 +77,13 @@ fn a_file_without_a_header_is_one_corruption_and_all_others_are_served() {
                 survivors.append(&mut running, 3);
                 running.close().unwrap();
             }
-            assert_eq!(storage.contents(path).as_ref(), bad.get(path), "it stays as it is");
+            assert_eq!(storage.contents(path).as_ref(), bad.get(path), "the file is unchanged");
         }
     }
 }
 
 #[test]
-fn when_no_file_has_a_header_the_start_is_refused_and_changes_nothing() {
+fn when_no_file_has_a_header_startup_fails_and_changes_nothing() {
     let mut bad = history(Running::drop_journal);
     let paths: Vec<String> = bad.keys().filter(|path| is_journal(path)).cloned().collect();
     paths.iter().for_each(|path| flip_header(&mut bad, path));
@@ -94,7 +94,7 @@ fn when_no_file_has_a_header_the_start_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_file_that_was_cut_short_loses_what_was_cut() {
+fn a_truncated_file_loses_only_the_truncated_entries() {
     let good = history(Running::drop_journal);
     let paths: Vec<&String> = good.keys().filter(|path| is_journal(path)).collect();
     for path in &paths[..paths.len() - 1] {
@@ -104,7 +104,7 @@ fn a_file_that_was_cut_short_loses_what_was_cut() {
         bad.get_mut(*path).unwrap().truncate(at + 10);
         let hit: Vec<Csn> = csns(&good[*path]).into_iter().filter(|csn| *csn >= first).collect();
         let mut running = Running::open(&restored(&bad), settings()).unwrap();
-        let mut survivors = Survivors::of(COMMITS);
+        let mut survivors = Survivors::up_to(COMMITS);
         survivors.check(&running, &hit);
         survivors.append(&mut running, 3);
         survivors.check(&running, &hit);
@@ -121,13 +121,13 @@ fn a_last_file_shorter_than_its_index_says_has_lost_the_rest() {
     for cut in [at, at + 10, at + 200] {
         let mut bad = good.clone();
         bad.get_mut(&path).unwrap().truncate(cut);
-        assert!(reports(&restored(&bad)).iter().any(|it| !it.findings.is_empty()), "{cut}");
+        assert!(reports(&restored(&bad)).iter().any(|report| !report.findings.is_empty()), "{cut}");
         let hit: Vec<Csn> = csns(&good[&path]).into_iter().filter(|csn| *csn >= first).collect();
         let mut running = Running::open(&restored(&bad), settings()).unwrap();
         assert!(running.recovered.unclean);
         let corruption = running.log.corruptions().remove(0);
         assert_eq!((&corruption.path, corruption.position), (&path, at as u64));
-        let mut survivors = Survivors::of(COMMITS);
+        let mut survivors = Survivors::up_to(COMMITS);
         survivors.check(&running, &hit);
         survivors.append(&mut running, 3);
         survivors.check(&running, &hit);
@@ -146,7 +146,7 @@ fn a_last_file_shorter_than_its_index_says_has_lost_the_rest() {
 fn the_index_of_a_missing_last_file_reports_it_and_its_loss_can_be_accepted() {
     let storage = restored(&history(|running| running.close().unwrap()));
     let mut running = Running::open(&storage, settings()).unwrap();
-    let (begin, mut survivors) = (running.next, Survivors::of(COMMITS));
+    let (begin, mut survivors) = (running.next, Survivors::up_to(COMMITS));
     survivors.append(&mut running, 3);
     running.close().unwrap();
     let mut bad = snapshot(&storage);
@@ -159,8 +159,9 @@ fn the_index_of_a_missing_last_file_reports_it_and_its_loss_can_be_accepted() {
         "{error}"
     );
     assert_eq!(snapshot(&storage), bad, "nothing is changed");
-    let findings: Vec<_> = reports(&storage).into_iter().flat_map(|it| it.findings).collect();
-    assert!(findings.iter().any(|it| it.cost == Cost::Loss), "{findings:?}");
+    let findings: Vec<_> =
+        reports(&storage).into_iter().flat_map(|report| report.findings).collect();
+    assert!(findings.iter().any(|finding| finding.cost == Cost::Loss), "{findings:?}");
 
     accept(&storage);
     let mut running = Running::open(&storage, settings()).unwrap();
@@ -176,25 +177,28 @@ fn a_missing_journal_is_reported_if_other_files_exist() {
     let error = Running::open(&storage, settings()).err().unwrap();
     assert!(matches!(error, Error::JournalMissing { .. }), "{error}");
     assert_eq!(snapshot(&storage), bad, "nothing is changed");
-    let findings: Vec<_> = reports(&storage).into_iter().flat_map(|it| it.findings).collect();
-    assert_eq!(findings.iter().map(|it| it.cost).collect::<Vec<_>>(), [Cost::Refused]);
+    let findings: Vec<_> =
+        reports(&storage).into_iter().flat_map(|report| report.findings).collect();
+    assert_eq!(findings.iter().map(|finding| finding.cost).collect::<Vec<_>>(), [Cost::Rejected]);
 }
 
 #[test]
 fn the_content_of_a_file_without_a_header_is_kept() {
     let mut files = history(|running| running.close().unwrap());
     let path = "journal/00000000000000000900-00000000000000000007.journal";
-    files.insert(path.to_owned(), b"notes of somebody".to_vec());
+    files.insert(path.to_owned(), b"unrelated content".to_vec());
     let storage = restored(&files);
-    let findings: Vec<_> = reports(&storage).into_iter().flat_map(|it| it.findings).collect();
-    let reported: Vec<_> = findings.iter().map(|it| (it.path.as_str(), it.cost)).collect();
+    let findings: Vec<_> =
+        reports(&storage).into_iter().flat_map(|report| report.findings).collect();
+    let reported: Vec<_> =
+        findings.iter().map(|finding| (finding.path.as_str(), finding.cost)).collect();
     assert_eq!(reported, [(path, Cost::Nothing)]);
     let running = Running::open(&storage, settings()).unwrap();
     assert_eq!(running.log.corruptions(), []);
     running.check().unwrap();
     let after = snapshot(&storage);
     assert!(!after.contains_key(path));
-    assert_eq!(after[&format!("{path}.torn")], b"notes of somebody");
+    assert_eq!(after[&format!("{path}.torn")], b"unrelated content");
 }
 
 #[test]
@@ -202,9 +206,9 @@ fn verify_finds_nothing_in_an_intact_directory() {
     for stop in [Running::drop_journal as fn(&mut Running), |running| running.close().unwrap()] {
         let good = history(stop);
         let reports = reports(&restored(&good));
-        assert_eq!(reports.iter().flat_map(|it| &it.findings).next(), None);
-        let made_ahead = good.keys().filter(|path| path.contains("ahead-")).count();
-        assert_eq!(reports.len(), good.len() - made_ahead);
+        assert_eq!(reports.iter().flat_map(|report| &report.findings).next(), None);
+        let preallocated = good.keys().filter(|path| path.contains("ahead-")).count();
+        assert_eq!(reports.len(), good.len() - preallocated);
     }
 }
 
@@ -219,8 +223,8 @@ fn verify_reports_the_position_of_every_flipped_bit() {
             let mut bad = good.clone();
             flip(&mut bad, path, at);
             let reports = reports(&restored(&bad));
-            let mut findings = reports.iter().flat_map(|it| &it.findings);
-            let found = findings.find(|it| it.path == *path);
+            let mut findings = reports.iter().flat_map(|report| &report.findings);
+            let found = findings.find(|finding| finding.path == *path);
             let found = found.unwrap_or_else(|| panic!("bit at {at} of {path} is not found"));
             assert!(found.position <= at as u64, "{} is reported for {at}", found.position);
             flips += 1;

@@ -40,7 +40,7 @@ fn open_and_check(snapshot: &Snapshot, good: &Snapshot) -> u64 {
 }
 
 #[test]
-fn a_start_after_a_clean_close_scans_no_file_and_one_after_a_kill_scans_one() {
+fn recovery_scans_no_file_after_a_clean_close_and_one_after_a_kill() {
     let clean = clean();
     assert_eq!(index_paths(&clean).len() * 2, clean.len(), "each file has an index");
     assert_eq!(open_and_check(&clean, &clean), 0);

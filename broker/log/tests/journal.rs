@@ -52,7 +52,7 @@ fn the_same_history_works_on_a_real_disk() {
 }
 
 #[test]
-fn starts_without_a_commit_leave_no_files_behind() {
+fn restarts_without_a_commit_leave_no_files_behind() {
     let storage = FaultyStorage::new();
     for start in 1..20 {
         let mut running = Running::open(&storage, settings()).unwrap();
@@ -178,7 +178,7 @@ fn an_entry_larger_than_a_file_gets_its_own_file() {
 }
 
 #[test]
-fn a_second_broker_on_the_directory_is_refused() {
+fn a_second_broker_on_the_directory_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Arc::new(DiskStorage::open(directory.path()).unwrap());
     let running = Running::open_on(open(), settings()).unwrap();

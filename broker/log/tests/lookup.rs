@@ -55,13 +55,13 @@ fn entries_later_than_a_corrected_time_count_as_written_at_the_correction() {
     for _ in 0..60 {
         let mut ahead = entry(running.next, &mut running.ends);
         ahead.time = ahead.time.plus_ms(AHEAD_MS);
-        ahead.appends.iter_mut().for_each(|it| it.envelope.append_ts = ahead.time);
+        ahead.appends.iter_mut().for_each(|stored| stored.envelope.append_ts = ahead.time);
         running.append_entry(ahead);
         assert_eq!(running.next_outcome().1, Durability::Durable);
     }
     let (csn, time) = (running.next, Timestamp(1000 + running.next.0));
     let record = SegmentsRecord::Time(csn, Some(TimeRecord { time })).encode();
-    let batch = RecordBatch::of([&record]).unwrap();
+    let batch = RecordBatch::from_records([&record]).unwrap();
     let appends = vec![stored(PartitionId::SEGMENTS, Offset(0), csn, batch)];
     running.append_entry(NewEntry { csn, time, appends });
     assert_eq!(running.next_outcome().1, Durability::Durable);
@@ -99,7 +99,7 @@ fn retention_keeps_at_least_the_requested_bytes_and_little_more() {
             let mut last = running.log.end_offset(partition);
             for wanted in (0..all + 1000).step_by(173) {
                 let from = running.log.retained_from(partition, wanted);
-                assert!(from <= last, "more is asked for, less is kept");
+                assert!(from <= last, "requesting more bytes retained fewer");
                 last = from;
                 let kept = batches.iter().filter(|batch| batch.envelope.base_offset >= from);
                 let kept: u64 = kept.map(|batch| batch.bytes() as u64).sum();
@@ -123,19 +123,19 @@ fn offsets_before_the_start_are_not_served_and_the_rest_are() {
             running.log.trim(partition, Offset(start.0 / 2));
             assert_eq!(running.log.start_offset(partition), start);
             let expected: Vec<_> =
-                before.into_iter().filter(|it| it.envelope.end_offset() > start).collect();
+                before.into_iter().filter(|stored| stored.envelope.end_offset() > start).collect();
             assert_eq!(batches(running, partition), expected);
             assert_eq!(running.log.offset_at(partition, time).unwrap(), start);
             assert_eq!(running.log.retained_from(partition, u64::MAX), start);
             assert!(running.log.partition_bytes(partition) <= all);
-            for asked in [Offset(0), Offset(start.0 - 1)] {
-                match running.log.read(partition, asked, 1000) {
+            for requested in [Offset(0), Offset(start.0 - 1)] {
+                match running.log.read(partition, requested, 1000) {
                     Err(Error::OutOfRange { start: reported, end: reported_end, .. }) => {
                         assert_eq!((reported, reported_end), (start, end));
                     }
                     other => panic!("{other:?}"),
                 }
-                assert_eq!(running.log.read_tail(partition, asked, 1000), None);
+                assert_eq!(running.log.read_tail(partition, requested, 1000), None);
             }
         }
     });

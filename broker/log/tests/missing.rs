@@ -19,15 +19,15 @@ const COMMITS: u64 = 30;
 /// A closed directory of several files and two runs, with all its commits; and the same after a
 /// kill.
 fn histories() -> [(Snapshot, Survivors); 2] {
-    [true, false].map(|in_order| {
+    [true, false].map(|is_clean| {
         let storage = FaultyStorage::new();
         let mut running = Running::open(&storage, settings()).unwrap();
         running.run(COMMITS, 1);
         running.close().unwrap();
-        let mut survivors = Survivors::of(COMMITS);
+        let mut survivors = Survivors::up_to(COMMITS);
         let mut running = Running::open(&storage, settings()).unwrap();
         survivors.append(&mut running, COMMITS);
-        match in_order {
+        match is_clean {
             true => running.close().unwrap(),
             false => running.drop_journal(),
         }
@@ -39,7 +39,7 @@ fn histories() -> [(Snapshot, Survivors); 2] {
 fn known(good: &Snapshot) -> ExpectedState {
     let running = Running::open(&restored(good), settings()).unwrap();
     let (cluster, csn) = (running.recovered.cluster, running.recovered.last_csn);
-    let evidence = "somebody has written it down".to_owned();
+    let evidence = "a snapshot records it".to_owned();
     ExpectedState {
         entry: Some(ExpectedEntry { cluster, csn, evidence }),
         ..ExpectedState::default()
@@ -56,12 +56,12 @@ fn cuts(file: &[u8]) -> Vec<usize> {
         end = *at;
         entries.pop();
     }
-    let places = [0, 1, 100, 1568, 2048, 4095, 4096, 4100];
+    let positions = [0, 1, 100, 1568, 2048, 4095, 4096, 4100];
     let within = entries.iter().flat_map(|(at, _)| [*at, at + 20]);
-    places.into_iter().chain(within).filter(|at| *at < end).collect()
+    positions.into_iter().chain(within).filter(|at| *at < end).collect()
 }
 
-fn behind(file: &[u8], at: usize) -> Vec<Csn> {
+fn csns_after(file: &[u8], at: usize) -> Vec<Csn> {
     let (entries, end) = entries_of(file);
     let ends = entries.iter().skip(1).map(|(begin, _)| *begin).chain([end]);
     let cut = entries.iter().zip(ends).filter(|(_, end)| *end > at);
@@ -80,11 +80,11 @@ fn is_reported(
     // The loss may be accepted before any restart.
     let storage = restored(bad);
     accept_knowing(&storage, known);
-    goes_on(&storage, known, lost, survivors.clone());
+    check_continues(&storage, known, lost, survivors.clone());
     let storage = restored(bad);
-    let findings = reports_knowing(&storage, known).into_iter().flat_map(|it| it.findings);
+    let findings = reports_knowing(&storage, known).into_iter().flat_map(|report| report.findings);
     assert!(
-        findings.into_iter().any(|it| matches!(it.cost, Cost::Loss | Cost::Refused)),
+        findings.into_iter().any(|finding| matches!(finding.cost, Cost::Loss | Cost::Rejected)),
         "{case}: verify"
     );
     match Running::open_expecting(Arc::new(storage.clone()), settings(), known) {
@@ -101,10 +101,15 @@ fn is_reported(
         }
     }
     accept_knowing(&storage, known);
-    goes_on(&storage, known, lost, survivors);
+    check_continues(&storage, known, lost, survivors);
 }
 
-fn goes_on(storage: &FaultyStorage, known: &ExpectedState, lost: &[Csn], mut survivors: Survivors) {
+fn check_continues(
+    storage: &FaultyStorage,
+    known: &ExpectedState,
+    lost: &[Csn],
+    mut survivors: Survivors,
+) {
     let start = || Running::open_expecting(Arc::new(storage.clone()), settings(), known);
     let mut running = start().unwrap();
     survivors.check(&running, lost);
@@ -120,7 +125,13 @@ fn a_missing_file_is_reported_by_its_index_or_the_next_file() {
     for path in good.keys().filter(|path| is_journal(path)) {
         let mut bad = good.clone();
         let gone = bad.remove(path).unwrap();
-        is_reported(path, &bad, &ExpectedState::default(), &behind(&gone, 0), survivors.clone());
+        is_reported(
+            path,
+            &bad,
+            &ExpectedState::default(),
+            &csns_after(&gone, 0),
+            survivors.clone(),
+        );
     }
 }
 
@@ -135,7 +146,7 @@ fn a_truncated_file_is_reported_by_its_index_or_the_next_file() {
                 &format!("{path} at {at}"),
                 &bad,
                 &ExpectedState::default(),
-                &behind(&good[path], at),
+                &csns_after(&good[path], at),
                 survivors.clone(),
             );
         }
@@ -158,7 +169,7 @@ fn missing_last_files_are_reported_by_an_expected_entry() {
                 &format!("{path} at {at:?}"),
                 &bad,
                 &known,
-                &behind(&good[&path], at.unwrap_or(0)),
+                &csns_after(&good[&path], at.unwrap_or(0)),
                 survivors.clone(),
             );
         }
@@ -179,7 +190,7 @@ fn an_expected_entry_of_another_cluster_is_ignored() {
 }
 
 #[test]
-fn a_backup_with_a_missing_or_truncated_file_is_refused_until_that_is_accepted() {
+fn a_backup_with_a_missing_or_truncated_file_is_rejected_until_that_is_accepted() {
     let mut running = Running::open(&FaultyStorage::new(), settings()).unwrap();
     running.run(COMMITS, 1);
     let backup = FaultyStorage::new();
@@ -199,14 +210,17 @@ fn a_backup_with_a_missing_or_truncated_file_is_refused_until_that_is_accepted()
             assert!(matches!(error, Error::ChangedBackup { .. }), "{path} to {keep:?}: {error}");
             assert_eq!(snapshot(&storage), bad, "nothing is changed");
             let mut findings =
-                reports_knowing(&storage, &known).into_iter().flat_map(|it| it.findings);
-            assert!(findings.any(|it| &it.path == path && it.what.contains("backup.json")));
+                reports_knowing(&storage, &known).into_iter().flat_map(|report| report.findings);
+            assert!(
+                findings
+                    .any(|finding| &finding.path == path && finding.what.contains("backup.json"))
+            );
             accept_knowing(&storage, &known);
             let known = ExpectedState::default();
             let mut running =
                 Running::open_expecting(Arc::new(storage), settings(), &known).unwrap();
-            let mut survivors = Survivors::of(COMMITS);
-            let lost = behind(&good[path], keep.unwrap_or(0));
+            let mut survivors = Survivors::up_to(COMMITS);
+            let lost = csns_after(&good[path], keep.unwrap_or(0));
             survivors.check(&running, &lost);
             survivors.append(&mut running, 3);
         }

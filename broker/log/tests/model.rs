@@ -25,10 +25,10 @@ const TRIES: u32 = 8;
 const SHRINKS: u32 = 20_000;
 
 /// A history that failed.
-struct Wrong {
+struct Failure {
     why: String,
     seed: u64,
-    least: Vec<Operation>,
+    minimal: Vec<Operation>,
 }
 
 fn runner(seed: u64, shrinks: u32) -> TestRunner {
@@ -48,23 +48,23 @@ fn try_history(
     seed: u64,
     shrinks: u32,
     disk: impl Fn() -> FaultyStorage,
-) -> Result<(), Box<Wrong>> {
+) -> Result<(), Box<Failure>> {
     let tries = Cell::new(1);
     let run = |operations: Vec<Operation>| {
         // Threads decide how commits form groups, so a shrunken history gets several attempts.
         let mut tried = (0..tries.get()).map(|_| Subject::run(disk(), &operations));
-        let wrong = tried.find_map(Result::err);
-        wrong.map_or(Ok(()), |why| {
+        let failure = tried.find_map(Result::err);
+        failure.map_or(Ok(()), |why| {
             tries.set(TRIES);
             Err(TestCaseError::fail(why))
         })
     };
-    let (why, least) = match runner(seed, shrinks).run(&history(), run) {
+    let (why, minimal) = match runner(seed, shrinks).run(&history(), run) {
         Ok(()) => return Ok(()),
-        Err(TestError::Fail(why, least)) => (why, least),
+        Err(TestError::Fail(why, minimal)) => (why, minimal),
         Err(TestError::Abort(why)) => (why, Vec::new()),
     };
-    Err(Box::new(Wrong { why: why.to_string(), seed, least }))
+    Err(Box::new(Failure { why: why.to_string(), seed, minimal }))
 }
 
 #[test]
@@ -78,12 +78,13 @@ fn a_log_matches_the_reference_through_crashes_and_failures() {
             None if nth.is_multiple_of(2) => nth / 2,
             None => fresh.wrapping_add(nth / 2),
         };
-        if let Err(wrong) = try_history(seed, SHRINKS, FaultyStorage::new) {
-            let Wrong { why, seed, least } = *wrong;
-            let least: Vec<String> = least.iter().map(|it| format!("\n{it:?}")).collect();
+        if let Err(failure) = try_history(seed, SHRINKS, FaultyStorage::new) {
+            let Failure { why, seed, minimal } = *failure;
+            let minimal: Vec<String> =
+                minimal.iter().map(|operation| format!("\n{operation:?}")).collect();
             panic!(
-                "{why}\nto have it again: LOGMILL_SEED={seed}\nthe least that fails:{}",
-                least.concat()
+                "{why}\nto reproduce: LOGMILL_SEED={seed}\nminimal failing history:{}",
+                minimal.concat()
             );
         }
     }
@@ -98,6 +99,6 @@ fn a_disk_without_syncs_is_detected() {
             storage
         };
         let found = (0..100).any(|seed| try_history(seed, 0, disk).is_err());
-        assert!(found, "the histories do not need a disk that keeps its word");
+        assert!(found, "no history detects a disk that ignores syncs");
     }
 }

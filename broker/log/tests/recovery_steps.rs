@@ -25,7 +25,7 @@ fn unproven_entries_are_written_again_and_stay() {
         first.drop_journal();
         storage.power_cut(mix(seed, 2));
         let second = Running::open(&storage, settings()).unwrap();
-        assert_eq!(second.recovered.last_csn, last, "seed {seed}: what was shown is gone");
+        assert_eq!(second.recovered.last_csn, last, "seed {seed}: visible entries were lost");
         second.check().unwrap();
     }
     assert!(superseded > SEEDS / 2, "{superseded} entries were unproven");

@@ -38,7 +38,7 @@ fn a_log_on_files_behaves_as_the_reference() {
 }
 
 #[test]
-fn a_lost_range_in_memory_answers_as_a_corrupt_file_does() {
+fn a_lost_range_in_memory_behaves_like_a_corrupt_file() {
     let (log, id) = (MemoryLog::default(), partition(1));
     let mut writer = log.writer();
     let entry = |csn: u64, base| {

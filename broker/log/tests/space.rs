@@ -95,9 +95,9 @@ fn each_level_leaves_a_file_for_permitted_commits() {
         running.run(1, 1);
     }
     let cursors = running.log.stats().bytes - before;
-    assert!(cursors > 8 * 1024, "{cursors} bytes for what is worked on");
+    assert!(cursors > 8 * 1024, "{cursors} bytes for cursors and housekeeping");
     assert!(storage.contents(&newest(&storage)).unwrap().len() >= 16 * 1024);
-    let left = CAPACITY - storage.paths().iter().map(|it| bytes(&storage, it)).sum::<u64>();
+    let left = CAPACITY - storage.paths().iter().map(|path| bytes(&storage, path)).sum::<u64>();
     assert!(left >= settings().reserve_bytes, "{left} bytes for the cleaner");
 }
 
@@ -176,7 +176,7 @@ fn a_broker_killed_on_a_disk_without_a_free_byte_restarts_in_its_own_space() {
 
 /// Other processes take every byte that becomes free, even between a crash and the restart.
 #[test]
-fn a_start_on_a_disk_without_a_free_byte_takes_a_spare_file_and_leaves_one_for_the_next() {
+fn startup_on_a_disk_without_a_free_byte_takes_a_spare_file_and_leaves_one_for_the_next() {
     let settings = || Settings { journal_file_bytes: 1 << 20, ..settings() };
     for seed in harness::seeds(20) {
         let storage = FaultyStorage::new();
@@ -208,7 +208,7 @@ fn a_start_on_a_disk_without_a_free_byte_takes_a_spare_file_and_leaves_one_for_t
 }
 
 #[test]
-fn a_start_succeeds_on_a_disk_without_space_for_a_whole_file() {
+fn startup_succeeds_on_a_disk_without_space_for_a_whole_file() {
     let storage = FaultyStorage::new();
     storage.set_capacity(Some(10_000));
     let mut running = Running::open(&storage, settings()).unwrap();
@@ -224,11 +224,11 @@ fn a_start_succeeds_on_a_disk_without_space_for_a_whole_file() {
 fn the_journal_waits_for_a_directory_without_space_for_a_name() {
     let (storage, reported) = (FaultyStorage::new(), Arc::<Reported>::default());
     let mut running = open(&storage, &reported);
-    storage.refuse_renames(true);
+    storage.reject_renames(true);
     while level(&running) == Normal {
         running.run(1, 1);
     }
-    storage.refuse_renames(false);
+    storage.reject_renames(false);
     assert_eq!(running.run(100, 3).len(), 100);
     wait_until(|| level(&running) == Normal);
     assert!(reported.fatal.lock().is_empty());

@@ -20,7 +20,7 @@ type Scenario = fn(&dyn Fn(&FaultyStorage)) -> Result<(), String>;
 /// The quick ones first.
 const SCENARIOS: [(&str, Scenario); 6] = [
     ("a flipped bit in the last group", flip_the_last_group),
-    ("what a recovery cuts off", lose_the_torn_bytes),
+    ("bytes truncated by recovery", lose_the_torn_bytes),
     ("a backup", cut_a_backup),
     ("cuts of cleanings", |prepare| cut_all_cleanings(prepare).map(drop)),
     ("cuts of recoveries", |prepare| cut_all_recoveries(prepare).map(drop)),
@@ -55,7 +55,7 @@ fn each_disabled_sync_causes_a_loss() {
         scenarios[3..].sort_by_key(|(name, _)| *name != likely);
         match scenarios.iter().find_map(missed) {
             Some(missed) => eprintln!("{missed}"),
-            None => panic!("nobody misses the sync of the {site}"),
+            None => panic!("no scenario needs the sync of the {site}"),
         }
     }
 }
@@ -86,7 +86,7 @@ fn flip_the_last_group(prepare: &dyn Fn(&FaultyStorage)) -> Result<(), String> {
         match Running::open(&restored(&snapshot), settings()) {
             Ok(running) if !running.log.corruptions().is_empty() => {}
             Err(other) => return Err(format!("seed {seed}: {other}")),
-            Ok(_) => return Err(format!("seed {seed}: an acknowledged entry was cut off")),
+            Ok(_) => return Err(format!("seed {seed}: an acknowledged entry was truncated")),
         }
     }
     Ok(())
@@ -110,7 +110,7 @@ fn lose_the_torn_bytes(prepare: &dyn Fn(&FaultyStorage)) -> Result<(), String> {
         again.drop_journal();
         storage.power_cut(seed);
         if storage.contents(&format!("{path}.torn")).unwrap_or_default() != bytes[cut] {
-            return Err(format!("seed {seed}: what was cut off is lost"));
+            return Err(format!("seed {seed}: the truncated bytes are lost"));
         }
     }
     Ok(())

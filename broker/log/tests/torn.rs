@@ -47,7 +47,7 @@ fn open_with(snapshot: &Snapshot, path: &str, bytes: &[u8]) -> Csn {
     assert_eq!(running.repairs.torn_bytes, kept.len() as u64);
     let cut = bytes.get(whole_end..).unwrap_or_default();
     let end = cut.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    assert!(kept == cut[..end], "what is kept is what was cut");
+    assert!(kept == cut[..end], "the saved bytes are the truncated ones");
     last
 }
 

@@ -55,7 +55,7 @@ impl FromStr for Grant {
     fn from_str(text: &str) -> Result<Self, Error> {
         let invalid = |problem: &dyn fmt::Display| Error::Grant(format!("{text:?}: {problem}"));
         let [right, kind, pattern] = text.splitn(3, ':').collect::<Vec<_>>()[..] else {
-            return Err(invalid(&"it must be RIGHT:KIND:PATTERN, such as consume:group:billing.*"));
+            return Err(invalid(&"must be RIGHT:KIND:PATTERN, such as consume:group:billing.*"));
         };
         let right = right.parse().map_err(|error| invalid(&error))?;
         let kind = kind.parse().map_err(|error| invalid(&error))?;
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_denied_unless_they_are_given() {
+    fn rights_are_denied_unless_granted() {
         let rights = |allow: &[Right], topic: &str| {
             Rights::new(allow.iter().copied(), topic.parse().unwrap())
         };
@@ -213,7 +213,7 @@ mod tests {
         assert!(!produce.allows(Right::Consume, &topic("orders.eu")));
         assert!(!produce.allows_everywhere(Right::Produce));
         let admin = rights(&[Right::Admin], "orders.*");
-        assert!(Right::ALL.iter().all(|it| admin.allows(*it, &topic("orders.eu"))));
+        assert!(Right::ALL.iter().all(|right| admin.allows(*right, &topic("orders.eu"))));
         assert!(
             !admin.allows_everywhere(Right::Admin)
                 && Rights::all().allows_everywhere(Right::Deploy)

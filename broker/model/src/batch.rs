@@ -238,7 +238,7 @@ impl RecordBatch {
     ///
     /// # Errors
     /// As [`BatchBuilder::push`].
-    pub fn of<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Self, Error> {
+    pub fn from_records<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Self, Error> {
         let mut builder = BatchBuilder::default();
         records.into_iter().try_for_each(|record| builder.push(record))?;
         Ok(builder.seal())

@@ -104,12 +104,12 @@ pub struct Committed {
 
 /// Why a commit was not sequenced. It had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// An append is to a partition that does not exist.
     #[error("partition {0} does not exist")]
     NoSuchPartition(PartitionId),
-    /// The topic of a partition is on its way to another shard.
-    #[error("the topic of partition {0} is moving to another shard; it accepts records there")]
+    /// The partition's topic is moving to another shard.
+    #[error("the topic of partition {0} is moving to another shard; produce to that shard")]
     Moving(PartitionId),
     /// A partition does not end at the expected offset.
     #[error("partition {partition} ends at {end}, not at the expected offset")]
@@ -140,9 +140,7 @@ pub enum Refusal {
     },
     /// The partition is at its topic's `retention_bytes`, and the topic's policy is to reject
     /// records.
-    #[error(
-        "partition {partition} is full: it has {bytes} bytes and rejects records from {max} on"
-    )]
+    #[error("partition {partition} is full: it has {bytes} bytes, the limit is {max}")]
     Full {
         /// The partition.
         partition: PartitionId,
@@ -153,7 +151,7 @@ pub enum Refusal {
     },
     /// Every append with a producer's stamp is a duplicate. Has their outcomes, in the order of the
     /// appends. Reported once those are durable.
-    #[error("it was appended before")]
+    #[error("the batch was already appended")]
     Duplicate(Vec<SequencedBatch>),
     /// No record of the commit is stored, because all their idempotency keys exist. Reported once
     /// those records are durable.
@@ -235,7 +233,7 @@ pub enum Outcome {
     /// Durable and visible.
     Committed(Committed),
     /// Not sequenced. Reported once everything that the decision is based on is durable.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The broker stopped with the commit in flight: it was applied completely or not at all, and
     /// only reading back shows which.
     Unknown,

@@ -77,16 +77,16 @@ impl Compression {
             Self::None => return None,
             Self::Lz4 => lz4_flex::block::compress(bytes),
             Self::Zstd => {
-                let mut room = vec![0; bytes.len()];
+                let mut buffer = vec![0; bytes.len()];
                 // An error means that the output does not fit.
                 let length = COMPRESSORS
                     .with(
                         || Compressor::new(ZSTD_LEVEL),
-                        |it| it.compress_to_buffer(bytes, &mut room[..]),
+                        |context| context.compress_to_buffer(bytes, &mut buffer[..]),
                     )
                     .ok()?;
-                room.truncate(length);
-                room
+                buffer.truncate(length);
+                buffer
             }
         };
         (compressed.len() < bytes.len()).then_some(compressed)
@@ -95,10 +95,10 @@ impl Compression {
     /// Decompresses to exactly `length` bytes; None if the result has any other size. Allocates
     /// `length` bytes, regardless of the input.
     pub(crate) fn decompress(self, bytes: &[u8], length: usize) -> Option<Vec<u8>> {
-        let mut room = vec![0; length];
+        let mut buffer = vec![0; length];
         let actual = match self {
             Self::None => return None,
-            Self::Lz4 => lz4_flex::block::decompress_into(bytes, &mut room).ok()?,
+            Self::Lz4 => lz4_flex::block::decompress_into(bytes, &mut buffer).ok()?,
             Self::Zstd => {
                 // The decoder accepts several frames; a batch has exactly one.
                 let frame = zstd::zstd_safe::find_frame_compressed_size(bytes).ok()?;
@@ -106,11 +106,13 @@ impl Compression {
                     return None;
                 }
                 DECOMPRESSORS
-                    .with(Decompressor::new, |it| it.decompress_to_buffer(bytes, &mut room[..]))
+                    .with(Decompressor::new, |context| {
+                        context.decompress_to_buffer(bytes, &mut buffer[..])
+                    })
                     .ok()?
             }
         };
-        (actual == length).then_some(room)
+        (actual == length).then_some(buffer)
     }
 }
 
@@ -142,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_bytes_decompress_to_the_same() {
+    fn compression_round_trips() {
         let bytes = b"to be or not to be, ".repeat(50);
         for compression in BOTH {
             let compressed = compression.compress(&bytes).unwrap();
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_length_is_refused() {
+    fn a_wrong_length_is_rejected() {
         let bytes = b"to be or not to be, ".repeat(50);
         for compression in BOTH {
             let compressed = compression.compress(&bytes).unwrap();
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused_at_the_size_limit() {
+    fn a_bomb_is_rejected_at_the_size_limit() {
         for (compression, bomb) in
             [(Compression::Lz4, lz4_bomb()), (Compression::Zstd, zstd_bomb())]
         {
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_frame_and_one_to_be_skipped_are_refused() {
+    fn extra_and_skippable_frames_are_rejected() {
         let bytes = b"to be or not to be, ".repeat(50);
         let frame = Compression::Zstd.compress(&bytes).unwrap();
         let skipped = [0x50, 0x2a, 0x4d, 0x18, 1, 0, 0, 0, 9];

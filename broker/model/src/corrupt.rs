@@ -9,8 +9,8 @@ use crate::{Offset, TopicId};
 /// The effect of data loss in the catalog, for messages.
 pub const CATALOG_LOSS: &str = "topics and deployments created, changed or deleted there are unknown and may be missing completely";
 
-/// What accepting such a loss does.
-pub const CATALOG_PRICE: &str =
+/// The effect of accepting such a loss, for messages.
+pub const CATALOG_REPAIR_EFFECT: &str =
     "discards all topics and deployments that are no longer known, with their records";
 
 /// Damaged bytes in a file, and the offsets lost with them.
@@ -46,7 +46,7 @@ const UNCOUNTED: u64 = 1 << 32;
 
 impl CorruptOffsets {
     /// Whether they are in the catalog, whose loss affects topics and deployments.
-    pub fn is_of_catalog(&self) -> bool {
+    pub fn is_in_catalog(&self) -> bool {
         self.topic == TopicId::CATALOG.to_string()
     }
 }
@@ -59,9 +59,9 @@ impl fmt::Display for CorruptOffsets {
             UNCOUNTED.. => {
                 write!(f, "on; the number is unknown, and the partition continues at {to}")?
             }
-            _ => write!(f, "to before {to}")?,
+            _ => write!(f, "to {to} (exclusive)")?,
         }
-        if self.is_of_catalog() {
+        if self.is_in_catalog() {
             write!(f, ": {CATALOG_LOSS}")?;
         }
         Ok(())
@@ -78,14 +78,17 @@ mod tests {
             let topic = topic.to_owned();
             CorruptOffsets { topic, partition: 0, from: Offset(1), to: Offset(3) }.to_string()
         };
-        assert_eq!(lost("t"), "lost: t/0 from offset 1 to before 3");
+        assert_eq!(lost("t"), "lost: t/0 from offset 1 to 3 (exclusive)");
         let (from, to) = (Offset(7), Offset(1 << 40));
         let unknown = CorruptOffsets { topic: "t".to_owned(), partition: 0, from, to }.to_string();
         assert!(
             unknown.starts_with("lost: t/0 from offset 7 on; the number is unknown"),
             "{unknown}"
         );
-        let says = lost("_catalog");
-        assert!(says.starts_with("lost: _catalog/0 from offset 1 to before 3: topics"), "{says}");
+        let message = lost("_catalog");
+        assert!(
+            message.starts_with("lost: _catalog/0 from offset 1 to 3 (exclusive): topics"),
+            "{message}"
+        );
     }
 }

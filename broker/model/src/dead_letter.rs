@@ -103,12 +103,12 @@ impl DeadLetter {
         let mut encoded = record.clone();
         if record.control(REASON).is_some() {
             let is_history = |header: &Header| header.is_control(HISTORY);
-            if encoded.headers.iter().filter(|it| is_history(it)).count() >= HISTORY_MAX
+            if encoded.headers.iter().filter(|header| is_history(header)).count() >= HISTORY_MAX
                 && let Some(oldest) = encoded.headers.iter().position(is_history)
             {
                 encoded.headers.remove(oldest);
             }
-            encoded.headers.push(Header::new(HISTORY, LaterFailure::of(self).to_string()));
+            encoded.headers.push(Header::new(HISTORY, LaterFailure::new(self).to_string()));
             return encoded;
         }
         let mut add = |name, value: String| encoded.headers.push(Header::new(name, value));
@@ -157,7 +157,7 @@ impl DeadLetter {
     /// redrive.
     #[must_use]
     pub fn latest(mut self) -> Self {
-        let last = self.history.last().and_then(|it| LaterFailure::read(it));
+        let last = self.history.last().and_then(|entry| LaterFailure::parse(entry));
         let Some(LaterFailure { reason, detail, version, attempts, failed_ts, .. }) = last else {
             return self;
         };
@@ -172,7 +172,7 @@ impl DeadLetter {
     }
 
     /// Reads the provenance from a record's headers; None if it is not a dead letter.
-    pub fn of(record: &Record) -> Option<Self> {
+    pub fn from_record(record: &Record) -> Option<Self> {
         let text =
             |name| record.control(name).map(|value| String::from_utf8_lossy(value).into_owned());
         let number = |name| text(name).and_then(|text| text.parse::<u64>().ok());
@@ -234,8 +234,8 @@ mod tests {
             (&record.key, &None, record.create_ts)
         );
         assert_eq!(encoded.headers[0], record.headers[0]);
-        assert_eq!(DeadLetter::of(&encoded), Some(dead_letter(FailureReason::Trap)));
-        assert_eq!(DeadLetter::of(&record), None);
+        assert_eq!(DeadLetter::from_record(&encoded), Some(dead_letter(FailureReason::Trap)));
+        assert_eq!(DeadLetter::from_record(&record), None);
         assert_eq!(DeadLetter::original(&encoded), record);
     }
 
@@ -244,7 +244,7 @@ mod tests {
         let mut encoded = dead_letter(FailureReason::Trap).attach_to(&Record::default());
         encoded.headers.retain(|header| header.name != SOURCE_APPEND_TS);
         let before = DeadLetter { source_append_ts: None, ..dead_letter(FailureReason::Trap) };
-        assert_eq!(DeadLetter::of(&encoded), Some(before));
+        assert_eq!(DeadLetter::from_record(&encoded), Some(before));
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         let twice = DeadLetter::edited(&once, "two".into(), Offset(9), Timestamp(1));
         let expected =
             DeadLetter { edited_from: Some(Offset(9)), ..dead_letter(FailureReason::Trap) };
-        assert_eq!(DeadLetter::of(&twice), Some(expected));
+        assert_eq!(DeadLetter::from_record(&twice), Some(expected));
         let value = Some("two".into());
         assert_eq!(DeadLetter::original(&twice), Record { value, ..record });
     }
@@ -263,17 +263,17 @@ mod tests {
     #[test]
     fn later_failures_go_to_the_history_and_keep_the_first_provenance() {
         let mut encoded = dead_letter(FailureReason::Trap).attach_to(&Record::default());
-        for death in 1..=20 {
-            let last_failed_ts = Timestamp(death);
+        for failure in 1..=20 {
+            let last_failed_ts = Timestamp(failure);
             let later = DeadLetter { last_failed_ts, ..dead_letter(FailureReason::Error) };
             encoded = later.attach_to(&encoded);
-            let read = DeadLetter::of(&encoded).unwrap();
+            let read = DeadLetter::from_record(&encoded).unwrap();
             assert_eq!((read.reason.as_str(), read.last_failed_ts), ("trap", Timestamp(9)));
-            assert_eq!(read.history.len() as u64, death.min(16));
-            let last = format!("{death} error of triage v2 at t/3@77 after 4: why");
+            assert_eq!(read.history.len() as u64, failure.min(16));
+            let last = format!("{failure} error of triage v2 at t/3@77 after 4: why");
             assert_eq!(read.history.last(), Some(&last));
         }
-        let read = DeadLetter::of(&encoded).unwrap();
+        let read = DeadLetter::from_record(&encoded).unwrap();
         assert!(
             read.history[0].starts_with("5 error"),
             "the oldest is removed: {:?}",
@@ -283,22 +283,25 @@ mod tests {
     }
 
     #[test]
-    fn the_cause_is_that_of_the_last_failure_and_the_same_cause_has_lasted_since_the_first() {
+    fn latest_has_the_last_cause_and_keeps_the_first_time_of_an_unchanged_one() {
         let first = dead_letter(FailureReason::Trap);
         let again = |reason, version, at| {
             let (last_failed_ts, attempts) = (Timestamp(at), 1);
             let later = DeadLetter { version, last_failed_ts, attempts, ..dead_letter(reason) };
-            DeadLetter::of(&later.attach_to(&first.attach_to(&Record::default()))).unwrap().latest()
+            DeadLetter::from_record(&later.attach_to(&first.attach_to(&Record::default())))
+                .unwrap()
+                .latest()
         };
-        let since =
-            |it: DeadLetter| (it.reason, it.version, it.first_failed_ts.0, it.last_failed_ts.0);
+        let since = |letter: DeadLetter| {
+            (letter.reason, letter.version, letter.first_failed_ts.0, letter.last_failed_ts.0)
+        };
         assert_eq!(since(again(FailureReason::Trap, 3, 20)), ("trap".to_owned(), 2, 5, 20));
         assert_eq!(since(again(FailureReason::Error, 3, 20)), ("error".to_owned(), 3, 20, 20));
     }
 
     #[test]
     fn provenance_fits_the_limit_for_broker_headers() {
-        let long = |dead_letter: &str, bytes| dead_letter.repeat(bytes);
+        let long = |text: &str, bytes| text.repeat(bytes);
         let source = RecordSource {
             topic: long("t", limits::TOPIC_NAME_BYTES_MAX),
             partition: u32::MAX,
@@ -334,12 +337,13 @@ mod tests {
     fn a_record_with_the_maximum_of_headers_can_become_a_dead_letter() {
         let headers = vec![Header::new("h", ""); limits::PRODUCED_HEADERS_MAX];
         let record = Record { headers, ..Record::default() };
-        let batch = |record: &Record| crate::RecordBatch::of([record]).unwrap().plain().unwrap();
+        let batch =
+            |record: &Record| crate::RecordBatch::from_records([record]).unwrap().plain().unwrap();
         batch(&record).check_produced(1 << 20).unwrap();
         let mut encoded = record.clone();
         for _ in 0..20 {
             encoded = dead_letter(FailureReason::Trap).attach_to(&encoded);
-            crate::RecordBatch::of([&encoded]).unwrap();
+            crate::RecordBatch::from_records([&encoded]).unwrap();
         }
         let headers = vec![Header::new("h", ""); limits::PRODUCED_HEADERS_MAX + 1];
         let too_many = Record { headers, ..record };

@@ -52,30 +52,30 @@ pub struct DeadLettersMarked {
     pub not_open: u64,
     /// Dead letters that cannot be redriven, by reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub skipped: Vec<DeadLettersLeft>,
-    /// Those that don't fit in their lanes now: retry them before any others.
+    pub skipped: Vec<SkippedDeadLetters>,
+    /// Dead letters whose lanes are full: retry them before any others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub no_room: Vec<DeadLettersLeft>,
-    /// Those whose lanes are still working on the record: retry them later.
+    pub no_room: Vec<SkippedDeadLetters>,
+    /// Dead letters whose lanes are still processing the record: retry them later.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub busy: Vec<DeadLettersLeft>,
+    pub busy: Vec<SkippedDeadLetters>,
 }
 
 /// Dead letters whose status did not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeadLettersLeft {
+pub struct SkippedDeadLetters {
     /// The reason.
     pub why: String,
     /// Their offsets, ascending.
     pub offsets: Vec<Offset>,
 }
 
-impl DeadLettersLeft {
+impl SkippedDeadLetters {
     /// Adds a dead letter to the group with the same reason.
-    pub fn add(left: &mut Vec<Self>, why: &str, offset: Offset) {
-        match left.iter_mut().find(|it| it.why == why) {
+    pub fn add(groups: &mut Vec<Self>, why: &str, offset: Offset) {
+        match groups.iter_mut().find(|group| group.why == why) {
             Some(same) => same.offsets.push(offset),
-            None => left.push(Self { why: why.to_owned(), offsets: vec![offset] }),
+            None => groups.push(Self { why: why.to_owned(), offsets: vec![offset] }),
         }
     }
 }

@@ -150,7 +150,7 @@ impl DeployRequest {
     /// The requested output topics, without the dead-letter topic.
     pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
         let alternate = self.unrouted.iter().filter_map(Unrouted::alternate);
-        self.out.iter().flatten().map(|it| &it.topic).chain(alternate)
+        self.out.iter().flatten().map(|grant| &grant.topic).chain(alternate)
     }
 }
 

@@ -76,7 +76,7 @@ impl DeploymentSettings {
 
     /// The output topics, without the dead-letter topic.
     pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
-        self.out.iter().map(|it| &it.topic).chain(self.unrouted.alternate())
+        self.out.iter().map(|grant| &grant.topic).chain(self.unrouted.alternate())
     }
 
     /// The topics that it reads or writes, without its dead-letter topic. May repeat topics.
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_backoff_parses_to_the_same() {
+    fn a_backoff_round_trips_through_text() {
         for (text, printed) in [
             ("fixed:1s", "fixed:1000ms"),
             ("exp:100ms..30s", "exp:100ms..30000ms"),

@@ -137,7 +137,7 @@ impl DeploymentDescription {
 
     /// A human-readable state, which includes halted lanes.
     #[must_use]
-    pub fn state_in_words(&self) -> String {
+    pub fn display_state(&self) -> String {
         let state = self.state.as_str();
         if !self.has_halted_lanes() {
             return state.to_owned();
@@ -233,8 +233,8 @@ pub struct LaneDescription {
 }
 
 impl LaneDescription {
-    /// Why a lane of a queue waits that nobody works on.
-    pub const NO_WORKER: &str = "no worker has asked for its records in the last minute";
+    /// The reason for waiting of a queue lane without workers.
+    pub const NO_WORKER: &str = "no worker has polled for its records in the last minute";
 }
 
 /// A module that was uploaded.

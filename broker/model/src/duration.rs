@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_formatted_duration_parses_to_the_same() {
+    fn a_duration_round_trips_through_text() {
         for (text, ms) in [
             ("0ms", 0),
             ("1500ms", 1500),

@@ -77,7 +77,7 @@ impl Envelope {
     }
 
     /// The envelope for a batch that was derived from this one's.
-    pub fn around(&self, batch: &RecordBatch) -> Self {
+    pub fn for_batch(&self, batch: &RecordBatch) -> Self {
         Self {
             last_delta: batch.last_delta(),
             records: batch.record_count(),
@@ -97,7 +97,7 @@ impl Envelope {
         let batch = RecordBatch::check(bytes, self.crc)?;
         let facts = (batch.record_count(), batch.last_delta(), batch.compression());
         if facts != (self.records, self.last_delta, self.compression) {
-            return Err(layout("it does not describe its batch"));
+            return Err(layout("does not match its batch"));
         }
         Ok(batch)
     }
@@ -128,13 +128,13 @@ impl Envelope {
     /// [`Error::Layout`].
     pub fn decode(bytes: &[u8; ENVELOPE_BYTES]) -> Result<Self, Error> {
         let u64_at = |at: usize| {
-            u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes are eight bytes"))
+            u64::from_le_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes"))
         };
         let u32_at = |at: usize| {
-            u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes are four bytes"))
+            u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
         };
         if bytes[60] & !REWRITTEN != 0 || bytes[63] != 0 {
-            return Err(layout("it has unknown flags"));
+            return Err(layout("unknown flags"));
         }
         Ok(Self {
             base_offset: Offset(u64_at(0)),
@@ -151,7 +151,7 @@ impl Envelope {
             crc: u32_at(56),
             rewritten: bytes[60] & REWRITTEN != 0,
             compression: Compression::from_code(bytes[61])
-                .ok_or_else(|| layout("it has an unknown compression"))?,
+                .ok_or_else(|| layout("unknown compression"))?,
             hops: bytes[62],
         })
     }

@@ -8,62 +8,62 @@ pub enum Error {
     /// A topic name is not 1 to 200 bytes of `A-Z a-z 0-9 . _ -`, or is `.` or `..`, or begins
     /// with `_`.
     #[error(
-        "bad topic name {0:?}; use 1 to {max} of A-Z a-z 0-9 . _ -, and not the name of an internal topic",
+        "invalid topic name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -, and not the name of an internal topic",
         max = limits::TOPIC_NAME_BYTES_MAX
     )]
     TopicName(String),
     /// A deployment name is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`, or begins with `_` or `.`.
     #[error(
-        "bad deployment name {0:?}; use 1 to {max} of A-Z a-z 0-9 . _ - and begin with a letter or digit",
+        "invalid deployment name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ - and start with a letter or digit",
         max = limits::DEPLOYMENT_NAME_BYTES_MAX
     )]
     DeploymentName(String),
     /// A producer's name is not 1 to 200 bytes of `A-Z a-z 0-9 . _ -`.
-    #[error("bad producer name {0:?}; use 1 to {max} of A-Z a-z 0-9 . _ -", max = limits::PRODUCER_NAME_BYTES_MAX)]
+    #[error("invalid producer name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::PRODUCER_NAME_BYTES_MAX)]
     ProducerName(String),
     /// A group's name is empty, too long, or has control characters.
-    #[error("bad group name {0:?}; use 1 to {max} bytes without control characters", max = limits::GROUP_NAME_BYTES_MAX)]
+    #[error("invalid group name {0:?}; must be 1 to {max} bytes without control characters", max = limits::GROUP_NAME_BYTES_MAX)]
     GroupName(String),
     /// A token's name is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
-    #[error("bad token name {0:?}; use 1 to {max} of A-Z a-z 0-9 . _ -", max = limits::TOKEN_NAME_BYTES_MAX)]
+    #[error("invalid token name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::TOKEN_NAME_BYTES_MAX)]
     TokenName(String),
     /// The name of a cron entry is not 1 to 100 bytes of `A-Z a-z 0-9 . _ -`.
-    #[error("bad cron name {0:?}; use 1 to {max} of A-Z a-z 0-9 . _ -", max = limits::CRON_NAME_BYTES_MAX)]
+    #[error("invalid cron name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::CRON_NAME_BYTES_MAX)]
     CronName(String),
     /// The id of a delayed record is not two hexadecimal numbers.
-    #[error("bad schedule id {0:?}; use one that `logmill schedule ls` shows, such as 7-41")]
+    #[error("invalid schedule id {0:?}; use one that `logmill schedule ls` shows, such as 7-41")]
     ScheduleId(String),
     /// A record is delayed for too long.
-    #[error("a record can be delayed for at most 365 days; choose an earlier time")]
+    #[error("delay must be at most 365 days; choose an earlier time")]
     DelayTooLong,
-    /// A pattern of topics has other characters than their names, and `*`.
-    #[error("bad topic pattern {0:?}; use the characters of topic names, and * for any text")]
+    /// A topic pattern has characters other than `*` and those of topic names.
+    #[error("invalid topic pattern {0:?}; use the characters of topic names, and * for any text")]
     TopicPattern(String),
     /// An invalid grant of a token.
     #[error("invalid grant {0}")]
     Grant(String),
     /// A cluster id is not 32 hexadecimal digits.
-    #[error("bad cluster id {0:?}; use 32 hexadecimal digits")]
+    #[error("invalid cluster id {0:?}; must be 32 hexadecimal digits")]
     ClusterId(String),
     /// A digest is not 64 hexadecimal digits.
-    #[error("bad module digest {0:?}; use 64 hexadecimal digits")]
+    #[error("invalid module digest {0:?}; must be 64 hexadecimal digits")]
     ModuleDigest(String),
     /// A start position has none of the supported forms.
     #[error(
-        "bad position {0:?}; use earliest, latest, an offset, a time with its zone such as @2026-07-01T12:00:00Z, or a duration before now such as -15m"
+        "invalid position {0:?}; use earliest, latest, an offset, a time with its zone such as @2026-07-01T12:00:00Z, or a duration before now such as -15m"
     )]
     Position(String),
     /// The settings of a topic's policy contradict each other.
-    #[error("bad topic policy: {0}")]
+    #[error("invalid topic policy: {0}")]
     TopicPolicy(String),
     /// A backoff has none of the supported forms.
-    #[error("bad backoff {0:?}; use fixed:1s, exp:100ms..30s or list:1s,10s,1m")]
+    #[error("invalid backoff {0:?}; use fixed:1s, exp:100ms..30s or list:1s,10s,1m")]
     Backoff(String),
     /// An idempotency key declaration has none of the supported forms.
-    #[error("bad idempotency {0:?}; use header:NAME, key, json:/pointer or none")]
+    #[error("invalid idempotency {0:?}; use header:NAME, key, json:/pointer or none")]
     Idempotency(String),
-    /// The id of a lease is not one that a broker has given out.
-    #[error("bad lease {0:?}; use the id that came with the record")]
+    /// A lease id is malformed.
+    #[error("invalid lease {0:?}; use the id that came with the record")]
     LeaseId(String),
     /// A record batch has an invalid layout.
     #[error("malformed record batch: {what}")]
@@ -133,8 +133,8 @@ pub enum Error {
         /// Index of the record in the batch.
         index: u32,
     },
-    /// A webhook secret can't be one.
-    #[error("bad webhook secret: {0}; copy it from the sender's settings")]
+    /// A webhook secret is invalid for its scheme.
+    #[error("invalid webhook secret: {0}; copy it from the sender's settings")]
     WebhookSecret(&'static str),
     /// An envelope or internal record has an invalid layout.
     #[error("malformed {noun}: {what}")]

@@ -21,7 +21,7 @@ pub fn expiry(ttl_ms: Option<u64>, append_ts: Timestamp, record: &Record) -> Opt
 
 pub(crate) fn parse(value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value).ok()?;
-    let is_number = !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { text.parse().ok() } else { parse_duration(text) }
 }
 
@@ -31,11 +31,11 @@ mod tests {
     use crate::Header;
 
     #[test]
-    fn the_shorter_time_to_live_counts_from_the_append() {
+    fn the_shorter_ttl_counts_from_the_append() {
         let expires = |topic, own: Option<&str>| {
-            let headers = own.map(|it| Header::new(TTL_HEADER, it.to_owned()));
+            let headers = own.map(|ttl| Header::new(TTL_HEADER, ttl.to_owned()));
             let record = Record { headers: headers.into_iter().collect(), ..Record::default() };
-            expiry(topic, Timestamp(1000), &record).map(|it| it.0)
+            expiry(topic, Timestamp(1000), &record).map(|time| time.0)
         };
         for (topic, own, expected) in [
             (None, None, None),

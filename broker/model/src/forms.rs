@@ -41,8 +41,10 @@ macro_rules! parse_by_name {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                let found = Self::ALL.into_iter().find(|it| it.as_str() == text);
-                found.ok_or_else(|| format!(concat!("bad ", $noun, " {:?}; use ", $choices), text))
+                let found = Self::ALL.into_iter().find(|variant| variant.as_str() == text);
+                found.ok_or_else(|| {
+                    format!(concat!("invalid ", $noun, " {:?}; use ", $choices), text)
+                })
             }
         }
     };

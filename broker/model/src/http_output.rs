@@ -83,19 +83,19 @@ impl HttpOutput {
     /// Decodes the request in a record.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn of(record: &Record) -> Result<Self, String> {
+    /// A description of the invalid header.
+    pub fn from_record(record: &Record) -> Result<Self, String> {
         let body = record.value.clone().unwrap_or_default();
         let mut request = Self { body, ..Self::default() };
         for Header { name, value, .. } in
             record.headers.iter().filter(|header| !header.is_reserved())
         {
-            let text = || String::from_utf8(value.to_vec()).map_err(|_| format!("bad {name}"));
+            let text = || String::from_utf8(value.to_vec()).map_err(|_| format!("invalid {name}"));
             match name.as_str() {
                 METHOD => request.method = text()?,
                 URL => request.url = text()?,
                 REPLY_TO => request.reply_to = Some(text()?),
-                SECRET => request.headers.push(secret(&text()?).ok_or("bad http-secret")?),
+                SECRET => request.headers.push(secret(&text()?).ok_or("invalid http-secret")?),
                 _ => request.headers.push((name.clone(), HttpHeaderValue::Text(value.clone()))),
             }
         }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_the_same_after_it_was_a_record() {
+    fn a_request_round_trips_through_a_record() {
         let secret = |prefix: &str| HttpHeaderValue::Secret {
             prefix: prefix.to_owned(),
             name: "token".to_owned(),
@@ -133,9 +133,9 @@ mod tests {
         };
         let Output { key, value, headers, .. } = request.clone().into_output();
         let record = Record { key, value, headers, ..Record::default() };
-        assert_eq!(HttpOutput::of(&record), Ok(request));
+        assert_eq!(HttpOutput::from_record(&record), Ok(request));
         let bad = Record { headers: vec![Header::new("http-secret", "x")], ..Record::default() };
-        assert!(HttpOutput::of(&bad).is_err());
+        assert!(HttpOutput::from_record(&bad).is_err());
         assert!(HttpOutput::is_reserved("HTTP-Url") && !HttpOutput::is_reserved("accept"));
     }
 }

@@ -66,7 +66,7 @@ impl Idempotency {
         match self {
             Self::None | Self::Json(_) => None,
             Self::Header(name) => {
-                record.headers().find(|(it, _)| it == name).map(|(_, value)| value)
+                record.headers().find(|(header, _)| header == name).map(|(_, value)| value)
             }
             Self::Key => record.key,
         }
@@ -89,7 +89,7 @@ impl Idempotency {
             Self::Json(pointer) => {
                 let value = record.value.as_deref();
                 let value = value.ok_or_else(|| missing("its value is missing".into()))?;
-                let found = serde_json::from_slice(value).and_then(|it| pointer.bytes(it));
+                let found = serde_json::from_slice(value).and_then(|json| pointer.bytes(json));
                 let found =
                     found.map_err(|error| missing(format!("its value is not JSON: {error}")))?;
                 found.ok_or_else(|| missing(format!("its value has nothing at {pointer}")))?
@@ -137,7 +137,7 @@ mod tests {
     use crate::Header;
 
     #[test]
-    fn a_printed_declaration_parses_to_the_same() {
+    fn a_declaration_round_trips_through_text() {
         for text in ["none", "key", "header:delivery", "header:a:b", "json:/a~1b/0", "json:"] {
             assert_eq!(text.parse::<Idempotency>().unwrap().to_string(), text);
         }
@@ -190,8 +190,8 @@ mod tests {
         ] {
             let key = declared.parse::<Idempotency>().unwrap().key_of(record);
             match expected {
-                Ok(key_there) => {
-                    assert_eq!(key, Ok(key_there.map(Bytes::copy_from_slice)), "{declared}")
+                Ok(expected) => {
+                    assert_eq!(key, Ok(expected.map(Bytes::copy_from_slice)), "{declared}")
                 }
                 Err(why) => {
                     let error = key.unwrap_err();

@@ -30,7 +30,7 @@ macro_rules! quantity {
             /// Past 2⁶⁴ − 1, which at a million a second takes half a million years.
             #[must_use]
             pub fn next(self) -> Self {
-                Self(self.0.checked_add(1).expect("a u64 count does not run out"))
+                Self(self.0.checked_add(1).expect("u64 counter overflowed"))
             }
         }
 
@@ -119,7 +119,7 @@ macro_rules! ids {
             }
 
             /// Whether this is an internal topic with a partition for each consumer.
-            pub fn is_of_consumers(self) -> bool {
+            pub fn is_per_consumer(self) -> bool {
                 matches!(self, $(Self::$OWN)|*)
             }
 
@@ -148,7 +148,7 @@ macro_rules! ids {
             })*
 
             /// The partitions of internal topics that belong to a consumer.
-            pub(crate) fn of_consumer(deployment: DeploymentId) -> impl Iterator<Item = Self> {
+            pub(crate) fn for_consumer(deployment: DeploymentId) -> impl Iterator<Item = Self> {
                 [$(Self::$of(deployment)),*].into_iter().flatten()
             }
         }
@@ -188,7 +188,7 @@ pub struct PartitionId {
 impl PartitionId {
     /// The offset of the `_catalog` record that created it; None for partitions that always exist.
     pub fn created_at(self) -> Option<Offset> {
-        if self.topic.is_of_consumers() {
+        if self.topic.is_per_consumer() {
             return Some(Offset(self.index.into()));
         }
         self.topic.0.checked_sub(TopicId::FIRST_USER).map(Offset)

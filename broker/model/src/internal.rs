@@ -28,7 +28,7 @@
 //! | 26 | [`ReplayDifference`](crate::ReplayDifference) | `_replays` | `difference/ID/TOPIC ID/PARTITION/OFFSET` |
 //! | 27 | [`CommittedRecord`] | `_groups` | `offset/TOPIC ID/PARTITION/GROUP` |
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
-//! | 29 | [`PlaceRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
+//! | 29 | [`PlacementRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
@@ -73,12 +73,12 @@ pub use cursor::{
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{AttemptOutcome, Decision, DecisionRange, DecisionsRecord};
 pub use groups::{CommittedRecord, GroupsRecord};
-pub use places::{NameClaim, PlaceRecord, PlacedName, ShardContents};
+pub use places::{NameClaim, PlacedName, PlacementRecord, ShardContents};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{
     ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
 };
-pub use schedules::{CronRecord, SchedulePlace, ScheduleRecord, SchedulesRecord};
+pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
     StartRecord, TimeRecord,
@@ -123,7 +123,7 @@ impl Kind {
             return Err(self.bad("shorter than its type and version"));
         };
         if *kind != self.0 {
-            return Err(self.bad(format!("type {kind} where {} belongs", self.0)));
+            return Err(self.bad(format!("expected type {}, got {kind}", self.0)));
         }
         if *version != VERSION {
             return Err(self.bad(format!("version {version} is newer than this broker")));

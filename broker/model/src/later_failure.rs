@@ -26,21 +26,21 @@ pub struct LaterFailure {
 }
 
 impl LaterFailure {
-    pub(crate) fn of(it: &DeadLetter) -> Self {
-        let RecordSource { topic, partition, offset } = &it.source;
+    pub(crate) fn new(dead_letter: &DeadLetter) -> Self {
+        let RecordSource { topic, partition, offset } = &dead_letter.source;
         Self {
-            failed_ts: it.last_failed_ts,
-            reason: it.reason.clone(),
-            deployment: it.deployment.clone(),
-            version: it.version,
+            failed_ts: dead_letter.last_failed_ts,
+            reason: dead_letter.reason.clone(),
+            deployment: dead_letter.deployment.clone(),
+            version: dead_letter.version,
             place: format!("{topic}/{partition}@{offset}"),
-            attempts: it.attempts,
-            detail: it.detail.clone(),
+            attempts: dead_letter.attempts,
+            detail: dead_letter.detail.clone(),
         }
     }
 
-    /// Reads an entry of a history; None if it is other text.
-    pub fn read(entry: &str) -> Option<Self> {
+    /// Parses a history entry; None if it is malformed.
+    pub fn parse(entry: &str) -> Option<Self> {
         let (failed_ts, rest) = entry.split_once(' ')?;
         let (reason, rest) = rest.split_once(" of ")?;
         let (deployment, rest) = rest.split_once(" v")?;
@@ -72,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_failure_is_read_as_it_was_written_with_or_without_a_detail() {
+    fn a_later_failure_round_trips_with_or_without_a_detail() {
         for text in [
             "1700000000123 rejected of triage v2 at orders/3@77 after 4",
             "1700000000123 rejected of triage v2 at orders/3@77 after 4: no total: at /a of b",
         ] {
-            let read = LaterFailure::read(text).unwrap();
+            let read = LaterFailure::parse(text).unwrap();
             assert_eq!((read.attempts, read.version, read.to_string().as_str()), (4, 2, text));
         }
-        assert_eq!(LaterFailure::read("something else"), None);
+        assert_eq!(LaterFailure::parse("something else"), None);
     }
 }

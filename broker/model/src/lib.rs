@@ -61,15 +61,15 @@ pub use audit::{AuditEntry, AuditQuery, Protocol};
 pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Records};
 pub use cluster::{BrokerDescription, ClusterDescription, MoveStep};
 pub use commit::{
-    Append, Commit, Committed, Outcome, Precondition, Refusal, Revision, RevisionKey,
+    Append, Commit, Committed, Outcome, Precondition, Rejection, Revision, RevisionKey,
 };
 pub use compression::Compression;
 pub use conditions::{RecordConditions, RecordFilter};
-pub use corrupt::{CATALOG_LOSS, CATALOG_PRICE, CorruptOffsets, CorruptionDescription};
+pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordSource};
 pub use dead_letter_status::{
-    DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersLeft, DeadLettersMarked,
-    DeadLettersPage,
+    DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
+    SkippedDeadLetters,
 };
 pub use deploy::{DeployRequest, Deployed, SettingChange, StartOffset};
 pub use deployment::{
@@ -99,7 +99,7 @@ pub use ids::{
 };
 pub use later_failure::LaterFailure;
 pub use module::{FailureReason, LogLevel, Message, Output, RetryRequest, Verdict, World};
-pub use module_state::{StateEntry, StatePlace, StateQuery};
+pub use module_state::{StateEntry, StateKey, StateQuery};
 pub use names::{
     CronName, DeploymentName, GroupName, ProducerName, TokenName, TopicName, TopicPattern,
 };
@@ -110,7 +110,7 @@ pub use position::StartPosition;
 pub use problem::{Problem, ProblemKind};
 pub use producer::{BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, SequencedBatch};
 pub use queue::{
-    Answer, AnswerOutcome, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply,
+    Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,
 };
 pub use record::{Record, RecordRef};
 pub use record_json::{BytesJson, RecordJson, record_from_json};

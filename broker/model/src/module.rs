@@ -31,18 +31,18 @@ impl FromStr for World {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::OF_MODULES.into_iter().find(|it| it.as_str() == text);
-        found.ok_or_else(|| format!("bad world {text:?}; use consumer, router or filter"))
+        let found = Self::MODULE_WORLDS.into_iter().find(|world| world.as_str() == text);
+        found.ok_or_else(|| format!("invalid world {text:?}; use consumer, router or filter"))
     }
 }
 
 impl World {
-    /// Those that a module can export.
-    pub const OF_MODULES: [Self; 3] = [Self::Consumer, Self::Router, Self::Filter];
+    /// The worlds that a module can export.
+    pub const MODULE_WORLDS: [Self; 3] = [Self::Consumer, Self::Router, Self::Filter];
 
     /// Whether a deployment of this world runs a module.
     pub fn has_module(self) -> bool {
-        Self::OF_MODULES.contains(&self)
+        Self::MODULE_WORLDS.contains(&self)
     }
 
     /// Whether a deployment of this world gives each record of its sources an outcome. It has a

@@ -22,7 +22,7 @@ pub struct StateQuery {
     pub key: Option<String>,
     /// Only entries after this key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub after: Option<StatePlace>,
+    pub after: Option<StateKey>,
     /// Maximum number of entries.
     pub max: u32,
 }
@@ -36,7 +36,7 @@ impl StateQuery {
 
 /// A key in the state of a lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatePlace {
+pub struct StateKey {
     /// The lane's topic.
     pub topic: TopicName,
     /// The lane's partition.
@@ -50,7 +50,7 @@ pub struct StatePlace {
 pub struct StateEntry {
     /// The key.
     #[serde(flatten)]
-    pub place: StatePlace,
+    pub place: StateKey,
     /// The value.
     #[serde(with = "byte_string")]
     pub value: Bytes,

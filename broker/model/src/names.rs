@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_checked_where_they_enter() {
+    fn parsing_validates_names() {
         for good in ["a", "github.events", "A-b_9", &"x".repeat(200)] {
             assert!(good.parse::<TopicName>().is_ok(), "{good}");
         }

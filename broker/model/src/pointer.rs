@@ -21,11 +21,11 @@ impl FromStr for Pointer {
             return if text.is_empty() {
                 Ok(Self(Vec::new()))
             } else {
-                Err(format!("bad JSON pointer {text:?}; it begins with /, as in /payload/id"))
+                Err(format!("invalid JSON pointer {text:?}; must start with /, as in /payload/id"))
             };
         };
         path.split('/').map(unescaped).collect::<Option<_>>().map(Self).ok_or_else(|| {
-            format!("bad JSON pointer {text:?}; after ~ comes 0 (for ~) or 1 (for /)")
+            format!("invalid JSON pointer {text:?}; ~ must be followed by 0 (for ~) or 1 (for /)")
         })
     }
 }
@@ -73,7 +73,7 @@ impl Pointer {
     ///
     /// # Errors
     /// If the document is not valid JSON.
-    pub fn place(&self, document: &RawValue) -> Result<Option<Range<usize>>, serde_json::Error> {
+    pub fn range(&self, document: &RawValue) -> Result<Option<Range<usize>>, serde_json::Error> {
         let Some(found) = self.find(document)? else { return Ok(None) };
         // The value is a slice of the document's text, so its address gives its position.
         let start = found.get().as_ptr() as usize - document.get().as_ptr() as usize;
@@ -184,7 +184,7 @@ mod tests {
     fn a_range_covers_the_exact_bytes() {
         let text = r#"{"a": {"b" : [1, "two" ] }}"#;
         let document: &RawValue = serde_json::from_str(text).unwrap();
-        let place = |pointer: &str| pointer.parse::<Pointer>().unwrap().place(document).unwrap();
+        let place = |pointer: &str| pointer.parse::<Pointer>().unwrap().range(document).unwrap();
         assert_eq!(place("/a/b/1").map(|place| &text[place]), Some("\"two\""));
         assert_eq!(place("/a/c"), None);
     }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_printed_pointer_parses_to_the_same() {
+    fn a_pointer_round_trips_through_text() {
         for text in ["", "/", "/a/0/b", "/a~1b/m~0n", "/~01"] {
             assert_eq!(text.parse::<Pointer>().unwrap().to_string(), text);
         }

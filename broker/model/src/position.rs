@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_position_parses_to_the_same() {
+    fn a_position_round_trips_through_text() {
         for text in [
             "earliest",
             "latest",
@@ -103,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_printed_position_parses_to_the_same(ms in 0..253_402_300_800_000_u64, n: u64) {
+        fn any_position_round_trips_through_text(ms in 0..253_402_300_800_000_u64, n: u64) {
             for position in
                 [StartPosition::Time(Timestamp(ms)), StartPosition::Ago(n), StartPosition::Offset(Offset(n))]
             {

@@ -2,8 +2,8 @@
 
 use crate::forms::named_enum;
 use crate::{
-    BrokerStatus, CATALOG_PRICE, CorruptOffsets, CorruptionDescription, DeploymentDescription,
-    DeploymentName, DeploymentStatus, DiskLevel, LaneDescription, LaneState,
+    BrokerStatus, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription,
+    DeploymentDescription, DeploymentName, DeploymentStatus, DiskLevel, LaneDescription, LaneState,
 };
 
 named_enum! {
@@ -48,7 +48,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    fn of_broker(kind: ProblemKind, text: impl Into<String>) -> Self {
+    fn for_broker(kind: ProblemKind, text: impl Into<String>) -> Self {
         Self { kind, deployment: None, text: text.into() }
     }
 }
@@ -60,43 +60,42 @@ impl BrokerStatus {
         let mut problems = Vec::new();
         match self.disk_level {
             DiskLevel::Normal => {}
-            DiskLevel::Full => problems.push(Problem::of_broker(
+            DiskLevel::Full => problems.push(Problem::for_broker(
                 ProblemKind::DiskFull,
-                "writes are refused; free space or delete a topic, and they resume automatically",
+                "writes are rejected; free space or delete a topic, and they resume automatically",
             )),
-            DiskLevel::Critical => problems.push(Problem::of_broker(
+            DiskLevel::Critical => problems.push(Problem::for_broker(
                 ProblemKind::DiskCritical,
                 "only changes that free space are accepted; free space or delete a topic, and writes resume automatically",
             )),
         }
         if let Some(jump) = &self.clock_jump {
             let text = format!(
-                "the system clock says {}, the broker uses {}; correct the system clock, or run `logmill clock accept`",
+                "the system clock reads {}, the broker uses {}; correct the system clock, or run `logmill clock accept`",
                 jump.wall.to_rfc3339(),
                 jump.believed.to_rfc3339()
             );
-            problems.push(Problem::of_broker(ProblemKind::Clock, text));
+            problems.push(Problem::for_broker(ProblemKind::Clock, text));
         }
         if let Some(clock) = &self.clock_unconfirmed {
             let until = clock.until.map(|until| format!(" until {}", until.to_rfc3339()));
             let text = format!(
-                "removal by age is paused{}: the machine has restarted, and the last commit before is from {}; if the clock is right, run `logmill clock accept`",
+                "time-based retention is suspended{}: the machine restarted, and the last commit before that was at {}; if the clock is correct, run `logmill clock accept`",
                 until.unwrap_or_default(),
                 clock.last_entry.to_rfc3339()
             );
-            problems.push(Problem::of_broker(ProblemKind::Retention, text));
+            problems.push(Problem::for_broker(ProblemKind::Retention, text));
         }
         if !self.corrupt.is_empty() {
-            problems.push(Problem::of_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
+            problems.push(Problem::for_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
-        problems.sort_by_key(|it| it.kind);
+        problems.sort_by_key(|problem| problem.kind);
         problems
     }
 }
 
 impl DeploymentDescription {
-    /// What needs an operator.
     fn problems(&self) -> Vec<Problem> {
         let new = |kind, text| Problem { kind, deployment: Some(self.name.clone()), text };
         let mut problems = Vec::new();
@@ -119,9 +118,10 @@ impl DeploymentDescription {
             };
             problems.push(new(kind, format!("{}/{}: {why}", lane.topic, lane.partition)));
         }
-        if self.lanes.iter().any(|it| it.waiting.as_deref() == Some(LaneDescription::NO_WORKER)) {
+        if self.lanes.iter().any(|lane| lane.waiting.as_deref() == Some(LaneDescription::NO_WORKER))
+        {
             let text = format!(
-                "{} records wait, and no worker has asked for them in the last minute; start one, as in `logmill queue work {} -- COMMAND`",
+                "{} records are waiting, and no worker has polled in the last minute; start one, as in `logmill queue work {} -- COMMAND`",
                 self.lag(),
                 self.name
             );
@@ -146,10 +146,11 @@ fn corruption(all: &[CorruptionDescription]) -> String {
     }
     let repair =
         "stop the broker and run `logmill inspect repair --accept-loss` on its data directory";
-    let is_of_catalog = all.iter().flat_map(|it| &it.lost).any(CorruptOffsets::is_of_catalog);
-    lines.push(match is_of_catalog {
+    let is_in_catalog =
+        all.iter().flat_map(|corruption| &corruption.lost).any(CorruptOffsets::is_in_catalog);
+    lines.push(match is_in_catalog {
         true => format!(
-            "  to recover it, restore from a backup, or restore the missing file; to continue without it, {repair}, which {CATALOG_PRICE}"
+            "  to recover it, restore from a backup, or restore the missing file; to continue without it, {repair}, which {CATALOG_REPAIR_EFFECT}"
         ),
         false => {
             format!("  to recover it, restore from a backup; to continue without it, {repair}")

@@ -63,10 +63,13 @@ impl OutputSources {
     pub fn without(&self, duplicates: &[(usize, DuplicateRecord)]) -> Option<RecordBatch> {
         let is_duplicate = |(append, index): &(u32, u32)| {
             let source = (*append as usize, *index);
-            duplicates.binary_search_by_key(&source, |(append, it)| (*append, it.index)).is_ok()
+            duplicates
+                .binary_search_by_key(&source, |(append, record)| (*append, record.index))
+                .is_ok()
         };
         let outputs = (0..).zip(&self.sources);
-        self.records.without(outputs.filter(|(_, it)| is_duplicate(it)).map(|(output, _)| output))
+        self.records
+            .without(outputs.filter(|(_, source)| is_duplicate(source)).map(|(output, _)| output))
     }
 }
 

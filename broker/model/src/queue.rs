@@ -1,8 +1,8 @@
 //! Requests and responses between workers and queues.
 //!
-//! A worker *leases* records: no other worker has them until the lease ends. It answers for each with an
-//! [`Answer`], by the id of the lease. One [`QueuePoll`] can do both, so that a worker that takes one record
-//! after another needs one request for each.
+//! A worker *leases* records: no other worker receives them until the lease expires. It settles
+//! each by lease id with an [`Disposition`]. One [`QueuePoll`] can do both, so a worker that processes
+//! records one at a time needs one request per record.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,8 +23,8 @@ pub struct QueuePoll {
     pub queue: DeploymentName,
     /// The leases to settle, at most [`ANSWERS_MAX`](Self::ANSWERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub answers: Vec<(LeaseId, Answer)>,
-    /// How many records it wants, up to [`RECORDS_MAX`](Self::RECORDS_MAX); 0 for none.
+    pub answers: Vec<(LeaseId, Disposition)>,
+    /// Maximum number of records, up to [`RECORDS_MAX`](Self::RECORDS_MAX); 0 for none.
     pub max: u32,
     /// Maximum total bytes, up to [`BYTES_MAX`](Self::BYTES_MAX). A single record may exceed it.
     pub bytes_max: u32,
@@ -56,8 +56,8 @@ impl QueuePoll {
 /// How a worker settles a leased record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Answer {
-    /// It has handled the record.
+pub enum Disposition {
+    /// The record was processed.
     Ack,
     /// Processing failed, and the record should be retried.
     Retry {
@@ -82,8 +82,8 @@ pub enum Answer {
     },
 }
 
-/// Success is an ack, and an error asks for another attempt.
-impl<E: fmt::Display> From<Result<(), E>> for Answer {
+/// Success is an ack, and an error is a retry.
+impl<E: fmt::Display> From<Result<(), E>> for Disposition {
     fn from(result: Result<(), E>) -> Self {
         match result {
             Ok(()) => Self::Ack,
@@ -95,8 +95,8 @@ impl<E: fmt::Display> From<Result<(), E>> for Answer {
 /// The result of settling a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AnswerOutcome {
-    /// It is durable.
+pub enum SettleOutcome {
+    /// The change is durable.
     Done,
     /// The lease has expired, so nothing changed: another worker may have the record.
     LeaseLost,
@@ -109,7 +109,7 @@ pub enum AnswerOutcome {
 pub struct QueueReply {
     /// The result of settling each lease, in request order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub outcomes: Vec<AnswerOutcome>,
+    pub outcomes: Vec<SettleOutcome>,
     /// The records; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records: Option<LeasedRecords>,
@@ -169,8 +169,8 @@ impl LeaseId {
     pub const TAG_BYTES: usize = 16;
     const BYTES: usize = 40 + Self::TAG_BYTES;
 
-    /// What the tag authenticates.
-    pub fn authenticated(&self) -> [u8; Self::BYTES - Self::TAG_BYTES] {
+    /// The bytes that the tag authenticates.
+    pub fn signed_bytes(&self) -> [u8; Self::BYTES - Self::TAG_BYTES] {
         let mut bytes = [0; Self::BYTES - Self::TAG_BYTES];
         let mut out = &mut bytes[..];
         out.put_u64(self.lane.deployment.0);
@@ -185,7 +185,7 @@ impl LeaseId {
 
 impl fmt::Display for LeaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = [&self.authenticated()[..], &self.tag].concat();
+        let bytes = [&self.signed_bytes()[..], &self.tag].concat();
         f.write_str(&BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_lease_id_parses_to_the_same() {
+    fn a_lease_id_round_trips_through_text() {
         let lane =
             LaneId { deployment: DeploymentId(1), source: PartitionId::new(TopicId(u64::MAX), 3) };
         let id = LeaseId { lane, offset: Offset(4), lease: 5, attempt: 6, tag: [7; 16] };

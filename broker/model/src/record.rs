@@ -23,8 +23,8 @@ impl Record {
         self.headers.iter().find(|header| header.name == name).map(|header| &header.value)
     }
 
-    /// The same, but skips [application data](HeaderRole::Data). Use it to read the provenance of a dead
-    /// letter, which no client can forge.
+    /// Like [`header`](Self::header), but skips [application data](HeaderRole::Data). Use it to
+    /// read the provenance of a dead letter, which no client can forge.
     pub fn control(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.is_control(name)).map(|header| &header.value)
     }

@@ -19,7 +19,10 @@ struct Fields {
 
 pub(crate) fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result<S::Ok, S::Error> {
     let Record { key, value, headers, create_ts } = record.clone();
-    let headers = headers.into_iter().map(|it| (it.stored_name(), ByteString(it.value))).collect();
+    let headers = headers
+        .into_iter()
+        .map(|header| (header.stored_name(), ByteString(header.value)))
+        .collect();
     let (key, value) = (key.map(ByteString), value.map(ByteString));
     Fields { key, value, headers, create_ts }.serialize(serializer)
 }
@@ -27,6 +30,6 @@ pub(crate) fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Record, D::Error> {
     let Fields { key, value, headers, create_ts } = Fields::deserialize(source)?;
     let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
-    let (key, value) = (key.map(|it| it.0), value.map(|it| it.0));
+    let (key, value) = (key.map(|bytes| bytes.0), value.map(|bytes| bytes.0));
     Ok(Record { key, value, headers: headers.collect(), create_ts })
 }

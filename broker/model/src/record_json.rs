@@ -41,7 +41,7 @@ impl<'de> Deserialize<'de> for BytesJson {
             BytesForm::Encoded { base64 } => BASE64_STANDARD
                 .decode(base64)
                 .map(|bytes| Self(bytes.into()))
-                .map_err(|error| serde::de::Error::custom(format!("bad base64: {error}"))),
+                .map_err(|error| serde::de::Error::custom(format!("invalid base64: {error}"))),
         }
     }
 }
@@ -122,7 +122,7 @@ struct ReadRecord {
 pub fn record_from_json(line: &[u8]) -> Result<Record, serde_json::Error> {
     // Serde would read an array as the fields in order.
     if !line.trim_ascii_start().starts_with(b"{") {
-        return Err(serde::de::Error::custom("a record is a JSON object"));
+        return Err(serde::de::Error::custom("a record must be a JSON object"));
     }
     let read: ReadRecord = serde_json::from_slice(line)?;
     if read.data_headers.last().is_some_and(|index| *index >= read.headers.len()) {

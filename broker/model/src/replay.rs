@@ -24,17 +24,17 @@ pub use output::ReplayOutput;
 pub struct ReplayId(pub u64);
 
 impl ReplayId {
-    /// How many a shard can have.
-    const OF_SHARD: u64 = 1_000_000;
+    /// Number of ids reserved for each shard.
+    const IDS_PER_SHARD: u64 = 1_000_000;
 
-    /// The first one of a shard.
-    pub fn first_of(shard: ShardId) -> Self {
-        Self(u64::from(shard.0) * Self::OF_SHARD + 1)
+    /// The first id of a shard.
+    pub fn first_in(shard: ShardId) -> Self {
+        Self(u64::from(shard.0) * Self::IDS_PER_SHARD + 1)
     }
 
     /// The shard that runs the replay.
     pub fn shard(self) -> ShardId {
-        ShardId(u16::try_from(self.0 / Self::OF_SHARD).unwrap_or(u16::MAX))
+        ShardId(u16::try_from(self.0 / Self::IDS_PER_SHARD).unwrap_or(u16::MAX))
     }
 }
 
@@ -96,7 +96,7 @@ impl FromStr for ReplayBaseline {
             return Ok(Self::Recorded);
         }
         let version = text.parse().map(Self::Version);
-        version.map_err(|_| format!("bad comparison {text:?}; use recorded or a version"))
+        version.map_err(|_| format!("invalid comparison {text:?}; use recorded or a version"))
     }
 }
 
@@ -349,8 +349,8 @@ impl ReplayCounts {
 
     /// Adds a change to those of the same kind.
     pub fn add_change(&mut self, change: ReplayChange) {
-        let kind = |it: &ReplayChange| (it.before, it.after, it.outputs);
-        if let Some(same) = self.changes.iter_mut().find(|it| kind(it) == kind(&change)) {
+        let kind = |other: &ReplayChange| (other.before, other.after, other.outputs);
+        if let Some(same) = self.changes.iter_mut().find(|other| kind(other) == kind(&change)) {
             same.records += change.records;
         } else if self.changes.len() < Self::CHANGES_MAX {
             self.changes.push(change);

@@ -14,10 +14,10 @@ impl Timestamp {
     /// text is invalid, has no zone, or is before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         if let Some(utc) = text.strip_suffix('Z') {
-            return utc_of(utc, 0);
+            return to_utc(utc, 0);
         }
         let (local, zone) = text.split_at_checked(text.len().checked_sub(ZONE_BYTES)?)?;
-        utc_of(local, zone_seconds(zone)?)
+        to_utc(local, zone_seconds(zone)?)
     }
 
     /// Formats the time in UTC, with milliseconds if there are any. Later times than year 9999
@@ -48,7 +48,7 @@ fn zone_seconds(zone: &str) -> Option<i64> {
 }
 
 /// Converts local time to UTC, `ahead` seconds behind.
-fn utc_of(local: &str, ahead: i64) -> Option<Timestamp> {
+fn to_utc(local: &str, ahead: i64) -> Option<Timestamp> {
     // Reject a second zone.
     if !local.ends_with(|last: char| last.is_ascii_digit()) {
         return None;
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_without_a_zone_or_in_another_form_is_refused() {
+    fn a_time_without_a_zone_or_in_another_form_is_rejected() {
         for bad in [
             "",
             "Z",

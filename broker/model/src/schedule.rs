@@ -35,9 +35,9 @@ impl ScheduleId {
     }
 
     /// The id of a record with an idempotency key, from the key's fingerprint.
-    pub fn of_key(shard: ShardId, fingerprint: u128) -> Self {
+    pub fn from_key(shard: ShardId, fingerprint: u128) -> Self {
         let [high, low] = [fingerprint >> 64, fingerprint]
-            .map(|it| u64::try_from(it & u128::from(u64::MAX)).expect("it has 64 bits"));
+            .map(|half| u64::try_from(half & u128::from(u64::MAX)).expect("masked to 64 bits"));
         let high = high & (Self::KEY - 1) | Self::KEY;
         Self { high: u64::from(shard.0) << Self::SHARD_BIT | high, low }
     }
@@ -49,7 +49,7 @@ impl ScheduleId {
 
     /// The shard that has the record.
     pub fn shard(self) -> ShardId {
-        ShardId(u16::try_from(self.high >> Self::SHARD_BIT).expect("it has 16 bits"))
+        ShardId(u16::try_from(self.high >> Self::SHARD_BIT).expect("shifted to 16 bits"))
     }
 
     /// A number for distributing records.
@@ -62,9 +62,8 @@ impl ScheduleId {
     }
 
     pub(crate) fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
-        let [high, low] = [0, 8].map(|at| {
-            u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes are eight bytes"))
-        });
+        let [high, low] = [0, 8]
+            .map(|at| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes")));
         Self { high, low }
     }
 }
@@ -80,7 +79,7 @@ impl FromStr for ScheduleId {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let number = |text: &str| {
-            let is_hex = text.bytes().all(|it| it.is_ascii_hexdigit());
+            let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
             u64::from_str_radix(text, 16).ok().filter(|_| is_hex)
         };
         let parts = text.split_once('-').and_then(|(high, low)| number(high).zip(number(low)));
@@ -124,7 +123,7 @@ impl DeliverAt {
     /// Parses the value of the header.
     pub fn parse_header(value: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(value).ok()?;
-        let is_number = !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+        let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let time = match is_number {
             true => text.parse().ok().map(Timestamp),
             false => Timestamp::from_rfc3339(text),
@@ -234,12 +233,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_read_as_it_is_printed_and_knows_its_shard() {
+    fn an_id_round_trips_and_encodes_its_shard() {
         let first = ScheduleId::new(ShardId(0), Epoch(7), 65);
         assert_eq!((first.to_string().as_str(), first.has_key()), ("7-41", false));
-        let with_key = ScheduleId::of_key(ShardId(3), u128::MAX);
+        let with_key = ScheduleId::from_key(ShardId(3), u128::MAX);
         assert_eq!((with_key.shard(), with_key.has_key()), (ShardId(3), true));
-        for id in [first, with_key, ScheduleId::of_key(ShardId(63), 0)] {
+        for id in [first, with_key, ScheduleId::from_key(ShardId(63), 0)] {
             assert_eq!(id.to_string().parse(), Ok(id));
             assert_eq!(ScheduleId::from_bytes(id.to_bytes()), id);
         }
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_past_is_now_and_a_year_is_the_longest_delay() {
+    fn past_times_are_clamped_and_delays_are_limited_to_a_year() {
         let (now, year) = (Timestamp(5_000), 365 * 24 * 3_600_000);
         for (deliver, time) in [
             (DeliverAt::Time(Timestamp(4_000)), 5_000),

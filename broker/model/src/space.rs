@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_level_refuses_one_more_class() {
+    fn each_level_rejects_one_more_class() {
         use CommitClass::{Housekeeping, Produce, Progress};
         let admitted =
             |level: DiskLevel| [Produce, Progress, Housekeeping].map(|class| level.admits(class));

@@ -82,8 +82,8 @@ impl std::str::FromStr for OnFull {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let found = Self::ALL.into_iter().find(|it| it.as_str() == text);
-        found.ok_or_else(|| policy(format!("bad on-full {text:?}; use drop-oldest or reject")))
+        let found = Self::ALL.into_iter().find(|variant| variant.as_str() == text);
+        found.ok_or_else(|| policy(format!("invalid on-full {text:?}; use drop-oldest or reject")))
     }
 }
 
@@ -105,29 +105,27 @@ impl TopicPolicy {
     pub fn check(self) -> Result<Self, Error> {
         let what = match self {
             Self { retention_time_ms: Some(0), .. } | Self { retention_bytes: Some(0), .. } => {
-                "a limit of 0 would keep nothing; use a larger one, or `unlimited`"
+                "retention limits must be greater than 0, or `unlimited`"
             }
             Self { on_full: OnFull::Reject, retention_bytes: None, .. } => {
-                "on-full reject needs retention-bytes"
+                "on-full reject requires retention-bytes"
             }
             Self { on_full: OnFull::Reject, compact: true, .. } => {
-                "compact does not go with on-full reject: a full topic would also refuse the \
-                 tombstones that make room"
+                "compact cannot be combined with on-full reject: a full topic would also reject the \
+                 tombstones that free space"
             }
-            Self { ttl_ms: Some(0), .. } => {
-                "a ttl of 0 would let nothing be handled; give more, or `unlimited`"
-            }
+            Self { ttl_ms: Some(0), .. } => "ttl must be greater than 0, or `unlimited`",
             Self { dedupe_window_ms: Some(0), .. } => {
-                "a dedupe-window of 0 would find no duplicate; give more, or `off`"
+                "dedupe-window must be greater than 0, or `off`"
             }
             Self { dedupe_window_ms: Some(_), compact: true, .. } => {
-                "dedupe-window does not go with compact: what compaction removes would be \
+                "dedupe-window cannot be combined with compact: keys of compacted records would be \
                  forgotten within the window"
             }
             Self { dedupe_window_ms: Some(window), retention_time_ms: Some(kept), .. }
                 if window > kept =>
             {
-                "dedupe-window is longer than retention-time: what is removed would be forgotten \
+                "dedupe-window must not exceed retention-time: keys of removed records would be forgotten \
                  within the window"
             }
             _ => return Ok(self),
@@ -281,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn incompatible_settings_are_refused() {
+    fn incompatible_settings_are_rejected() {
         let reject = TopicPolicy { on_full: OnFull::Reject, ..LIMITED };
         assert_eq!(reject.check(), Ok(reject));
         for bad in [

@@ -155,8 +155,8 @@ pub struct Waiting {
 }
 
 impl From<Decision> for TracedVerdict {
-    fn from(decided: Decision) -> Self {
-        match decided {
+    fn from(decision: Decision) -> Self {
+        match decision {
             Decision::Done => Self::Done,
             Decision::Dropped | Decision::TooManyHops | Decision::Expired => Self::Drop,
             Decision::Retried(_) => Self::Retry,

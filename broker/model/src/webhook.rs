@@ -30,7 +30,7 @@ impl WebhookScheme {
     pub fn key(self, secret: &Secret) -> Result<Secret, Error> {
         let bytes = secret.expose();
         if bytes.is_empty() || bytes.len() > SECRET_BYTES_MAX {
-            return Err(Error::WebhookSecret("it is empty, or longer than 1 KiB"));
+            return Err(Error::WebhookSecret("must be between 1 byte and 1 KiB"));
         }
         match self {
             Self::GitHub => Ok(secret.clone()),
@@ -40,7 +40,7 @@ impl WebhookScheme {
                 let key = encoded.and_then(|text| BASE64_STANDARD.decode(text).ok());
                 let key = key.filter(|key| key.len() >= STANDARD_KEY_BYTES_MIN);
                 key.map(Secret::new).ok_or(Error::WebhookSecret(
-                    "one of Standard Webhooks is whsec_ and at least 16 bytes in Base64",
+                    "a Standard Webhooks secret must be whsec_ followed by at least 16 bytes in base64",
                 ))
             }
         }

@@ -56,13 +56,13 @@ async fn accept_client(
         hello = timeout_at(deadline, hello::receive(&connection, service)) => hello,
         () = &mut displaced => {
             let busy = "too many connection attempts; try again later";
-            refuse(&connection, &Fault::new(ErrorCode::Overloaded, busy));
+            reject(&connection, &Fault::new(ErrorCode::Overloaded, busy));
             return None;
         }
     };
     let client = match hello_result {
         Ok(Ok(client)) => client,
-        Ok(Err(NotServed::Elsewhere(welcome, mut writer))) => {
+        Ok(Err(NotServed::Redirected(welcome, mut writer))) => {
             if writer.reply(&*welcome).await.is_ok() {
                 // The client disconnects after reading the redirect.
                 let read = async { tokio::join!(writer.finish(), connection.closed()) };
@@ -70,10 +70,10 @@ async fn accept_client(
             }
             return None;
         }
-        Ok(Err(NotServed::Refused(fault, writer))) => {
-            // Also answer on the stream: the client's library may hide the reason of the close.
-            let _ = timeout(limits::GOODBYE_DEADLINE, writer.refuse(fault.clone())).await;
-            refuse(&connection, &fault);
+        Ok(Err(NotServed::Rejected(fault, writer))) => {
+            // Also respond on the stream: the client's library may hide the close reason.
+            let _ = timeout(limits::GOODBYE_DEADLINE, writer.reject(fault.clone())).await;
+            reject(&connection, &fault);
             return None;
         }
         Ok(Err(NotServed::Gone)) => {
@@ -81,33 +81,33 @@ async fn accept_client(
             return None;
         }
         Err(_) => {
-            refuse(&connection, &Fault::bad_request(late()));
+            reject(&connection, &Fault::bad_request(hello_timeout_message()));
             return None;
         }
     };
     let Some(connection_permit) = permit.into_connection() else {
         let full = "connection limit reached; try again later";
-        refuse(&connection, &Fault::new(ErrorCode::Overloaded, full));
+        reject(&connection, &Fault::new(ErrorCode::Overloaded, full));
         return None;
     };
     Some((connection, connection_permit, client))
 }
 
-fn refuse(connection: &Connection, fault: &Fault) {
-    debug!(code = %fault.code, text = fault.text, "hello refused");
+fn reject(connection: &Connection, fault: &Fault) {
+    debug!(code = %fault.code, text = fault.text, "hello rejected");
     metrics::connection_refused(fault.code.name());
     close(connection, fault);
 }
 
-fn late() -> String {
+fn hello_timeout_message() -> String {
     let seconds = limits::HELLO_DEADLINE.as_secs();
     format!("no hello within {seconds} s; the first stream must begin with one")
 }
 
 async fn handshake(incoming: Incoming, deadline: Instant) -> Option<Connection> {
-    let connecting = incoming.accept().inspect_err(|error| debug!(%error, "not accepted")).ok()?;
+    let connecting = incoming.accept().inspect_err(|error| debug!(%error, "accept failed")).ok()?;
     let connected = timeout_at(deadline, connecting).await;
-    let connected = connected.inspect_err(|_| debug!("handshake took too long")).ok()?;
+    let connected = connected.inspect_err(|_| debug!("handshake timed out")).ok()?;
     connected.inspect_err(|error| debug!(%error, "handshake failed")).ok()
 }
 
@@ -136,10 +136,10 @@ async fn serve_client(
             fault = caller.revoked() => close(connection, &fault),
         }
     }
-    let last_answers = async { while streams.join_next().await.is_some() {} };
+    let last_responses = async { while streams.join_next().await.is_some() {} };
     let wait = limits::LAST_RESPONSES_WAIT + connection.rtt() * limits::LAST_RESPONSES_ROUND_TRIPS;
     tokio::select! {
-        () = last_answers => {}
+        () = last_responses => {}
         () = async { shard.settled().await; sleep(wait).await } => {}
     }
     if shard.is_stopping() {
@@ -161,9 +161,9 @@ async fn serve_streams(
         tokio::select! {
             biased;
             () = caller.home().stopping() => return,
-            Some(ended) = streams.join_next() => {
-                if let Err(error) = ended {
-                    error!(%error, "a stream's task failed");
+            Some(result) = streams.join_next() => {
+                if let Err(error) = result {
+                    error!(%error, "stream task failed");
                 }
             }
             opened = connection.accept_bi() => match opened {
@@ -172,7 +172,7 @@ async fn serve_streams(
                     streams.spawn(serve_stream(Arc::clone(&client), send, recv).instrument(span));
                 }
                 Err(error) => {
-                    debug!(%error, "connection ended");
+                    debug!(%error, "connection closed");
                     return;
                 }
             },
@@ -202,8 +202,8 @@ async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
         }
         StreamKind::Upload => handlers::upload(&client, &bytes, reader, writer).await,
         StreamKind::Hello => {
-            let text = "a connection has one hello, on its first stream";
-            writer.refuse(Fault::bad_request(text)).await;
+            let text = "hello is only allowed on the first stream of a connection";
+            writer.reject(Fault::bad_request(text)).await;
         }
     }
 }

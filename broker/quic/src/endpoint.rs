@@ -19,20 +19,20 @@ pub async fn accept(service: Arc<Service>, endpoint: Endpoint, windows: WindowBu
         tokio::select! {
             biased;
             () = service.ending() => break,
-            Some(ended) = connections.join_next() => report(ended),
+            Some(result) = connections.join_next() => log_failure(result),
             incoming = endpoint.accept() => match incoming {
-                Some(incoming) => decide(&service, &windows, incoming, &mut connections),
+                Some(incoming) => admit(&service, &windows, incoming, &mut connections),
                 None => break,
             },
         }
     }
     endpoint.set_server_config(None);
-    while let Some(ended) = connections.join_next().await {
-        report(ended);
+    while let Some(result) = connections.join_next().await {
+        log_failure(result);
     }
 }
 
-fn decide(
+fn admit(
     service: &Arc<Service>,
     windows: &Arc<WindowBudget>,
     incoming: Incoming,
@@ -49,19 +49,19 @@ fn decide(
         AdmissionDecision::Prove => {
             // Cannot fail: the address is not validated yet.
             if let Err(error) = incoming.retry() {
-                debug!(%peer, %error, "can't request a proof of the address");
+                debug!(%peer, %error, "failed to request address validation");
             }
         }
         AdmissionDecision::Refuse(reason) => {
-            debug!(%peer, reason, "connection refused");
+            debug!(%peer, reason, "connection rejected");
             metrics::connection_refused(reason);
             incoming.refuse();
         }
     }
 }
 
-fn report(ended: Result<(), JoinError>) {
-    if let Err(error) = ended {
-        error!(%error, "a connection's task failed");
+fn log_failure(result: Result<(), JoinError>) {
+    if let Err(error) = result {
+        error!(%error, "connection task failed");
     }
 }

@@ -17,7 +17,7 @@ impl StreamError {
     pub(crate) async fn end(self, reader: &mut FrameReader, writer: FrameWriter) {
         if let Self::Fault(fault) = self {
             reader.stop(fault.code);
-            writer.refuse(fault).await;
+            writer.reject(fault).await;
         }
     }
 }
@@ -41,8 +41,8 @@ impl From<ReadEnd> for StreamError {
             ReadEnd::Malformed(WireError::TooLong { frame: FrameType::Produce, .. }) => {
                 ErrorCode::BatchTooLarge
             }
-            ReadEnd::Malformed(_) | ReadEnd::Cut | ReadEnd::Slow => ErrorCode::BadRequest,
-            ReadEnd::GivenUp => ErrorCode::Overloaded,
+            ReadEnd::Malformed(_) | ReadEnd::Truncated | ReadEnd::TimedOut => ErrorCode::BadRequest,
+            ReadEnd::Reclaimed => ErrorCode::Overloaded,
         };
         Self::Fault(Fault::new(code, end.to_string()))
     }

@@ -26,10 +26,10 @@ pub(crate) struct Authenticated {
 pub(crate) enum NotServed {
     /// The client disconnected.
     Gone,
-    /// Its hello is refused, on this stream.
-    Refused(Fault, FrameWriter),
+    /// The hello was rejected; the fault is sent on this stream.
+    Rejected(Fault, FrameWriter),
     /// Another broker owns the shard.
-    Elsewhere(Box<Welcome>, FrameWriter),
+    Redirected(Box<Welcome>, FrameWriter),
 }
 
 /// Receives and checks the hello.
@@ -41,19 +41,19 @@ pub(crate) async fn receive(
     let writer = FrameWriter::new(send);
     let hello = match read(FrameReader::new(recv, Accepts::HELLO)).await {
         Ok(hello) => hello,
-        Err(StreamError::Fault(fault)) => return Err(NotServed::Refused(fault, writer)),
+        Err(StreamError::Fault(fault)) => return Err(NotServed::Rejected(fault, writer)),
         Err(StreamError::Disconnected) => return Err(NotServed::Gone),
     };
     let Some(shard) = service.shard(hello.shard) else {
-        return Err(match elsewhere(service, hello.shard) {
-            Ok(welcome) => NotServed::Elsewhere(Box::new(welcome), writer),
-            Err(fault) => NotServed::Refused(fault, writer),
+        return Err(match redirect(service, hello.shard) {
+            Ok(welcome) => NotServed::Redirected(Box::new(welcome), writer),
+            Err(fault) => NotServed::Rejected(fault, writer),
         });
     };
     let peer = service.peer(Protocol::Quic, connection.remote_address());
     match authenticate(&hello, &peer, shard).await {
         Ok(caller) => Ok(Authenticated { client: hello.client, caller, writer }),
-        Err(fault) => Err(NotServed::Refused(fault, writer)),
+        Err(fault) => Err(NotServed::Rejected(fault, writer)),
     }
 }
 
@@ -67,7 +67,7 @@ async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
         return Ok(hello);
     }
     let text = format!(
-        "unsupported protocol version {}; this broker needs version {VERSION}: use a client of its release",
+        "unsupported protocol version {}; this broker requires version {VERSION}; use a client from the same release",
         hello.version
     );
     Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
@@ -77,7 +77,7 @@ async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<C
     let caller = peer.authenticate(&shard, None, &hello.token).await?;
     let max = logmill_wire::limits::CLIENT_NAME_BYTES_MAX;
     if hello.client.len() > max {
-        let text = format!("the client's name is too long; at most {max} bytes are allowed");
+        let text = format!("the client name is too long; at most {max} bytes are allowed");
         return Err(Fault::bad_request(text));
     }
     Ok(caller.pinned(shard))
@@ -85,13 +85,16 @@ async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<C
 
 /// Builds the response to an accepted hello.
 pub(crate) fn welcome(caller: &Caller) -> Welcome {
-    welcome_to(&caller.peer().service, (caller.home().id(), caller.home().epoch()), None)
+    build_welcome(&caller.peer().service, caller.home().id(), caller.home().epoch(), None)
 }
 
-/// The answer to a client whose shard another broker owns.
-fn elsewhere(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
-    match service.brokers().iter().find(|it| !it.is_self && it.shards.contains(&shard)) {
-        Some(owner) => Ok(welcome_to(service, (shard, Epoch::default()), Some(name_of(owner)))),
+/// Builds the response that redirects a client to the broker that owns its shard.
+fn redirect(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
+    match service.brokers().iter().find(|broker| !broker.is_self && broker.shards.contains(&shard))
+    {
+        Some(owner) => {
+            Ok(build_welcome(service, shard, Epoch::default(), Some(broker_name(owner))))
+        }
         None => {
             let owner = || format!("no broker owns shard {shard} at the moment; try again");
             let text = service.failure(Some(shard)).unwrap_or_else(owner);
@@ -100,26 +103,27 @@ fn elsewhere(service: &Service, shard: ShardId) -> Result<Welcome, Fault> {
     }
 }
 
-fn name_of(broker: &BrokerView) -> BrokerName {
+fn broker_name(broker: &BrokerView) -> BrokerName {
     let BrokerAddress { quic, fingerprint, .. } = broker.address.clone();
     BrokerName { address: quic, fingerprint }
 }
 
-fn welcome_to(
+fn build_welcome(
     service: &Service,
-    (shard, epoch): (ShardId, Epoch),
+    shard: ShardId,
+    epoch: Epoch,
     owner: Option<BrokerName>,
 ) -> Welcome {
     let brokers = service.brokers();
-    let others = brokers.iter().filter(|it| !it.is_self);
+    let others = brokers.iter().filter(|broker| !broker.is_self);
     Welcome {
         version: VERSION,
         server: env!("CARGO_PKG_VERSION").to_owned(),
         shard,
         epoch,
         owner,
-        shards: service.known_shards().into_iter().filter(|it| *it != shard).collect(),
-        brokers: others.map(name_of).collect(),
+        shards: service.known_shards().into_iter().filter(|other| *other != shard).collect(),
+        brokers: others.map(broker_name).collect(),
         limits: Limits {
             record_bytes_max: model::RECORD_BYTES_MAX as u64,
             batch_bytes_max: model::BATCH_BYTES_MAX as u64,

@@ -17,13 +17,15 @@ pub(crate) enum ReadEnd {
     Malformed(#[from] logmill_wire::Error),
     /// The stream ended within a frame.
     #[error("the stream ended in the middle of a frame")]
-    Cut,
+    Truncated,
     /// A frame did not arrive in time.
     #[error("a frame did not arrive within {} s", limits::FRAME_DEADLINE.as_secs())]
-    Slow,
-    /// Others needed the memory of an incomplete frame.
-    #[error("the broker needed the memory of an incomplete frame for other clients; send it again")]
-    GivenUp,
+    TimedOut,
+    /// The memory of an incomplete frame was reclaimed for other clients.
+    #[error(
+        "the broker reclaimed the memory of an incomplete frame for other clients; send it again"
+    )]
+    Reclaimed,
     /// The client reset the stream or disconnected.
     #[error(transparent)]
     Disconnected(#[from] ReadError),
@@ -94,7 +96,7 @@ impl FrameReader {
             tokio::select! {
                 biased;
                 more = self.fetch_more() => more?,
-                () = memory.given_up() => return Err(ReadEnd::GivenUp),
+                () = memory.evicted() => return Err(ReadEnd::Reclaimed),
             }
         }
     }
@@ -114,9 +116,9 @@ impl FrameReader {
     async fn fetch_more(&mut self) -> Result<(), ReadEnd> {
         let start = || Instant::now() + limits::FRAME_DEADLINE;
         let deadline = *self.deadline.get_or_insert_with(start);
-        match timeout_at(deadline, self.fetch()).await.map_err(|_| ReadEnd::Slow)?? {
+        match timeout_at(deadline, self.fetch()).await.map_err(|_| ReadEnd::TimedOut)?? {
             true => Ok(()),
-            false => Err(ReadEnd::Cut),
+            false => Err(ReadEnd::Truncated),
         }
     }
 
@@ -124,7 +126,7 @@ impl FrameReader {
     pub(crate) async fn raw(&mut self) -> Result<Option<Bytes>, ReadEnd> {
         if self.rest.is_empty() {
             let more = timeout(limits::FRAME_DEADLINE, self.fetch()).await;
-            if !more.map_err(|_| ReadEnd::Slow)?? {
+            if !more.map_err(|_| ReadEnd::TimedOut)?? {
                 return Ok(None);
             }
         }
@@ -160,7 +162,7 @@ impl FrameWriter {
         if let Err(error) = self.queue.push(frame) {
             // Only a reply can exceed the limit of its type.
             let fault = Frame::Fault(Fault::new(ErrorCode::Internal, error.to_string()));
-            self.queue.push(&fault).expect("a fault's text is cut to its limit");
+            self.queue.push(&fault).expect("fault text is truncated to its limit");
         }
     }
 
@@ -229,7 +231,7 @@ impl FrameWriter {
     }
 
     /// Ends the stream with an error.
-    pub(crate) async fn refuse(mut self, fault: Fault) {
+    pub(crate) async fn reject(mut self, fault: Fault) {
         metrics::fault(fault.code);
         let frame = Frame::Fault(fault);
         let sent = timeout(limits::REPLY_DEADLINE, self.send(&frame)).await;

@@ -32,7 +32,7 @@ pub fn endpoint(
     let mut endpoint = endpoint_config(secret);
     if is_loopback {
         let set = endpoint.max_udp_payload_size(limits::LOOPBACK_MTU);
-        set.expect("it is between 1,200 and 65,527");
+        set.expect("the MTU is between 1,200 and 65,527");
     }
     Endpoint::new(endpoint, Some(config), socket, Arc::new(TokioRuntime))
 }

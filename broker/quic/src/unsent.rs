@@ -82,7 +82,7 @@ mod tests {
             let bytes = unsent.chunk_bytes();
             blocked.push(unsent.hold(bytes).unwrap());
         }
-        let held: usize = blocked.iter().map(|it| it.bytes).sum();
+        let held: usize = blocked.iter().map(|read_ahead| read_ahead.bytes).sum();
         assert!(held <= 8 << 20, "{held}");
         assert!(unsent.hold(unsent.chunk_bytes()).is_some());
         assert!(unsent.hold(1 << 20).is_none());

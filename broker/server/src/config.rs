@@ -171,7 +171,7 @@ impl Config {
         if self.otlp.as_ref().is_none_or(is_http) {
             return Ok(());
         }
-        let text = "otlp is no URL of a collector, as in http://127.0.0.1:4318";
+        let text = "otlp must be the HTTP URL of a collector, such as http://127.0.0.1:4318";
         Err(Error::Config(text.to_owned()))
     }
 
@@ -204,7 +204,7 @@ impl FromStr for KafkaAddress {
         match text {
             "off" => Ok(Self::Off),
             _ => text.parse().map(Self::At).map_err(|_| {
-                format!("bad address {text:?}; use IP:PORT, as in 127.0.0.1:7462, or off")
+                format!("invalid address {text:?}; use IP:PORT, such as 127.0.0.1:7462, or off")
             }),
         }
     }
@@ -255,7 +255,7 @@ impl Settings {
             figment = figment.merge(Toml::file_exact(path));
         }
         let figment = figment
-            .merge(Environment::of(environment))
+            .merge(Environment::new(environment))
             .merge(Serialized::defaults(present(flags)?));
         // An invalid value is reported below, like that of any other setting.
         let defaults = match figment.extract_inner("free_ports") {
@@ -281,11 +281,11 @@ impl Settings {
         };
         if let Some((key, flag)) = missing {
             return Err(Error::Config(format!(
-                "a certificate needs a chain and a key; also set {key}, as with {flag} FILE"
+                "TLS requires both a certificate chain and a key; also set {key} ({flag} FILE)"
             )));
         }
-        if config.kafka_advertise.as_deref().is_some_and(|it| split_host(it).is_none()) {
-            let text = "kafka_advertise is not HOST:PORT, as in broker.example:9092";
+        if config.kafka_advertise.as_deref().is_some_and(|address| split_host(address).is_none()) {
+            let text = "kafka_advertise must be HOST:PORT, such as broker.example:9092";
             return Err(Error::Config(text.to_owned()));
         }
         config.check_otlp()?;
@@ -293,11 +293,11 @@ impl Settings {
             && config.advertise.is_none()
             && config.listen.ip().is_unspecified()
         {
-            let text = "the other brokers and their clients need to know where this one is; add --advertise HOST";
+            let text = "a cluster broker that listens on all addresses must advertise a host; add --advertise HOST";
             return Err(Error::Config(text.to_owned()));
         }
-        let kafka = config.kafka.address().filter(|it| !it.ip().is_loopback());
-        let public = Some(config.listen).filter(|it| !it.ip().is_loopback()).or(kafka);
+        let kafka = config.kafka.address().filter(|address| !address.ip().is_loopback());
+        let public = Some(config.listen).filter(|address| !address.ip().is_loopback()).or(kafka);
         if let Some(public) = public {
             let certificate =
                 config.certificate().is_none().then_some("--tls-cert FILE --tls-key FILE");
@@ -305,14 +305,14 @@ impl Settings {
             let missing: Vec<&str> = [certificate, tokens].into_iter().flatten().collect();
             if !missing.is_empty() {
                 return Err(Error::Config(format!(
-                    "can't listen on {}: other machines can reach it; add {}, or listen on 127.0.0.1",
+                    "cannot listen on {}: other machines can reach it; add {}, or listen on 127.0.0.1",
                     public,
                     missing.join(" ")
                 )));
             }
         }
-        let too_small = |key: &str, least: &dyn Display| {
-            Err(Error::Config(format!("{key} is too small; set it to {least} or more")))
+        let too_small = |key: &str, min: &dyn Display| {
+            Err(Error::Config(format!("{key} is too small; set it to {min} or more")))
         };
         if config.connections_max == 0 {
             return too_small("connections_max", &1);
@@ -321,23 +321,23 @@ impl Settings {
             return too_small("retention_interval_ms", &1);
         }
         let windows = config.connections_max as usize * 2 * limits::WINDOW_BYTES_MIN as usize;
-        let least = ByteSize::b(2 * windows.max(limits::PRODUCE_CLIENT_BYTES_MAX) as u64);
-        let most = ByteSize::b(u64::MAX);
+        let min = ByteSize::b(2 * windows.max(limits::PRODUCE_CLIENT_BYTES_MAX) as u64);
+        let max = ByteSize::b(u64::MAX);
         let scrubber = config.scrub_bytes_per_second;
         let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };
-        for (key, value, (least, most)) in [
-            ("network_memory", config.network_memory, (least, most)),
+        for (key, value, (min, max)) in [
+            ("network_memory", config.network_memory, (min, max)),
             ("journal_file_bytes", config.journal_file_bytes, limits::JOURNAL_FILE_BYTES),
             ("reserve_bytes", config.reserve_bytes, limits::RESERVE_BYTES),
             ("segment_bytes", config.segment_bytes, limits::SEGMENT_BYTES),
             ("cleaner_bytes_per_second", config.cleaner_bytes_per_second, limits::CLEANER_PACE),
             ("scrub_bytes_per_second", scrubber, limits::SCRUBBER_PACE),
         ] {
-            if value < least {
-                return too_small(key, &least);
+            if value < min {
+                return too_small(key, &min);
             }
-            if value > most {
-                let text = format!("{key} is too large; set it to {most} or less");
+            if value > max {
+                let text = format!("{key} is too large; set it to {max} or less");
                 return Err(Error::Config(text));
             }
         }

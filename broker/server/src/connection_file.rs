@@ -42,7 +42,7 @@ impl ConnectionFile {
     /// [`Error::File`].
     pub fn write(&self, path: &Path) -> Result<(), Error> {
         let mut json = serde_json::to_vec(self)
-            .map_err(|cause| Error::file("describe the broker in", path, cause.into()))?;
+            .map_err(|cause| Error::file("serialize", path, cause.into()))?;
         json.push(b'\n');
         private_file::write(path, &json)
     }
@@ -61,7 +61,7 @@ impl ConnectionFile {
             kafka: self.kafka.map(at),
             http: at(self.http),
             fingerprint: self.fingerprint.clone(),
-            token: self.token.as_deref().map(|it| ModuleDigest(hash_token(it)).to_string()),
+            token: self.token.as_deref().map(|token| ModuleDigest(hash_token(token)).to_string()),
         }
     }
 }

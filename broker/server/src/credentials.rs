@@ -31,9 +31,9 @@ impl Credentials {
     pub(crate) fn read(settings: &Settings) -> Result<Self, Error> {
         let directory = settings.data.join(DIRECTORY);
         let (identity, server_name) = match settings.certificate() {
-            None => (TlsIdentity::created(&directory.join(IDENTITY_FILE))?, None),
+            None => (TlsIdentity::load_or_create(&directory.join(IDENTITY_FILE))?, None),
             Some((chain, key)) => {
-                let identity = TlsIdentity::provided(chain, key)?;
+                let identity = TlsIdentity::load(chain, key)?;
                 let name = identity.host_name();
                 let name = name.unwrap_or_else(|| reachable(settings.listen).ip().to_string());
                 (identity, Some(name))
@@ -41,7 +41,7 @@ impl Credentials {
         };
         let (tokens, token) = match &settings.token_file {
             None => {
-                let (tokens, token) = TokenSet::created(&directory.join(TOKEN_FILE))?;
+                let (tokens, token) = TokenSet::load_or_create(&directory.join(TOKEN_FILE))?;
                 (tokens, Some(token))
             }
             Some(path) => (TokenSet::read(path)?, None),
@@ -52,7 +52,8 @@ impl Credentials {
     /// The content of the connection file for these addresses and this data directory.
     pub(crate) fn connection_file(
         &self,
-        [address, http]: [SocketAddr; 2],
+        address: SocketAddr,
+        http: SocketAddr,
         kafka: Option<SocketAddr>,
         data: PathBuf,
     ) -> ConnectionFile {
@@ -87,17 +88,17 @@ impl Reloader {
     pub fn reload(&self) -> Result<(), Error> {
         let credentials = Credentials::read(&self.settings)?;
         let ConnectionFile { address, http, kafka, data, .. } = self.connection.clone();
-        let connection = credentials.connection_file([address, http], kafka, data);
-        let tls_of_kafka = Arc::new(credentials.identity.to_tls(None)?);
+        let connection = credentials.connection_file(address, http, kafka, data);
+        let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
         let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
         let is_loopback = self.settings.listen.ip().is_loopback();
         let config = transport::server_config(tls, is_loopback)
             .map_err(|cause| Error::create("QUIC configuration", cause))?;
         self.endpoint.set_server_config(Some(config));
-        self.tls.send_replace(tls_of_kafka);
+        self.tls.send_replace(tcp_tls);
         self.service.set_operator_tokens(credentials.tokens.hashes);
         if let Err(error) = connection.write(&self.settings.data.join(CONNECTION_FILE)) {
-            error!(%error, "can't update the connection file; clients that use it reject the new certificate");
+            error!(%error, "failed to update the connection file; clients that use it will reject the new certificate");
         }
         Ok(())
     }

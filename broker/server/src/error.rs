@@ -14,22 +14,22 @@ pub enum Error {
     /// A file or directory cannot be used. The text names it, what is wrong, and what to do.
     #[error("{0}")]
     File(String),
-    /// The certificate and key can't be used for TLS.
-    #[error("the certificate can't be used: {0}")]
+    /// The certificate and key cannot be used for TLS.
+    #[error("cannot use the certificate: {0}")]
     Tls(#[from] rustls::Error),
     /// A certificate or token could not be created.
-    #[error("can't create a {0}")]
+    #[error("cannot create a {0}")]
     Create(String),
     /// An address could not be listened on.
     #[error(
-        "can't listen on {address}: {cause}; if another server uses it, stop that one or choose another address (`logmill serve --free-ports` replaces the default ones)"
+        "cannot listen on {address}: {cause}; if another server uses it, stop that one or choose another address (`logmill serve --free-ports` replaces the default ones)"
     )]
     Listen { address: SocketAddr, cause: io::Error },
     /// The engine failed to start or to stop.
     #[error(transparent)]
     Engine(#[from] logmill_engine::Error),
-    /// The journal could not be written or synced. Nothing is acknowledged any more.
-    #[error("the journal failed: {0}; check the disk, then start the broker again")]
+    /// The journal could not be written or synced. No further writes are acknowledged.
+    #[error("the journal failed: {0}; check the disk, then restart the broker")]
     Journal(String),
     /// The engine did not stop in time.
     #[error("shutdown timed out after {seconds} s; the next start will recover")]
@@ -39,20 +39,20 @@ pub enum Error {
 impl Error {
     /// A file operation failed; `verb` names the operation.
     pub(crate) fn file(verb: &str, path: &Path, cause: io::Error) -> Self {
-        Self::File(format!("can't {verb} {}: {cause}", path.display()))
+        Self::File(format!("cannot {verb} {}: {cause}", path.display()))
     }
 
     /// A file has the wrong content or mode.
-    pub(crate) fn content(path: &Path, what: impl Display) -> Self {
-        Self::File(format!("{} {what}", path.display()))
+    pub(crate) fn content(path: &Path, problem: impl Display) -> Self {
+        Self::File(format!("{} {problem}", path.display()))
     }
 
-    pub(crate) fn create(what: &str, cause: impl Display) -> Self {
-        Self::Create(format!("{what}: {cause}"))
+    pub(crate) fn create(item: &str, cause: impl Display) -> Self {
+        Self::Create(format!("{item}: {cause}"))
     }
 
     pub(crate) fn config(error: figment::Error) -> Self {
         let texts: Vec<String> = error.into_iter().map(|error| error.to_string()).collect();
-        Self::Config(format!("bad setting: {}", texts.join("; ")))
+        Self::Config(format!("invalid setting: {}", texts.join("; ")))
     }
 }

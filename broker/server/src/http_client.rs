@@ -35,35 +35,35 @@ impl Requests {
 
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let HttpRequest { method, url, headers, body, allow_private, .. } = request;
-        let HttpRequest { time_max, answer_bytes_max, .. } = request;
-        if !allow_private && let Some(address) = address::of_url(&url) {
+        let HttpRequest { time_max, response_bytes_max, .. } = request;
+        if !allow_private && let Some(address) = address::from_url(&url) {
             address::check(address).map_err(HttpError::Failed)?;
         }
         let client = if allow_private { &self.private } else { &self.public };
-        let until = Instant::now() + time_max;
+        let deadline = Instant::now() + time_max;
         let sent = client.request(method, url).headers(headers).body(body).send();
-        let sent = timeout_at(until, sent).await.map_err(|_| HttpError::TimedOut)?;
-        let mut answer = sent.map_err(failed)?;
+        let sent = timeout_at(deadline, sent).await.map_err(|_| HttpError::TimedOut)?;
+        let mut upstream = sent.map_err(to_http_error)?;
         let mut response = HttpResponse {
-            status: answer.status().as_u16(),
-            headers: std::mem::take(answer.headers_mut()),
+            status: upstream.status().as_u16(),
+            headers: std::mem::take(upstream.headers_mut()),
             ..HttpResponse::default()
         };
         let mut body = Vec::new();
-        // The rest of a longer body is not read. One that breaks off, or takes too long, changes nothing: the status has
-        // arrived.
-        while body.len() <= answer_bytes_max {
-            match timeout_at(until, answer.chunk()).await {
+        // The rest of a longer body is not read. A body that is cut off or times out is not an
+        // error, because the status has arrived.
+        while body.len() <= response_bytes_max {
+            match timeout_at(deadline, upstream.chunk()).await {
                 Ok(Ok(Some(chunk))) => body.extend_from_slice(&chunk),
                 Ok(Ok(None)) => break,
                 Ok(Err(_)) | Err(_) => {
-                    response.is_cut = true;
+                    response.is_truncated = true;
                     break;
                 }
             }
         }
-        response.is_cut |= body.len() > answer_bytes_max;
-        body.truncate(answer_bytes_max);
+        response.is_truncated |= body.len() > response_bytes_max;
+        body.truncate(response_bytes_max);
         response.body = body.into();
         Ok(response)
     }
@@ -81,7 +81,7 @@ impl HttpClient for Requests {
         let address = match url.host_str() {
             // Other names are resolved for each request.
             Some("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => address::of_url(url),
+            _ => address::from_url(url),
         };
         match address {
             Some(address) if !allow_private => address::check(address),
@@ -92,12 +92,12 @@ impl HttpClient for Requests {
     fn read_secret(&self, source: &str) -> Result<Secret, String> {
         let value = match source.split_once(':') {
             Some(("env", name)) => std::env::var(name).map_err(|_| {
-                format!("the broker has no variable {name}; set it, and restart it")
+                format!("the broker has no variable {name} in its environment; set it and restart the broker")
             })?,
             Some(("file", path)) => private_file::read_provided(Path::new(path))
                 .map_err(|error| error.to_string())?
-                .ok_or_else(|| format!("the broker's machine has no file {path}; create it"))?,
-            _ => return Err(format!("bad source {source}; use env:VARIABLE or file:PATH")),
+                .ok_or_else(|| format!("file {path} does not exist on the broker host; create it"))?,
+            _ => return Err(format!("invalid source {source}; use env:VARIABLE or file:PATH")),
         };
         Ok(Secret::new(value.trim_end_matches(['\r', '\n']).to_owned()))
     }
@@ -117,24 +117,24 @@ fn client(allow_private: bool) -> Client {
             .dns_resolver(Arc::new(Resolver { allow_private }))
     };
     builder().build().unwrap_or_else(|error| {
-        tracing::warn!(%error, "this machine has no root certificates: no request over https will succeed; install ca-certificates, and restart the broker");
+        tracing::warn!(%error, "no root certificates found, so HTTPS requests will fail; install ca-certificates and restart the broker");
         let client = builder().tls_certs_only([]).build();
-        client.expect("without certificates, nothing is left that can fail")
+        client.expect("building a client without certificates cannot fail")
     })
 }
 
-/// Why there is no answer, without the URL, which may be a secret.
-fn failed(error: reqwest::Error) -> HttpError {
+/// Converts a request error, omitting the URL, which may be a secret.
+fn to_http_error(error: reqwest::Error) -> HttpError {
     if error.is_timeout() {
         return HttpError::TimedOut;
     }
     let error = error.without_url();
-    let mut text = "no answer".to_owned();
+    let mut text = "no response".to_owned();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let what = error.to_string();
-        if !text.contains(&what) {
-            text = format!("{text}: {what}");
+        let message = error.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = error.source();
     }
@@ -151,15 +151,15 @@ impl Resolve for Resolver {
         let allow_private = self.allow_private;
         Box::pin(async move {
             let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let (mut allowed, mut refused) = (Vec::new(), None);
+            let (mut allowed, mut denied) = (Vec::new(), None);
             for address in found {
                 match address::check(address.ip()) {
-                    Err(why) if !allow_private => refused = Some(why),
+                    Err(reason) if !allow_private => denied = Some(reason),
                     _ => allowed.push(address),
                 }
             }
-            match refused.filter(|_| allowed.is_empty()) {
-                Some(why) => Err(why.into()),
+            match denied.filter(|_| allowed.is_empty()) {
+                Some(reason) => Err(reason.into()),
                 None => Ok(Box::new(allowed.into_iter()) as Addrs),
             }
         })

@@ -26,8 +26,8 @@ pub(crate) struct TlsIdentity {
 
 impl TlsIdentity {
     /// The self-signed certificate in this file, created if missing. Certificate and key share one
-    /// file, so that a crash can't leave one without the other.
-    pub(crate) fn created(path: &Path) -> Result<Self, Error> {
+    /// file, so that a crash cannot leave one without the other.
+    pub(crate) fn load_or_create(path: &Path) -> Result<Self, Error> {
         let pem = match private_file::read(path)? {
             Some(pem) => pem,
             None => {
@@ -36,40 +36,42 @@ impl TlsIdentity {
                 pem
             }
         };
-        Self::of(path, &pem, path, &pem)
+        Self::from_pem(path, &pem, path, &pem)
     }
 
     /// A self-signed certificate that is not stored.
     pub(crate) fn temporary() -> Result<Self, Error> {
         let pem = create_pem()?;
-        let nowhere = Path::new("the certificate in memory");
-        Self::of(nowhere, &pem, nowhere, &pem)
+        let label = Path::new("the certificate in memory");
+        Self::from_pem(label, &pem, label, &pem)
     }
 
     /// The operator's certificate and key.
-    pub(crate) fn provided(chain: &Path, key: &Path) -> Result<Self, Error> {
+    pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, Error> {
         let chain_pem = private_file::read_public(chain)?;
         let key_pem = private_file::read_provided(key)?
             .ok_or_else(|| Error::file("read", key, std::io::ErrorKind::NotFound.into()))?;
-        Self::of(chain, &chain_pem, key, &key_pem)
+        Self::from_pem(chain, &chain_pem, key, &key_pem)
     }
 
-    fn of(chain: &Path, chain_pem: &str, key: &Path, key_pem: &str) -> Result<Self, Error> {
+    fn from_pem(chain: &Path, chain_pem: &str, key: &Path, key_pem: &str) -> Result<Self, Error> {
         let certificates = CertificateDer::pem_slice_iter(chain_pem.as_bytes())
             .collect::<Result<Vec<_>, _>>()
             .map_err(|cause| Error::content(chain, format!("is not a PEM certificate: {cause}")))?;
         if certificates.is_empty() {
-            let what =
-                "holds no PEM certificate; if the broker created it, delete it to get a new one";
-            return Err(Error::content(chain, what));
+            let problem =
+                "contains no PEM certificate; if the broker created it, delete it to get a new one";
+            return Err(Error::content(chain, problem));
         }
-        let private = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
-            .map_err(|cause| Error::content(key, format!("holds no PEM private key: {cause}")))?;
+        let private = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|cause| {
+            Error::content(key, format!("contains no PEM private key: {cause}"))
+        })?;
         let secret = hmac::Key::new(hmac::HMAC_SHA256, private.secret_der());
         let certified = CertifiedKey::from_der(certificates, private, &ring::default_provider());
         certified.map(|certified| Self { certified, secret }).map_err(|cause| {
-            let what = format!("can't be used with the private key in {}: {cause}", key.display());
-            Error::content(chain, what)
+            let problem =
+                format!("cannot be used with the private key in {}: {cause}", key.display());
+            Error::content(chain, problem)
         })
     }
 
@@ -87,7 +89,7 @@ impl TlsIdentity {
 
     /// Derives a secret for `name` from the private key. It is stable across restarts and reveals
     /// nothing about the key.
-    pub(crate) fn secret_of(&self, name: &[u8]) -> hmac::Tag {
+    pub(crate) fn derive_secret(&self, name: &[u8]) -> hmac::Tag {
         hmac::sign(&self.secret, name)
     }
 
@@ -129,12 +131,12 @@ mod tests {
     fn a_certificate_is_created_once_and_is_private() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("identity.pem");
-        let first = TlsIdentity::created(&path).unwrap();
+        let first = TlsIdentity::load_or_create(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let second = TlsIdentity::created(&path).unwrap();
+        let second = TlsIdentity::load_or_create(&path).unwrap();
         assert_eq!(first.fingerprint(), second.fingerprint());
         assert_eq!(first.fingerprint().len(), 64);
-        let other = TlsIdentity::created(&directory.path().join("other.pem")).unwrap();
+        let other = TlsIdentity::load_or_create(&directory.path().join("other.pem")).unwrap();
         assert_ne!(first.fingerprint(), other.fingerprint());
         let tls = second.to_tls(Some(b"x/1")).unwrap();
         assert_eq!(tls.alpn_protocols, [b"x/1".to_vec()]);
@@ -151,20 +153,20 @@ mod tests {
         let pem = self_signed().unwrap();
         let at = pem.find("-----BEGIN PRIVATE").unwrap();
         let (chain, key) = (write("chain.pem", &pem[..at]), write("key.pem", &pem[at..]));
-        let identity = TlsIdentity::provided(&chain, &key).unwrap();
+        let identity = TlsIdentity::load(&chain, &key).unwrap();
         identity.to_tls(Some(b"x")).unwrap();
         let empty = write("empty.pem", "");
-        for (chain, key, says) in [
-            (&empty, &key, "empty.pem holds no PEM certificate"),
-            (&chain, &chain, "chain.pem holds no PEM private key"),
+        for (chain, key, expected) in [
+            (&empty, &key, "empty.pem contains no PEM certificate"),
+            (&chain, &chain, "chain.pem contains no PEM private key"),
             (&chain, &directory.path().join("none.pem"), "none.pem"),
         ] {
-            let text = TlsIdentity::provided(chain, key).unwrap_err().to_string();
-            assert!(text.contains(says), "{text}");
+            let text = TlsIdentity::load(chain, key).unwrap_err().to_string();
+            assert!(text.contains(expected), "{text}");
         }
         let other = self_signed().unwrap();
         let wrong = write("wrong.pem", &other[other.find("-----BEGIN PRIVATE").unwrap()..]);
-        let text = TlsIdentity::provided(&chain, &wrong).unwrap_err().to_string();
+        let text = TlsIdentity::load(&chain, &wrong).unwrap_err().to_string();
         assert!(text.contains("chain.pem") && text.contains("wrong.pem"), "{text}");
     }
 }

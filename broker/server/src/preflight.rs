@@ -18,17 +18,17 @@ pub(crate) fn check(settings: &Settings) -> Result<(), Error> {
     }
     let connection = settings.data.join(CONNECTION_FILE);
     if connection.is_dir() {
-        let what = "is a directory where the broker writes a file; move it elsewhere";
-        return Err(Error::content(&connection, what));
+        let problem = "is a directory, but the broker needs a file there; move it elsewhere";
+        return Err(Error::content(&connection, problem));
     }
     let directory = settings.data.join(DIRECTORY);
     match settings.certificate() {
-        Some((chain, key)) => drop(TlsIdentity::provided(chain, key)?),
-        None => read_existing(&directory.join(IDENTITY_FILE), TlsIdentity::created)?,
+        Some((chain, key)) => drop(TlsIdentity::load(chain, key)?),
+        None => read_existing(&directory.join(IDENTITY_FILE), TlsIdentity::load_or_create)?,
     }
     match &settings.token_file {
         Some(path) => TokenSet::read(path).map(drop),
-        None => read_existing(&directory.join(TOKEN_FILE), TokenSet::created),
+        None => read_existing(&directory.join(TOKEN_FILE), TokenSet::load_or_create),
     }
 }
 

@@ -16,8 +16,8 @@ const GROUP_READS: u32 = 0o040;
 pub(crate) fn check_directory(path: &Path) -> Result<(), Error> {
     match fs::symlink_metadata(path) {
         Ok(_) if !path.is_dir() => {
-            let what = "is not a directory, but the broker needs one there; move it elsewhere";
-            Err(Error::content(path, what))
+            let problem = "is not a directory, but the broker needs one there; move it elsewhere";
+            Err(Error::content(path, problem))
         }
         _ => Ok(()),
     }
@@ -88,18 +88,19 @@ pub(crate) fn read_provided(path: &Path) -> Result<Option<String>, Error> {
     read_unless(path, |metadata| if metadata.uid() == 0 { OTHERS & !GROUP_READS } else { OTHERS })
 }
 
-/// Reads a file, unless its mode has one of the `refused` bits.
-fn read_unless(path: &Path, refused: fn(&Metadata) -> u32) -> Result<Option<String>, Error> {
+/// Reads a file, unless its mode has one of the `forbidden` bits.
+fn read_unless(path: &Path, forbidden: fn(&Metadata) -> u32) -> Result<Option<String>, Error> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => Err(Error::content(
             path,
-            "is a directory where the broker needs a file; move it elsewhere",
+            "is a directory, but the broker needs a file there; move it elsewhere",
         )),
         Ok(metadata) => {
             let mode = metadata.permissions().mode() & 0o7777;
-            if mode & refused(&metadata) != 0 {
-                let what = format!("holds a secret and has mode {mode:o}; run chmod 600 on it");
-                return Err(Error::content(path, what));
+            if mode & forbidden(&metadata) != 0 {
+                let problem =
+                    format!("contains a secret but has mode {mode:o}; run chmod 600 on it");
+                return Err(Error::content(path, problem));
             }
             read_public(path).map(Some)
         }
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_others_can_read_is_refused() {
+    fn a_secret_that_others_can_read_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("secret");
         assert_eq!(read(&file).unwrap(), None);
@@ -172,10 +173,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("key");
         write(&file, b"x").unwrap();
-        let is_roots = fs::metadata(&file).unwrap().uid() == 0;
-        for (mode, is_read) in
-            [(0o400, true), (0o440, is_roots), (0o640, is_roots), (0o660, false), (0o644, false)]
-        {
+        let is_root_owned = fs::metadata(&file).unwrap().uid() == 0;
+        for (mode, is_read) in [
+            (0o400, true),
+            (0o440, is_root_owned),
+            (0o640, is_root_owned),
+            (0o660, false),
+            (0o644, false),
+        ] {
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(read_provided(&file).is_ok(), is_read, "{mode:o}");
         }

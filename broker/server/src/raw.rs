@@ -32,14 +32,14 @@ impl RawEndpoint {
     /// [`Error::Listen`], [`Error::Create`], [`Error::Tls`].
     pub fn on_loopback(settings: &Settings) -> Result<Self, Error> {
         let wanted = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let refused = |cause| Error::Listen { address: wanted, cause };
-        let socket = UdpSocket::bind(wanted).map_err(refused)?;
-        let address = socket.local_addr().map_err(refused)?;
+        let listen_error = |cause| Error::Listen { address: wanted, cause };
+        let socket = UdpSocket::bind(wanted).map_err(listen_error)?;
+        let address = socket.local_addr().map_err(listen_error)?;
         let identity = TlsIdentity::temporary()?;
-        let (fingerprint, secret) = (identity.fingerprint(), identity.secret_of(b"raw"));
+        let (fingerprint, secret) = (identity.fingerprint(), identity.derive_secret(b"raw"));
         let tls = identity.to_tls(Some(logmill_wire::ALPN))?;
         Ok(Self {
-            endpoint: transport::endpoint(tls, &secret, socket, address).map_err(refused)?,
+            endpoint: transport::endpoint(tls, &secret, socket, address).map_err(listen_error)?,
             address,
             fingerprint,
             windows: WindowBudget::new(settings.half_memory(), settings.connections_max as usize),

@@ -49,8 +49,8 @@ impl SecretsKeyFile {
             }
         };
         let key = parse(text.trim()).ok_or_else(|| {
-            let what = "holds no secrets key, which has 64 hexadecimal digits; restore the file, since without it the stored secrets can't be read";
-            Error::content(&path, what)
+            let problem = "must contain a secrets key of 64 hexadecimal digits; restore the file, since the stored secrets cannot be read without it";
+            Error::content(&path, problem)
         })?;
         Ok(Self { key: Some(Arc::new(SecretsKey::new(&key))), new })
     }
@@ -66,8 +66,8 @@ impl SecretsKeyFile {
     pub(crate) fn store(&self) -> Result<(), Error> {
         let Some((path, text)) = &self.new else { return Ok(()) };
         if path.exists() {
-            let what = "was created by another broker at the same time; start this one again";
-            return Err(Error::content(path, what));
+            let problem = "was created by another broker at the same time; restart this broker";
+            return Err(Error::content(path, problem));
         }
         path.parent().map_or(Ok(()), private_file::create_directory)?;
         private_file::write(path, format!("{text}\n").as_bytes())

@@ -23,7 +23,7 @@ use crate::credentials::{Credentials, Reloader};
 use crate::http_client::Requests;
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
-use crate::traces::Spans;
+use crate::traces::SpanExporter;
 use crate::{Error, Settings, limits, preflight, private_file};
 use logmill_http::{Exposure, HttpServer, Started};
 
@@ -73,10 +73,10 @@ pub fn create_data_directory(path: &Path) -> Result<(), Error> {
 /// If startup fails. Nothing is left running, and if the engine did not open, the data directory is
 /// unchanged.
 pub fn serve(settings: Settings, options: Options) -> ServerFuture<Server> {
-    Box::pin(serve_own_log(settings, options))
+    Box::pin(serve_standalone(settings, options))
 }
 
-async fn serve_own_log(settings: Settings, options: Options) -> Result<Server, Error> {
+async fn serve_standalone(settings: Settings, options: Options) -> Result<Server, Error> {
     let bound = Bound::new(&settings).await?;
     let options = bound.options(&settings, options);
     let engine = match Engine::open(options).await {
@@ -96,8 +96,8 @@ async fn serve_own_log(settings: Settings, options: Options) -> Result<Server, E
             Ok(server)
         }
         Err(error) => {
-            if let Err(also) = engine.shutdown().await {
-                warn!(error = %also, "the engine failed to stop");
+            if let Err(shutdown_error) = engine.shutdown().await {
+                warn!(error = %shutdown_error, "the engine failed to stop");
             }
             Err(error)
         }
@@ -168,7 +168,7 @@ impl Bound {
         let http_client = Some(Arc::new(Requests::new()) as Arc<dyn HttpClient>);
         let create_topics = settings.create_topics;
         let tracer =
-            settings.otlp.as_deref().map(|url| Arc::new(Spans::to(url)) as Arc<dyn Tracer>);
+            settings.otlp.as_deref().map(|url| Arc::new(SpanExporter::new(url)) as Arc<dyn Tracer>);
         Options { create_topics, secrets_key, http_client, tracer, ..options }
     }
 
@@ -180,10 +180,11 @@ impl Bound {
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<(Server, Arc<Service>), Error> {
         let Self { socket, kafka, http_server, secrets, phase } = self;
-        let addresses = (http_server.address, kafka.as_ref().map(|(_, address)| *address));
-        let cluster = (phase.subscribe(), cluster);
-        let stored = secrets.store();
-        let listening = stored.and_then(|()| listen(&settings, id, socket, addresses, cluster));
+        let http = http_server.address;
+        let kafka_address = kafka.as_ref().map(|(_, address)| *address);
+        let listening = secrets.store().and_then(|()| {
+            listen(&settings, id, socket, http, kafka_address, phase.subscribe(), cluster)
+        });
         let Listening { endpoint, address, connection, service, tls } = match listening {
             Ok(listening) => listening,
             Err(error) => {
@@ -215,11 +216,13 @@ impl Bound {
             let service = Arc::clone(&service);
             tokio::spawn(logmill_kafka::serve(service, listener, tls.subscribe(), advertised))
         });
-        let endpoint_of = endpoint.clone();
-        let service_of = Arc::clone(&service);
-        let reloader =
-            Reloader { settings, endpoint: endpoint_of, service: service_of, connection, tls };
-        let reloader = Arc::new(reloader);
+        let reloader = Arc::new(Reloader {
+            settings,
+            endpoint: endpoint.clone(),
+            service: Arc::clone(&service),
+            connection,
+            tls,
+        });
         let (engine, shards) = (None, None);
         let server = Server {
             address,
@@ -246,9 +249,9 @@ struct Listening {
 }
 
 async fn listen_for_kafka(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
-    let refused = |cause| Error::Listen { address, cause };
-    let listener = TcpListener::bind(address).await.map_err(refused)?;
-    let address = listener.local_addr().map_err(refused)?;
+    let listen_error = |cause| Error::Listen { address, cause };
+    let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?;
     Ok((listener, address))
 }
 
@@ -257,8 +260,10 @@ fn listen(
     settings: &Settings,
     id: ClusterId,
     socket: UdpSocket,
-    (http, kafka): (SocketAddr, Option<SocketAddr>),
-    (phase, cluster): (watch::Receiver<Phase>, Option<Arc<dyn Cluster>>),
+    http: SocketAddr,
+    kafka: Option<SocketAddr>,
+    phase: watch::Receiver<Phase>,
+    cluster: Option<Arc<dyn Cluster>>,
 ) -> Result<Listening, Error> {
     let directory = settings.data.join(DIRECTORY);
     private_file::create_directory(&directory)?;
@@ -267,10 +272,14 @@ fn listen(
         socket.local_addr().map_err(|cause| Error::Listen { address: settings.listen, cause })?;
     let data = settings.data.canonicalize();
     let data = data.map_err(|cause| Error::file("find", &settings.data, cause))?;
-    let reached = [address, http].map(reachable);
-    let connection = credentials.connection_file(reached, kafka.map(reachable), data);
-    let secret = credentials.identity.secret_of(&id.0);
-    let tls_of_kafka = Arc::new(credentials.identity.to_tls(None)?);
+    let connection = credentials.connection_file(
+        reachable(address),
+        reachable(http),
+        kafka.map(reachable),
+        data,
+    );
+    let secret = credentials.identity.derive_secret(&id.0);
+    let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
     let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
     // Written before accepting connections: clients of the previous process read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
@@ -283,7 +292,7 @@ fn listen(
         cluster,
     ));
     service.set_operator_tokens(credentials.tokens.hashes);
-    let tls = watch::Sender::new(tls_of_kafka);
+    let tls = watch::Sender::new(tcp_tls);
     Ok(Listening { endpoint, address, connection, service, tls })
 }
 
@@ -319,7 +328,7 @@ impl Server {
     /// owns.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        self.engine.as_ref().expect("a broker of its own has one engine")
+        self.engine.as_ref().expect("a standalone broker has one engine")
     }
 
     /// Serves until `stop` resolves and then shuts down, or until the journal fails, which is
@@ -340,7 +349,7 @@ impl Server {
             failure = failed => failure,
             () = stop => return self.shutdown().await,
         };
-        error!(failure, "the journal failed; the broker stops");
+        error!(failure, "the journal failed; stopping the broker");
         self.close_connections().await;
         Err(Error::Journal(failure))
     }
@@ -361,7 +370,7 @@ impl Server {
             // Keep serving clients until another broker has taken over.
             stop.send_replace(true);
             if timeout(limits::SETTLE_DEADLINE, serving).await.is_err() {
-                warn!("the handoff of the shards timed out");
+                warn!("shard handoff timed out");
             }
         }
         self.phase.send_replace(Phase::Stopping);

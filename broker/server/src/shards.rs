@@ -16,8 +16,8 @@ use logmill_service::{Phase, Service, Shard};
 
 use crate::limits;
 
-/// How long to wait after a shard could not be opened.
-const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(3);
+/// Delay before retrying a shard that failed to open.
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Serves shards until stopped, then hands them off to other brokers.
 pub(crate) struct Shards {
@@ -37,8 +37,8 @@ impl Shards {
         let mut open: BTreeMap<ShardId, watch::Sender<bool>> = BTreeMap::new();
         while !*stop.borrow() {
             let wanted: BTreeSet<ShardId> = assigned.borrow_and_update().clone();
-            let given_away = open.iter().filter(|(shard, _)| !wanted.contains(shard));
-            given_away.for_each(|(_, close)| close.send_modify(|close| *close = true));
+            let revoked = open.iter().filter(|(shard, _)| !wanted.contains(shard));
+            revoked.for_each(|(_, close)| close.send_modify(|close| *close = true));
             for shard in wanted {
                 open.entry(shard).or_insert_with(|| {
                     let (close, closed) = watch::channel(false);
@@ -53,7 +53,7 @@ impl Shards {
             tokio::select! {
                 _ = assigned.changed() => {}
                 _ = stop.wait_for(|stop| *stop) => {}
-                Some(Ok(ended)) = tasks.join_next() => drop(open.remove(&ended)),
+                Some(Ok(shard)) = tasks.join_next() => drop(open.remove(&shard)),
             }
         }
         ahead.abort();
@@ -65,12 +65,12 @@ impl Shards {
     /// Reports the records that this broker was processing when it last crashed to the next owners.
     async fn report_crashes(&self) {
         for shard in (0..SHARDS_MAX).map(ShardId) {
-            let Options { log, data_dir, .. } = self.options_of(shard);
+            let Options { log, data_dir, .. } = self.shard_options(shard);
             if !data_dir.exists() {
                 continue;
             }
             if let Err(error) = logmill_engine::report_crash(&data_dir, &*log.objects()).await {
-                warn!(%error, "can't tell the other brokers which records were handled in the crash");
+                warn!(%error, "failed to report the records in flight during the crash to other brokers");
             }
         }
     }
@@ -80,20 +80,20 @@ impl Shards {
         let (mut assigned, mut contents) = (self.cluster.assigned(), self.cluster.contents());
         let mut compiling: BTreeMap<ShardId, JoinSet<()>> = BTreeMap::new();
         loop {
-            let here = assigned.borrow_and_update().clone();
-            // Those that run at other brokers have modules only if they have deployments.
+            let local = assigned.borrow_and_update().clone();
+            // A remote shard has modules only if it has deployments.
             let all = contents.borrow_and_update().clone();
-            let others = all
-                .iter()
-                .filter(|(shard, it)| !here.contains(shard) && !it.deployments.is_empty());
+            let others = all.iter().filter(|(shard, content)| {
+                !local.contains(shard) && !content.deployments.is_empty()
+            });
             let others: BTreeSet<ShardId> = others.map(|(shard, _)| *shard).collect();
             compiling.retain(|shard, _| others.contains(shard));
             for shard in others {
                 compiling.entry(shard).or_insert_with(|| {
-                    let (options, mut task) = (self.options_of(shard), JoinSet::new());
+                    let (options, mut task) = (self.shard_options(shard), JoinSet::new());
                     task.spawn(async move {
                         if let Err(error) = logmill_engine::compile_ahead(&options).await {
-                            warn!(%error, "can't compile modules ahead");
+                            warn!(%error, "failed to precompile modules");
                         }
                     });
                     task
@@ -116,21 +116,21 @@ impl Shards {
             warn!(shard = shard.0, %error, "serving the shard failed; retrying");
             self.service.set_shard(shard, None);
             self.service.set_failure(shard, Some(error.to_string()));
-            sleep(OPEN_AGAIN_AFTER).await;
+            sleep(OPEN_RETRY_DELAY).await;
             self.cluster.release(shard).await;
         }
     }
 
     /// Opens a shard and serves it until it is closed or its log fails, then releases it.
     async fn serve(&self, shard: ShardId, mut close: watch::Receiver<bool>) {
-        let opened = Engine::open(self.options_of(shard)).await;
+        let opened = Engine::open(self.shard_options(shard)).await;
         self.service.set_failure(shard, opened.as_ref().err().map(ToString::to_string));
         let engine = match opened {
             Ok(engine) => engine,
             Err(error) => {
-                warn!(shard = shard.0, %error, "can't open the shard; trying again");
-                // An error: the broker stops.
-                let _ = timeout(OPEN_AGAIN_AFTER, close.wait_for(|close| *close)).await;
+                warn!(shard = shard.0, %error, "failed to open the shard; retrying");
+                // Returns early if the broker is stopping.
+                let _ = timeout(OPEN_RETRY_DELAY, close.wait_for(|close| *close)).await;
                 return self.cluster.release(shard).await;
             }
         };
@@ -138,18 +138,18 @@ impl Shards {
         let broker = Shard::new(engine.clone(), watched);
         let serving = async {
             self.cluster.settled(shard).await;
-            info!(shard = shard.0, epoch = %engine.epoch(), "the shard is open");
+            info!(shard = shard.0, epoch = %engine.epoch(), "shard opened");
             self.service.set_shard(shard, Some(Arc::new(broker)));
             engine.failed().await
         };
         let failure = tokio::select! {
-            why = serving => Some(why),
+            reason = serving => Some(reason),
             _ = close.wait_for(|close| *close) => None,
         };
         self.service.set_shard(shard, None);
-        // After a failure, what is in flight has no outcome: clients ask the next owner.
-        if let Some(why) = failure {
-            warn!(shard = shard.0, why, "the shard is closed here");
+        // After a failure, in-flight requests have no outcome: clients retry with the next owner.
+        if let Some(reason) = failure {
+            warn!(shard = shard.0, reason, "shard closed after a failure");
             phase.send_replace(Phase::Settled);
             self.cluster.release(shard).await;
             let _ = timeout(limits::SETTLE_DEADLINE, engine.shutdown()).await;
@@ -157,15 +157,15 @@ impl Shards {
         }
         phase.send_replace(Phase::Stopping);
         match timeout(limits::SETTLE_DEADLINE, engine.shutdown()).await {
-            Ok(Ok(())) => info!(shard = shard.0, "the shard is handed over"),
-            Ok(Err(error)) => warn!(shard = shard.0, %error, "the shard was not closed in order"),
+            Ok(Ok(())) => info!(shard = shard.0, "shard handed off"),
+            Ok(Err(error)) => warn!(shard = shard.0, %error, "failed to close the shard cleanly"),
             Err(_) => warn!(shard = shard.0, "the shard did not stop in time"),
         }
         phase.send_replace(Phase::Settled);
         self.cluster.release(shard).await;
     }
 
-    fn options_of(&self, shard: ShardId) -> Options {
+    fn shard_options(&self, shard: ShardId) -> Options {
         let log = self.cluster.store(shard);
         let data_dir = match shard {
             ShardId::FIRST => self.options.data_dir.clone(),

@@ -19,18 +19,18 @@ pub(crate) struct TokenSet {
 impl TokenSet {
     /// The token in this file, created if missing; also returns the token itself, for the
     /// connection file.
-    pub(crate) fn created(path: &Path) -> Result<(Self, String), Error> {
+    pub(crate) fn load_or_create(path: &Path) -> Result<(Self, String), Error> {
         if let Some(text) = private_file::read(path)? {
             let token = text.trim();
             if token.len() != 2 * limits::TOKEN_BYTES {
-                let what = "holds no token; delete it to get a new one";
-                return Err(Error::content(path, what));
+                let problem = "contains no token; delete it to get a new one";
+                return Err(Error::content(path, problem));
             }
-            return Ok((Self::of(token), token.to_owned()));
+            return Ok((Self::from_token(token), token.to_owned()));
         }
         let token = random_token().map_err(|fault| Error::create("token", fault.text))?;
         private_file::write(path, format!("{token}\n").as_bytes())?;
-        Ok((Self::of(&token), token))
+        Ok((Self::from_token(&token), token))
     }
 
     /// Reads an operator's file: the first word of each line is a hash. Empty lines and lines that
@@ -45,28 +45,28 @@ impl TokenSet {
             };
             // Module digests use the same format.
             let ModuleDigest(listed) = word.parse().map_err(|_| {
-                let what = format!(
+                let problem = format!(
                     "is not a token file: line {number} has no SHA-256 of 64 hexadecimal digits; {LINE_COMMAND}"
                 );
-                Error::content(path, what)
+                Error::content(path, problem)
             })?;
             // `sha256sum` prints this hash if $TOKEN is unset.
             if listed == hash_token("") {
-                let what = format!(
-                    "has an empty token on line {number}, which would admit everybody; {LINE_COMMAND}"
+                let problem = format!(
+                    "has an empty token on line {number}, which would admit any client; {LINE_COMMAND}"
                 );
-                return Err(Error::content(path, what));
+                return Err(Error::content(path, problem));
             }
             hashes.push(listed);
         }
         if hashes.is_empty() {
-            let what = format!("has no token, so nobody could connect; {LINE_COMMAND}");
-            return Err(Error::content(path, what));
+            let problem = format!("has no token, so no client could connect; {LINE_COMMAND}");
+            return Err(Error::content(path, problem));
         }
         Ok(Self { hashes })
     }
 
-    fn of(token: &str) -> Self {
+    fn from_token(token: &str) -> Self {
         Self { hashes: vec![hash_token(token)] }
     }
 
@@ -89,19 +89,19 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("admin.token");
-        let (set, token) = TokenSet::created(&path).unwrap();
+        let (set, token) = TokenSet::load_or_create(&path).unwrap();
         assert!(set.accepts(&token));
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let (again, same) = TokenSet::created(&path).unwrap();
+        let (again, same) = TokenSet::load_or_create(&path).unwrap();
         assert_eq!(same, token);
         assert!(again.accepts(&token));
-        let other = TokenSet::created(&directory.path().join("other.token")).unwrap().1;
+        let other = TokenSet::load_or_create(&directory.path().join("other.token")).unwrap().1;
         assert!(other != token && !set.accepts(&other));
     }
 
     #[test]
     fn only_the_exact_token_is_accepted() {
-        let set = TokenSet::of("correct horse");
+        let set = TokenSet::from_token("correct horse");
         assert!(set.accepts("correct horse"));
         for wrong in ["", "correct", "correct horse ", "Correct horse", "correct horsf"] {
             assert!(!set.accepts(wrong), "{wrong:?}");
@@ -118,7 +118,7 @@ mod tests {
         let set = TokenSet::read(&path).unwrap();
         assert!(set.accepts("one") && set.accepts("two") && !set.accepts(&one));
         let empty = format!("{one}\n{:x}  -\n", Sha256::digest(""));
-        for (text, says) in [
+        for (text, expected) in [
             ("", "no token"),
             ("# none\n", "no token"),
             ("x\none\n", "line 1"),
@@ -126,7 +126,7 @@ mod tests {
         ] {
             std::fs::write(&path, text).unwrap();
             let error = TokenSet::read(&path).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
             assert!(error.contains("printf %s \"$TOKEN\" | sha256sum"), "{error}");
         }
     }

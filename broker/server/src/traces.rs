@@ -14,18 +14,18 @@ use tracing::warn;
 
 use crate::limits::{SPANS_MAX, SPANS_SENT_MAX};
 
-/// How long spans are gathered for one request.
-const GATHER: Duration = Duration::from_millis(500);
-const TIME_MAX: Duration = Duration::from_secs(10);
+/// How long to batch spans for one request.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// `SPAN_KIND_SERVER`, `SPAN_KIND_CONSUMER` and `STATUS_CODE_ERROR`.
 const SERVER: u8 = 2;
 const CONSUMER: u8 = 5;
 const ERROR: u8 = 2;
 
-/// The way to the task that sends spans.
-pub(crate) struct Spans(mpsc::Sender<Span>);
+/// Handle to the task that exports spans.
+pub(crate) struct SpanExporter(mpsc::Sender<Span>);
 
-impl Tracer for Spans {
+impl Tracer for SpanExporter {
     fn report(&self, span: Span) {
         if self.0.try_send(span).is_err() {
             counter!("logmill_dropped_spans_total").increment(1);
@@ -33,35 +33,35 @@ impl Tracer for Spans {
     }
 }
 
-impl Spans {
-    /// Sends spans to the collector at this URL, as long as this is not dropped.
-    pub(crate) fn to(collector: &str) -> Self {
-        let (spans, taken) = mpsc::channel(SPANS_MAX);
+impl SpanExporter {
+    /// Exports spans to the collector at this URL until the handle is dropped.
+    pub(crate) fn new(collector: &str) -> Self {
+        let (spans, receiver) = mpsc::channel(SPANS_MAX);
         let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-        tokio::spawn(send_all(taken, url));
+        tokio::spawn(send_all(receiver, url));
         Self(spans)
     }
 }
 
 async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
-    let client = reqwest::Client::builder().timeout(TIME_MAX).no_proxy().build();
+    let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().build();
     let client = match client {
         Ok(client) => client,
-        Err(error) => return warn!(%error, "can't send traces"),
+        Err(error) => return warn!(%error, "cannot export traces"),
     };
-    let (mut gathered, mut is_reported) = (Vec::new(), false);
-    while spans.recv_many(&mut gathered, SPANS_SENT_MAX).await > 0 {
-        // An error: the time is over.
-        let _ = timeout(GATHER, async {
-            while gathered.len() < SPANS_SENT_MAX
+    let (mut batch, mut is_reported) = (Vec::new(), false);
+    while spans.recv_many(&mut batch, SPANS_SENT_MAX).await > 0 {
+        // A timeout ends the batch.
+        let _ = timeout(BATCH_DELAY, async {
+            while batch.len() < SPANS_SENT_MAX
                 && let Some(span) = spans.recv().await
             {
-                gathered.push(span);
+                batch.push(span);
             }
         })
         .await;
-        let count = gathered.len() as u64;
-        let body = request(&std::mem::take(&mut gathered)).to_string();
+        let count = batch.len() as u64;
+        let body = request(&std::mem::take(&mut batch)).to_string();
         let sent = client.post(&url).header("content-type", "application/json").body(body).send();
         let failure = match sent.await.and_then(reqwest::Response::error_for_status) {
             Ok(_) => None,
@@ -70,7 +70,7 @@ async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
         if let Some(error) = &failure {
             counter!("logmill_dropped_spans_total").increment(count);
             if !is_reported {
-                warn!(%error, "traces are lost: their collector doesn't take them; trying again with the next ones");
+                warn!(%error, "failed to export spans; dropping them until the collector recovers");
             }
         }
         is_reported = failure.is_some();
@@ -114,7 +114,7 @@ fn span_json(span: &Span) -> Value {
     attributes.push(attribute("messaging.operation.type", operation));
     let start = u128::from(span.started.0) * 1_000_000;
     let status = match &span.failure {
-        Some(why) => json!({"code": ERROR, "message": why}),
+        Some(reason) => json!({"code": ERROR, "message": reason}),
         None => json!({}),
     };
     json!({

@@ -129,12 +129,13 @@ impl Handshake {
         let mut queue = all.lock();
         if queue.len() >= max {
             let mut counts = HashMap::new();
-            queue.iter().for_each(|it| *counts.entry(it.address).or_insert(0) += 1);
-            let most = counts.into_iter().max_by_key(|(_, count)| *count).map(|(from, _)| from);
-            let is_of_most = |it: &Arc<Pending>| Some(it.address) == most;
-            let is_silent = |it: &Arc<Pending>| it.is_silent.load(Ordering::Relaxed);
-            let oldest = queue.iter().position(|it| is_of_most(it) && is_silent(it));
-            let oldest = oldest.or_else(|| queue.iter().position(is_of_most));
+            queue.iter().for_each(|pending| *counts.entry(pending.address).or_insert(0) += 1);
+            let busiest = counts.into_iter().max_by_key(|(_, count)| *count).map(|(from, _)| from);
+            let is_from_busiest = |pending: &Arc<Pending>| Some(pending.address) == busiest;
+            let is_silent = |pending: &Arc<Pending>| pending.is_silent.load(Ordering::Relaxed);
+            let oldest =
+                queue.iter().position(|pending| is_from_busiest(pending) && is_silent(pending));
+            let oldest = oldest.or_else(|| queue.iter().position(is_from_busiest));
             if let Some(oldest) = oldest.and_then(|at| queue.remove(at)) {
                 oldest.end.notify_one();
             }
@@ -159,7 +160,7 @@ impl Handshake {
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        self.all.lock().retain(|it| !Arc::ptr_eq(it, &self.pending));
+        self.all.lock().retain(|pending| !Arc::ptr_eq(pending, &self.pending));
     }
 }
 

@@ -90,7 +90,7 @@ impl Audit {
         if let Err(error) =
             async { self.shard.engine.append_audit(&record, class).await?.await }.await
         {
-            tracing::warn!(%error, ?entry, "can't write to the audit log");
+            tracing::warn!(%error, ?entry, "failed to write to the audit log");
         }
     }
 }

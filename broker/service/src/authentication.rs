@@ -125,7 +125,8 @@ impl Peer {
     /// # Errors
     /// Unauthenticated.
     pub fn access_key(&self, shard: &Arc<Shard>, id: &str) -> Result<AccessKey> {
-        let text = "unknown or revoked access key; `logmill token create NAME --aws` creates one";
+        let text =
+            "unknown or revoked access key; create one with `logmill token create NAME --aws`";
         let (token, secret) =
             shard.engine.access_key(id)?.ok_or_else(|| self.unauthenticated(shard, text))?;
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
@@ -144,16 +145,16 @@ impl Peer {
         let verified = match shard.engine.webhook(topic) {
             Ok(Some((scheme, key))) => verify(scheme, &key),
             Ok(None) | Err(Error::UnknownTopic(_)) => Err(format!(
-                "there is no topic of this name that has a webhook secret; `logmill topic alter {topic} --webhook-secret` sets it"
+                "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
             )),
             Err(error) => {
-                tracing::warn!(%topic, %error, "can't check the signature of a webhook");
-                let text = "signature not checked: the broker can't read the topic's webhook secret; see its log";
+                tracing::warn!(%topic, %error, "failed to verify a webhook signature");
+                let text = "cannot verify the signature: failed to read the topic's webhook secret; see the broker's log";
                 return Err(Fault::new(ErrorCode::Internal, text));
             }
         };
         let verified = verified.map_err(|reason| {
-            self.unauthenticated(shard, &format!("signature refused: {reason}"))
+            self.unauthenticated(shard, &format!("invalid signature: {reason}"))
         })?;
         let rights = Rights::new([Right::Produce], topic.as_str().parse()?);
         let token = Token::transient("webhook".parse()?, rights);
@@ -211,7 +212,7 @@ impl Credential {
                 let mut reloads = service.operator_tokens.subscribe();
                 while service.accepts(hash) && reloads.changed().await.is_ok() {}
             }
-            Self::Token(token) => home.engine.grant_ended(token).await,
+            Self::Token(token) => home.engine.token_invalidated(token).await,
             Self::Signature(_) => std::future::pending().await,
         }
         revoked()
@@ -221,6 +222,6 @@ impl Credential {
 fn revoked() -> Fault {
     Fault::new(
         ErrorCode::Unauthenticated,
-        "this token was revoked or altered, or has expired; connect again",
+        "this token was revoked or altered, or has expired; reconnect",
     )
 }

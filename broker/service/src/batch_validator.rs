@@ -55,7 +55,7 @@ impl BatchValidator {
         }
         tokio::task::spawn_blocking(check).await.map_err(|error| match error.is_cancelled() {
             true => Fault::shutting_down(),
-            false => Fault::new(ErrorCode::Internal, "a batch could not be decompressed"),
+            false => Fault::new(ErrorCode::Internal, "failed to decompress a batch"),
         })
     }
 }
@@ -68,7 +68,7 @@ mod tests {
 
     fn batch(bytes: usize) -> RecordBatch {
         let record = Record { value: Some(vec![7; bytes].into()), ..Record::default() };
-        let batch = RecordBatch::of([&record]).unwrap().compress(Compression::Zstd);
+        let batch = RecordBatch::from_records([&record]).unwrap().compress(Compression::Zstd);
         assert_eq!(batch.compression(), Compression::Zstd);
         batch
     }

@@ -251,7 +251,7 @@ impl Context {
 
     /// Converts an error. A missing name may be in another shard.
     pub(crate) fn fault(&self, error: Error) -> Fault {
-        self.engine().located(error).into()
+        self.engine().redirect(error).into()
     }
 
     /// Returns a result once it is certain that this broker still owned the shard, so no read is stale.
@@ -278,7 +278,7 @@ impl Context {
         let writes =
             effect == Effect::Admin || matches!(permission, Permission::Topic(Right::Produce, _));
         let authorized = if writes && self.caller.is_read_only {
-            let text = "nothing changed: this console is read-only; start the broker with --console full, or use the command line";
+            let text = "this console is read-only; start the broker with --console full, or use the command line";
             Err(Fault::new(ErrorCode::Forbidden, text))
         } else {
             self.verify().and_then(|()| Ok(permission.check(self.principal(), self.engine())?))
@@ -359,6 +359,6 @@ async fn run_at_low_priority<T: Send + 'static>(
             }
         });
     });
-    thread.map_err(|source| Error::Io { what: "can't start a thread".to_owned(), source })?;
+    thread.map_err(|source| Error::Io { what: "failed to spawn a thread".to_owned(), source })?;
     receiver.await.map_err(|_| Error::Panicked("an operation panicked"))?
 }

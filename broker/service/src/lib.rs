@@ -26,7 +26,7 @@ mod shard;
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
 pub use caller::{Caller, Cost, Handler};
 pub use handles::group::{Group, GroupError};
-pub use handles::metadata::TopicPlace;
+pub use handles::metadata::TopicPlacement;
 pub use handles::queue::{Queue, QueueStats};
 pub use handles::reader::{Subscription, TopicReader};
 pub use handles::scan::Scan;

@@ -60,8 +60,8 @@ pub const HTTP_VISITORS_MAX: usize = 512;
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of an SQS request. JSON escapes may triple the size of a message.
 pub const SQS_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How often histograms are aggregated, so that they don't grow if nobody reads the metrics.
-pub const METRICS_UPKEEP: Duration = Duration::from_secs(5);
+/// How often histograms are aggregated, so that they stay bounded without scrapes.
+pub const METRICS_MAINTENANCE: Duration = Duration::from_secs(5);
 
 /// Number of random bytes of a token.
 pub const TOKEN_BYTES: usize = 32;

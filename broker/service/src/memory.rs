@@ -19,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How long others wait before a frame is given up, and how long that has been arriving at least.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long others must wait before a frame is evicted, and the minimum age of that frame.
+const EVICTION_DELAY: Duration = Duration::from_millis(500);
 
 /// The clients of one address may hold this multiple of the free memory.
 const ADDRESS_WEIGHT: usize = 4;
@@ -47,7 +47,7 @@ pub struct MemoryPermit {
     /// The frame's ID, while it is incomplete or waiting.
     frame: Option<u64>,
     has_reserve: bool,
-    given_up: Arc<Notify>,
+    evicted: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ struct Incoming {
     /// When the sender last became free to send, and the bytes that have arrived since.
     since: Instant,
     arrived: usize,
-    give_up: Arc<Notify>,
+    evict: Arc<Notify>,
 }
 
 impl Memory {
@@ -99,8 +99,8 @@ impl Memory {
         Self(Arc::new(Shared { ledger: Mutex::new(ledger), freed: Notify::new() }))
     }
 
-    /// The budget of one more client at this address.
-    pub(crate) fn of_client(&self, address: IpAddr) -> MemoryBudget {
+    /// Creates the budget of a new client at this address.
+    pub(crate) fn new_budget(&self, address: IpAddr) -> MemoryBudget {
         MemoryBudget { memory: self.clone(), client: (self.ledger().next_number(), address) }
     }
 
@@ -114,7 +114,7 @@ impl MemoryBudget {
     pub async fn stalled(&self) {
         let mut permit = self.permit();
         permit.grow(0, 1).await;
-        permit.given_up().await;
+        permit.evicted().await;
     }
 
     /// Creates an empty permit.
@@ -124,7 +124,7 @@ impl MemoryBudget {
             bytes: 0,
             frame: None,
             has_reserve: false,
-            given_up: Arc::default(),
+            evicted: Arc::default(),
         }
     }
 }
@@ -144,10 +144,10 @@ impl MemoryPermit {
             if self.try_grow(bytes, missing) {
                 break;
             }
-            let until = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+            let until = *deadline.get_or_insert_with(|| Instant::now() + EVICTION_DELAY);
             if timeout_at(until, freed).await.is_err() {
                 deadline = None;
-                memory.ledger().give_up_slowest(Instant::now());
+                memory.ledger().evict_slowest(Instant::now());
             }
         }
         has_waited
@@ -160,7 +160,7 @@ impl MemoryPermit {
         let mut ledger = self.budget.memory.ledger();
         if !self.has_reserve && !ledger.take(client, more) {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
-            ledger.note(frame, (0, missing), true, &self.given_up);
+            ledger.track(frame, 0, missing, true, &self.evicted);
             self.has_reserve = ledger.take_reserve(frame);
             if !self.has_reserve {
                 return false;
@@ -171,7 +171,7 @@ impl MemoryPermit {
         }
         if missing > 0 {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
-            ledger.note(frame, (more, missing), false, &self.given_up);
+            ledger.track(frame, more, missing, false, &self.evicted);
         } else if let Some(frame) = self.frame.take() {
             ledger.frames.remove(&frame);
         }
@@ -183,21 +183,21 @@ impl MemoryPermit {
         let less = self.bytes.saturating_sub(bytes);
         if less > 0 {
             self.bytes -= less;
-            self.budget.memory.ledger().give_back(self.budget.client, less);
+            self.budget.memory.ledger().release(self.budget.client, less);
             self.budget.memory.0.freed.notify_waiters();
         }
     }
 
-    /// Waits until the frame has to be given up, so that others get its memory.
-    pub async fn given_up(&self) {
-        self.given_up.notified().await;
+    /// Resolves when the frame is evicted so that others can use its memory.
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
     }
 }
 
 impl Drop for MemoryPermit {
     fn drop(&mut self) {
         let mut ledger = self.budget.memory.ledger();
-        ledger.give_back(self.budget.client, self.bytes);
+        ledger.release(self.budget.client, self.bytes);
         if let Some(frame) = self.frame {
             ledger.frames.remove(&frame);
         }
@@ -235,21 +235,15 @@ impl Ledger {
         true
     }
 
-    fn give_back(&mut self, (client, address): ClientId, bytes: usize) {
+    fn release(&mut self, (client, address): ClientId, bytes: usize) {
         self.used -= bytes;
         subtract(&mut self.held, client, bytes);
         subtract(&mut self.by_address, address, bytes);
     }
 
-    fn note(
-        &mut self,
-        frame: u64,
-        (more, missing): (usize, usize),
-        waits: bool,
-        give_up: &Arc<Notify>,
-    ) {
-        let (since, give_up) = (Instant::now(), Arc::clone(give_up));
-        let new = || Incoming { missing, waits, since, arrived: 0, give_up };
+    fn track(&mut self, frame: u64, more: usize, missing: usize, waits: bool, evict: &Arc<Notify>) {
+        let (since, evict) = (Instant::now(), Arc::clone(evict));
+        let new = || Incoming { missing, waits, since, arrived: 0, evict };
         let incoming = self.frames.entry(frame).or_insert_with(new);
         if incoming.waits && !waits {
             (incoming.since, incoming.arrived) = (since, 0);
@@ -260,18 +254,22 @@ impl Ledger {
 
     /// Lets a waiting frame exceed the budget, if no other is closer to completion.
     fn take_reserve(&mut self, frame: u64) -> bool {
-        let waiting = self.frames.iter().filter(|(_, it)| it.waits);
-        let next = waiting.min_by_key(|(_, it)| it.missing).map(|(frame, _)| *frame);
+        let waiting = self.frames.iter().filter(|(_, incoming)| incoming.waits);
+        let next = waiting.min_by_key(|(_, incoming)| incoming.missing).map(|(frame, _)| *frame);
         let is_next = !self.is_reserve_taken && next == Some(frame);
         self.is_reserve_taken |= is_next;
         is_next
     }
 
-    fn give_up_slowest(&mut self, now: Instant) {
-        let rate = |it: &Incoming| it.arrived as f64 / (now - it.since).as_secs_f64();
-        let arriving = self.frames.values().filter(|it| !it.waits && now - it.since >= PATIENCE);
+    fn evict_slowest(&mut self, now: Instant) {
+        let rate =
+            |incoming: &Incoming| incoming.arrived as f64 / (now - incoming.since).as_secs_f64();
+        let arriving = self
+            .frames
+            .values()
+            .filter(|incoming| !incoming.waits && now - incoming.since >= EVICTION_DELAY);
         if let Some(slowest) = arriving.min_by(|a, b| rate(a).total_cmp(&rate(b))) {
-            slowest.give_up.notify_one();
+            slowest.evict.notify_one();
         }
     }
 }
@@ -298,7 +296,7 @@ mod tests {
     #[test]
     fn the_clients_of_one_address_leave_a_fifth_to_the_others() {
         let memory = Memory::new(1000 * KIB, 600 * KIB);
-        let clients: Vec<_> = (0..1000).map(|_| memory.of_client(address(1)).client).collect();
+        let clients: Vec<_> = (0..1000).map(|_| memory.new_budget(address(1)).client).collect();
         let mut ledger = memory.ledger();
         for client in clients {
             while ledger.take(client, KIB) {}
@@ -312,7 +310,7 @@ mod tests {
         let memory = Memory::new(1000 * KIB, 600 * KIB);
         let (mut permits, mut shares) = (Vec::new(), Vec::new());
         for number in 0..4 {
-            let budget = memory.of_client(address(number));
+            let budget = memory.new_budget(address(number));
             let mut share = 0;
             loop {
                 let mut permit = budget.permit();
@@ -335,7 +333,8 @@ mod tests {
     #[tokio::test]
     async fn the_frame_that_is_nearest_to_its_end_can_always_finish() {
         let memory = Memory::new(100 * KIB, 100 * KIB);
-        let mut frames: Vec<_> = (0..3).map(|it| memory.of_client(address(it)).permit()).collect();
+        let mut frames: Vec<_> =
+            (0..3).map(|last| memory.new_budget(address(last)).permit()).collect();
         assert!(frames[0].try_grow(50 * KIB, 40 * KIB));
         assert!(frames[1].try_grow(25 * KIB, 50 * KIB));
         assert!(frames[2].try_grow(12 * KIB, 60 * KIB));
@@ -350,9 +349,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_slowest_sender_is_given_up_when_others_wait() {
+    async fn the_slowest_sender_is_evicted_when_others_wait() {
         let memory = Memory::new(100 * KIB, 100 * KIB);
-        let permit = |last| memory.of_client(address(last)).permit();
+        let permit = |last| memory.new_budget(address(last)).permit();
         let (mut fast, mut slow, mut late) = (permit(1), permit(2), permit(3));
         assert!(fast.try_grow(50 * KIB, KIB) && slow.try_grow(25 * KIB, KIB));
         assert!(late.try_grow(12 * KIB, KIB));
@@ -362,8 +361,8 @@ mod tests {
         tokio::select! {
             biased;
             _ = newest.grow(90 * KIB, 0) => panic!("nothing was freed"),
-            () = slow.given_up() => panic!("another one is slower"),
-            () = late.given_up() => {}
+            () = slow.evicted() => panic!("another one is slower"),
+            () = late.evicted() => {}
         }
         drop((late, reserve));
         newest.grow(90 * KIB, 0).await;

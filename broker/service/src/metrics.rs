@@ -83,10 +83,10 @@ fn install() -> PrometheusHandle {
 }
 
 fn describe() {
-    describe_gauge!(READY, "1 if the broker is in service, as /readyz says, else 0.");
+    describe_gauge!(READY, "1 if the broker is in service, as reported by /readyz, else 0.");
     describe_gauge!(CONNECTIONS, "Connected clients.");
     describe_counter!(CONNECTIONS_TOTAL, "Accepted client connections.");
-    describe_counter!(CONNECTIONS_REFUSED, "Refused connection attempts, by reason.");
+    describe_counter!(CONNECTIONS_REFUSED, "Rejected connection attempts, by reason.");
     describe_gauge!(STREAMS, "Open streams, by kind.");
     describe_counter!(RECEIVED_FRAMES, "Batches received from producers.");
     describe_counter!(RECEIVED_RECORDS, "Records received from producers in valid batches.");
@@ -99,7 +99,7 @@ fn describe() {
     describe_counter!(REQUESTS, "Requests, by operation, protocol and result.");
     describe_counter!(
         "logmill_dropped_spans_total",
-        "Spans that the collector of traces did not take."
+        "Spans that the trace collector did not accept."
     );
     describe_lanes();
     describe_counter!(FAULTS, "Errors sent to clients, by code.");
@@ -118,7 +118,7 @@ fn describe() {
     describe_gauge!(DISK_FREE_BYTES, Unit::Bytes, "Free disk space of the data directory.");
     describe_gauge!(
         DISK_LEVEL,
-        "0: normal; 1: full, writes are refused; 2: critical, only changes that free space are accepted."
+        "0: normal; 1: full, writes are rejected; 2: critical, only changes that free space are accepted."
     );
 }
 
@@ -179,11 +179,10 @@ pub fn poll_lags(service: &Service) {
     }
 }
 
-/// Aggregates histograms regularly, so that they don't grow if nobody reads the metrics. Never
-/// returns.
-pub async fn keep_up() {
+/// Aggregates histograms periodically, so that they stay bounded without scrapes. Never returns.
+pub async fn run_maintenance() {
     let registry = registry();
-    let mut ticks = tokio::time::interval(limits::METRICS_UPKEEP);
+    let mut ticks = tokio::time::interval(limits::METRICS_MAINTENANCE);
     loop {
         ticks.tick().await;
         registry.run_upkeep();
@@ -199,21 +198,24 @@ pub fn ready(is_ready: bool) {
 pub fn poll(service: &Service) {
     let engines = service.engines();
     let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
-    let cleaners: Vec<_> = engines.iter().map(|it| *it.watch_cleaner().borrow()).collect();
-    counter!(SYNCS).absolute(stats.iter().map(|it| it.syncs).sum());
-    counter!(ENTRIES).absolute(stats.iter().map(|it| it.entries).sum());
-    counter!(ENTRY_BYTES).absolute(stats.iter().map(|it| it.bytes).sum());
-    gauge!(JOURNAL_BYTES).set(stats.iter().map(|it| it.journal_bytes).sum::<u64>() as f64);
-    gauge!(CORRUPTIONS).set(engines.iter().map(|it| it.corrupt().len()).sum::<usize>() as f64);
-    counter!(CLEANER_JOBS).absolute(cleaners.iter().map(|it| it.jobs).sum());
-    counter!(CLEANER_FAILED).absolute(cleaners.iter().map(|it| it.failed_jobs).sum());
-    counter!(CLEANER_BYTES).absolute(cleaners.iter().map(|it| it.bytes).sum());
-    counter!(CLEANER_FILES).absolute(cleaners.iter().map(|it| it.files_removed).sum());
-    counter!(CLEANER_SEGMENTS).absolute(cleaners.iter().map(|it| it.segments).sum());
-    counter!(CLEANER_RECLAIMED).absolute(cleaners.iter().map(|it| it.reclaimed_bytes).sum());
+    let cleaners: Vec<_> = engines.iter().map(|engine| *engine.watch_cleaner().borrow()).collect();
+    counter!(SYNCS).absolute(stats.iter().map(|log| log.syncs).sum());
+    counter!(ENTRIES).absolute(stats.iter().map(|log| log.entries).sum());
+    counter!(ENTRY_BYTES).absolute(stats.iter().map(|log| log.bytes).sum());
+    gauge!(JOURNAL_BYTES).set(stats.iter().map(|log| log.journal_bytes).sum::<u64>() as f64);
+    gauge!(CORRUPTIONS)
+        .set(engines.iter().map(|engine| engine.corrupt().len()).sum::<usize>() as f64);
+    counter!(CLEANER_JOBS).absolute(cleaners.iter().map(|cleaner| cleaner.jobs).sum());
+    counter!(CLEANER_FAILED).absolute(cleaners.iter().map(|cleaner| cleaner.failed_jobs).sum());
+    counter!(CLEANER_BYTES).absolute(cleaners.iter().map(|cleaner| cleaner.bytes).sum());
+    counter!(CLEANER_FILES).absolute(cleaners.iter().map(|cleaner| cleaner.files_removed).sum());
+    counter!(CLEANER_SEGMENTS).absolute(cleaners.iter().map(|cleaner| cleaner.segments).sum());
+    counter!(CLEANER_RECLAIMED)
+        .absolute(cleaners.iter().map(|cleaner| cleaner.reclaimed_bytes).sum());
     gauge!(OPEN_DEAD_LETTERS)
         .set(engines.iter().map(Engine::open_dead_letters).sum::<u64>() as f64);
-    gauge!(CLEANER_BACKLOG).set(cleaners.iter().map(|it| it.backlog_bytes).sum::<u64>() as f64);
+    gauge!(CLEANER_BACKLOG)
+        .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
     for engine in engines {
         // Unknown for a cluster's object store.
         if let Some(free) = engine.disk_free_bytes() {

@@ -94,10 +94,10 @@ impl Service {
             service: Arc::clone(self),
             protocol,
             address,
-            requests: self.request_memory.of_client(host),
-            responses: self.response_memory.of_client(host),
-            uploads: self.upload_memory.of_client(host),
-            unverified: self.unverified_memory.of_client(host),
+            requests: self.request_memory.new_budget(host),
+            responses: self.response_memory.new_budget(host),
+            uploads: self.upload_memory.new_budget(host),
+            unverified: self.unverified_memory.new_budget(host),
         }
     }
 
@@ -115,10 +115,10 @@ impl Service {
             return Ok(Owner::Here(shard));
         }
         let unowned =
-            || Fault::new(ErrorCode::NotOwner, "no broker owns the log at the moment; try again");
+            || Fault::new(ErrorCode::NotOwner, "no broker currently owns the log; try again");
         let owner = self.owner(self.first_shard()).await.ok_or_else(unowned)?;
         let Owner::Here(local) = &owner else { return Ok(owner) };
-        match topic.map(|topic| local.engine.located(Error::UnknownTopic(topic.clone()))) {
+        match topic.map(|topic| local.engine.redirect(Error::UnknownTopic(topic.clone()))) {
             _ if local.is_stopping() => Err(Fault::shutting_down()),
             Some(Error::OtherShard { shard, .. }) => self.owner(shard).await.ok_or_else(unowned),
             // The topic may be created on demand.
@@ -210,11 +210,11 @@ impl Service {
         });
     }
 
-    /// Notes why a shard can't be opened; None when it was.
-    pub fn set_failure(&self, shard: ShardId, why: Option<String>) {
+    /// Records why a shard failed to open, or clears the failure for `None`.
+    pub fn set_failure(&self, shard: ShardId, reason: Option<String>) {
         let mut failures = self.failures.lock();
-        match why {
-            Some(why) => drop(failures.insert(shard, (Instant::now(), why))),
+        match reason {
+            Some(reason) => drop(failures.insert(shard, (Instant::now(), reason))),
             None => drop(failures.remove(&shard)),
         }
     }
@@ -225,7 +225,7 @@ impl Service {
         let mut found = failures.iter().filter(|(failed, (at, _))| {
             shard.is_none_or(|shard| shard == **failed) && at.elapsed() < limits::FAILURE_SHOWN
         });
-        found.next().map(|(shard, (_, why))| format!("shard {shard} can't be opened: {why}"))
+        found.next().map(|(shard, (_, reason))| format!("cannot open shard {shard}: {reason}"))
     }
 
     /// The shards that are served here.
@@ -269,10 +269,10 @@ impl Service {
             }
         };
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_reachable()) {
-            return Err("the store of the cluster does not answer".to_owned());
+            return Err("the cluster's store is unreachable".to_owned());
         }
-        if let Some(why) = self.failure(None) {
-            return Err(why);
+        if let Some(reason) = self.failure(None) {
+            return Err(reason);
         }
         if !has_owner() {
             return Err("the log is being recovered".to_owned());

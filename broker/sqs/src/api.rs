@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use crate::attempts::Attempts;
 use crate::requests::moves::Moves;
 use crate::requests::{moves, queues, receive, send, settle, tags};
-use crate::settings::{ACCOUNT, Queue, name_of};
+use crate::settings::{ACCOUNT, Queue, parse_queue_name};
 use crate::{Error, Kind};
 
 /// The maximum number of values in a request; a full batch has about 500. A decoded value can take a hundred times
@@ -43,8 +43,8 @@ impl Api {
     /// Handles an operation such as `SendMessage`. The request and response bodies are JSON.
     ///
     /// # Errors
-    /// What the client gets instead.
-    pub async fn answer(
+    /// The SQS error to return to the client.
+    pub async fn handle(
         &self,
         client: &Client,
         operation: &str,
@@ -81,7 +81,8 @@ impl Api {
             "ListMessageMoveTasks" => json(&moves::list(&self.moves, client, parse(body)?)?),
             "CancelMessageMoveTask" => json(&moves::cancel(&self.moves, client, parse(body)?)?),
             "AddPermission" | "RemovePermission" => {
-                let text = "the rights of tokens replace permissions; see `logmill token create`";
+                let text =
+                    "SQS permissions are not supported; grant rights with `logmill token create`";
                 Err(Error::new(Kind::Unsupported, text))
             }
             _ => {
@@ -94,7 +95,7 @@ impl Api {
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     if body.len() > VALUES_MAX && separators(body) > VALUES_MAX {
-        let text = format!("bad request: it has more than {VALUES_MAX} JSON values");
+        let text = format!("bad request: more than {VALUES_MAX} JSON values");
         return Err(Error::new(Kind::BadJson, text));
     }
     let bad = |error| Error::new(Kind::BadJson, format!("bad request: {error}"));
@@ -117,8 +118,8 @@ fn separators(json: &[u8]) -> usize {
     count
 }
 
-pub(crate) fn json(answer: &impl Serialize) -> Result<Vec<u8>, Error> {
-    serde_json::to_vec(answer).map_err(|error| Error::new(Kind::Internal, error.to_string()))
+pub(crate) fn json(response: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(response).map_err(|error| Error::new(Kind::Internal, error.to_string()))
 }
 
 /// Encodes an empty response.
@@ -130,9 +131,9 @@ impl Client {
     /// Returns the queue at this URL or ARN, if the client has `right` on all its topics.
     pub(crate) fn queue(&self, address: &str, right: Right) -> Result<(Handle, Queue), Error> {
         if address.is_empty() {
-            return Err(Error::new(Kind::NoParameter, "the request needs a QueueUrl"));
+            return Err(Error::new(Kind::NoParameter, "QueueUrl is required"));
         }
-        self.find(name_of(address)?, Some(right))
+        self.find(parse_queue_name(address)?, Some(right))
     }
 
     /// Returns the queue with this name, if the client has `right` on it, or any right for `None`.
@@ -143,7 +144,7 @@ impl Client {
     ) -> Result<(Handle, Queue), Error> {
         let handle = match self.caller.queue(name.clone(), right) {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
-                let text = format!("queue {name} does not exist; CreateQueue creates it");
+                let text = format!("queue {name} does not exist; create it with CreateQueue");
                 return Err(Error::new(Kind::NoQueue, text));
             }
             handle => handle?,
@@ -156,7 +157,7 @@ impl Client {
         self.caller.home().now()
     }
 
-    pub(crate) fn url_of(&self, queue: &DeploymentName) -> String {
+    pub(crate) fn queue_url(&self, queue: &DeploymentName) -> String {
         format!("{}/{ACCOUNT}/{queue}", self.url)
     }
 }

@@ -52,23 +52,23 @@ impl Attribute {
     }
 
     fn parse(name: &str, json: AttributeJson) -> Result<Self, Error> {
-        let bad = |why: &str| Error::parameter("message attribute", name, why);
+        let bad = |reason: &str| Error::parameter("message attribute", name, reason);
         let AttributeJson { data_type, string_value, binary_value } = json;
         if data_type.len() > NAME_BYTES_MAX {
-            return Err(bad("its data type is too long"));
+            return Err(bad("DataType is too long"));
         }
         let value: Bytes = match data_type.split('.').next() {
             Some(TEXT | "Number") => {
-                string_value.ok_or_else(|| bad("it needs a StringValue"))?.into()
+                string_value.ok_or_else(|| bad("StringValue is required"))?.into()
             }
             Some(BINARY) => {
-                let text = binary_value.ok_or_else(|| bad("it needs a BinaryValue"))?;
-                BASE64_STANDARD.decode(text).map_err(|_| bad("it is not in base64"))?.into()
+                let text = binary_value.ok_or_else(|| bad("BinaryValue is required"))?;
+                BASE64_STANDARD.decode(text).map_err(|_| bad("BinaryValue must be base64"))?.into()
             }
-            _ => return Err(bad("its data type is String, Number or Binary")),
+            _ => return Err(bad("DataType must be String, Number or Binary")),
         };
         if value.is_empty() {
-            return Err(bad("it is empty"));
+            return Err(bad("the value must not be empty"));
         }
         Ok(Self { data_type, value })
     }
@@ -95,13 +95,14 @@ pub(crate) fn parse(
     attributes: BTreeMap<String, AttributeJson>,
 ) -> Result<BTreeMap<String, Attribute>, Error> {
     if attributes.len() > COUNT_MAX {
-        let text = format!("a message has at most {COUNT_MAX} attributes");
+        let text = format!("a message must have at most {COUNT_MAX} attributes");
         return Err(Error::new(Kind::BadParameter, text));
     }
     let parsed = attributes.into_iter().map(|(name, json)| {
         if !is_name(&name) {
-            let todo = "use up to 256 of A-Z a-z 0-9 _ - . and no prefix of AWS";
-            return Err(Error::parameter("name of a message attribute", format!("{name:?}"), todo));
+            let hint =
+                "use up to 256 characters from A-Z a-z 0-9 _ - . without a reserved AWS prefix";
+            return Err(Error::parameter("message attribute name", format!("{name:?}"), hint));
         }
         let attribute = Attribute::parse(&name, json)?;
         Ok((name, attribute))
@@ -110,12 +111,12 @@ pub(crate) fn parse(
 }
 
 fn is_name(name: &str) -> bool {
-    let is_allowed = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'_' | b'-' | b'.');
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let lower = name.to_ascii_lowercase();
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(is_allowed)
         && !(name.starts_with('.') || name.ends_with('.') || name.contains(".."))
-        && !["aws.", "amazon."].iter().any(|it| lower.starts_with(it))
+        && !["aws.", "amazon."].iter().any(|prefix| lower.starts_with(prefix))
 }
 
 /// Whether a header is broker metadata rather than a sender's attribute.
@@ -137,15 +138,18 @@ pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header
     headers
 }
 
-/// The attributes of a record that `wants` selects by name. The first header of each name counts.
-pub(crate) fn of(record: &Record, wants: impl Fn(&str) -> bool) -> BTreeMap<String, Attribute> {
+/// Returns the attributes that `wants` selects by name. The first header of each name wins.
+pub(crate) fn from_record(
+    record: &Record,
+    wants: impl Fn(&str) -> bool,
+) -> BTreeMap<String, Attribute> {
     let mut attributes = BTreeMap::new();
     for header @ Header { name, value, .. } in &record.headers {
         if is_hidden(header) || value.is_empty() || !wants(name) || attributes.contains_key(name) {
             continue;
         }
         let data_type = record.control(&format!("{TYPE}{name}"));
-        let data_type = data_type.map(|it| String::from_utf8_lossy(it).into_owned());
+        let data_type = data_type.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         let is_text = || std::str::from_utf8(value).is_ok();
         let default = || if is_text() { TEXT } else { BINARY }.to_owned();
         let attribute =
@@ -170,7 +174,7 @@ mod tests {
 
     /// The checksum was computed by another implementation.
     #[test]
-    fn attributes_survive_as_headers_with_their_sum() {
+    fn attributes_round_trip_through_headers() {
         let sent = BTreeMap::from([
             ("n".to_owned(), json("Number", Some("42"), None)),
             ("a".to_owned(), json("String", Some("é"), None)),
@@ -178,17 +182,17 @@ mod tests {
             ("c".to_owned(), json("String.json", Some("{}"), None)),
         ]);
         let parsed = parse(sent).unwrap();
-        let sum = checksum::of_attributes(&parsed);
+        let sum = checksum::attributes_md5(&parsed);
         assert_eq!(sum.as_deref(), Some("bf3117fb06e6f59f262634e523ddab1b"));
         let record = Record { headers: to_headers(&parsed), ..Record::default() };
         assert_eq!(record.header("a").unwrap(), "é");
-        assert_eq!(of(&record, |_| true), parsed);
-        assert_eq!(of(&record, |name| name == "n").len(), 1);
-        assert_eq!(checksum::of_attributes(&BTreeMap::new()), None);
+        assert_eq!(from_record(&record, |_| true), parsed);
+        assert_eq!(from_record(&record, |name| name == "n").len(), 1);
+        assert_eq!(checksum::attributes_md5(&BTreeMap::new()), None);
     }
 
     #[test]
-    fn bad_attributes_are_refused() {
+    fn invalid_attributes_are_rejected() {
         let good = || json("String", Some("x"), None);
         for (name, json) in [
             ("", good()),
@@ -201,8 +205,8 @@ mod tests {
             ("a", json("String", Some(""), None)),
             ("a", json("Binary", None, Some("?"))),
         ] {
-            let refused = parse(BTreeMap::from([(name.to_owned(), json)])).unwrap_err();
-            assert_eq!(refused.kind, Kind::BadParameter, "{name}");
+            let error = parse(BTreeMap::from([(name.to_owned(), json)])).unwrap_err();
+            assert_eq!(error.kind, Kind::BadParameter, "{name}");
         }
         let many = (0..11).map(|number| (number.to_string(), good())).collect();
         assert!(parse(many).unwrap_err().text.contains("at most 10"));
@@ -216,9 +220,11 @@ mod tests {
             Header::new("raw", vec![0xff]),
             Header::new("dlq-reason", "retry"),
         ];
-        let found = of(&Record { headers, ..Record::default() }, |_| true);
-        let types: Vec<_> =
-            found.iter().map(|(name, it)| (name.as_str(), it.data_type.as_str())).collect();
+        let found = from_record(&Record { headers, ..Record::default() }, |_| true);
+        let types: Vec<_> = found
+            .iter()
+            .map(|(name, attribute)| (name.as_str(), attribute.data_type.as_str()))
+            .collect();
         assert_eq!(types, [("event", "String"), ("raw", "Binary")]);
         assert_eq!(found["event"].value, "push");
     }

@@ -15,13 +15,13 @@ use md5::{Digest as _, Md5};
 
 use crate::attributes::Attribute;
 
-/// The sum of a body.
-pub(crate) fn of_body(body: &[u8]) -> String {
+/// Returns the checksum of a body.
+pub(crate) fn body_md5(body: &[u8]) -> String {
     hex::encode(Md5::digest(body))
 }
 
-/// The sum of attributes; None if there are none.
-pub(crate) fn of_attributes(attributes: &BTreeMap<String, Attribute>) -> Option<String> {
+/// Returns the checksum of the attributes, or `None` if there are none.
+pub(crate) fn attributes_md5(attributes: &BTreeMap<String, Attribute>) -> Option<String> {
     if attributes.is_empty() {
         return None;
     }

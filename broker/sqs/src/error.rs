@@ -94,8 +94,8 @@ impl Error {
         Self { kind, text: text.into() }
     }
 
-    pub(crate) fn parameter(name: &str, value: impl Display, todo: &str) -> Self {
-        Self::new(Kind::BadParameter, format!("bad {name} {value}: {todo}"))
+    pub(crate) fn parameter(name: &str, value: impl Display, hint: &str) -> Self {
+        Self::new(Kind::BadParameter, format!("invalid {name} {value}: {hint}"))
     }
 
     /// Returns the HTTP status.
@@ -109,15 +109,15 @@ impl Error {
         self.kind.describe().1
     }
 
-    /// Whether the client has caused it.
-    pub(crate) fn is_of_sender(&self) -> bool {
+    /// Whether the client caused the error.
+    pub(crate) fn is_sender_fault(&self) -> bool {
         self.status() < 500
     }
 
     /// The value of the header `x-amzn-query-error`.
     #[must_use]
     pub fn query_error(&self) -> String {
-        let side = if self.is_of_sender() { "Sender" } else { "Receiver" };
+        let side = if self.is_sender_fault() { "Sender" } else { "Receiver" };
         format!("{};{side}", self.code())
     }
 
@@ -141,7 +141,7 @@ impl From<Fault> for Error {
                 Kind::NoQueue
             }
             E::TopicExists => Kind::QueueExists,
-            E::RouterRefused => Kind::BadContents,
+            E::RouterRejected => Kind::BadContents,
             E::BadRequest
             | E::BadName
             | E::UnsupportedVersion
@@ -154,8 +154,8 @@ impl From<Fault> for Error {
             | E::RecordTooLarge
             | E::ReservedHeader
             | E::UnknownModule
-            | E::ModuleRefused
-            | E::DeploymentRefused
+            | E::ModuleRejected
+            | E::DeploymentRejected
             | E::Fenced
             | E::UnknownProducer
             | E::SequenceGap

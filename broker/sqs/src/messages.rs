@@ -68,23 +68,24 @@ impl NewMessage {
         let (group, duplicate_id) = self.ids(queue)?;
         let attributes = attributes::parse(self.message_attributes)?;
         let system = system_attributes(self.message_system_attributes)?;
-        let size_of =
-            |(name, it): (&String, &Attribute)| name.len() + it.data_type.len() + it.value.len();
+        let size_of = |(name, attribute): (&String, &Attribute)| {
+            name.len() + attribute.data_type.len() + attribute.value.len()
+        };
         let size = self.message_body.len() + attributes.iter().map(size_of).sum::<usize>();
         let max = queue.attributes.number("MaximumMessageSize");
         if size as u64 > max {
-            let todo = format!("at most {max} bytes with its attributes are allowed");
-            return Err(Error::parameter("message", format!("of {size} bytes"), &todo));
+            let hint = format!("must be at most {max} bytes, including attributes");
+            return Err(Error::parameter("message", format!("of {size} bytes"), &hint));
         }
         let sent = Sent {
             id: self.id,
-            body_sum: checksum::of_body(self.message_body.as_bytes()),
-            attributes_sum: checksum::of_attributes(&attributes),
-            system_sum: checksum::of_attributes(&system),
+            body_sum: checksum::body_md5(self.message_body.as_bytes()),
+            attributes_sum: checksum::attributes_md5(&attributes),
+            system_sum: checksum::attributes_md5(&system),
             ..Sent::default()
         };
         let mut headers = attributes::to_headers(&attributes);
-        headers.extend(system.into_values().map(|it| Header::new(TRACE, it.value)));
+        headers.extend(system.into_values().map(|attribute| Header::new(TRACE, attribute.value)));
         headers.extend(duplicate_id.map(|id| Header::new(Idempotency::HEADER, id)));
         let value = Some(self.message_body.into());
         let record = Record { key: group.map(Bytes::from), value, headers, create_ts: now };
@@ -95,32 +96,32 @@ impl NewMessage {
     fn ids(&self, queue: &Queue) -> Result<(Option<String>, Option<String>), Error> {
         let (group, id) = (self.message_group_id.clone(), self.message_deduplication_id.clone());
         for (name, id) in [("MessageGroupId", &group), ("MessageDeduplicationId", &id)] {
-            let is_id = |it: &String| {
-                (1..=ID_BYTES_MAX).contains(&it.len()) && it.bytes().all(|it| it.is_ascii_graphic())
+            let is_id = |id: &String| {
+                (1..=ID_BYTES_MAX).contains(&id.len())
+                    && id.bytes().all(|byte| byte.is_ascii_graphic())
             };
-            if let Some(id) = id.as_ref().filter(|it| !is_id(it)) {
-                let todo = "use 1 to 128 letters, digits and punctuation";
-                return Err(Error::parameter(name, format!("{id:?}"), todo));
+            if let Some(id) = id.as_ref().filter(|id| !is_id(id)) {
+                let hint = "use 1 to 128 letters, digits and punctuation";
+                return Err(Error::parameter(name, format!("{id:?}"), hint));
             }
         }
         if !queue.is_fifo() {
             return match id {
                 Some(id) => {
-                    let todo = "only queues whose names end with .fifo remove duplicates";
-                    Err(Error::parameter("MessageDeduplicationId", id, todo))
+                    let hint = "only FIFO queues (named *.fifo) support deduplication";
+                    Err(Error::parameter("MessageDeduplicationId", id, hint))
                 }
                 None => Ok((group, None)),
             };
         }
         let missing = |text: &str| Error::new(Kind::NoParameter, text);
-        let group =
-            group.ok_or_else(|| missing("a message to a FIFO queue needs a MessageGroupId"))?;
-        let of_content = || {
+        let group = group.ok_or_else(|| missing("MessageGroupId is required for FIFO queues"))?;
+        let content_hash = || {
             let sum = digest::digest(&digest::SHA256, self.message_body.as_bytes());
             queue.attributes.is_true("ContentBasedDeduplication").then(|| hex::encode(sum.as_ref()))
         };
-        let id = id.or_else(of_content).ok_or_else(|| {
-            missing("a message to this queue needs a MessageDeduplicationId, or the queue the attribute ContentBasedDeduplication")
+        let id = id.or_else(content_hash).ok_or_else(|| {
+            missing("MessageDeduplicationId is required unless the queue has ContentBasedDeduplication enabled")
         })?;
         let id = match queue.attributes.text("DeduplicationScope") {
             // Neither part has a space, so different pairs never have the same key.
@@ -146,12 +147,12 @@ fn system_attributes(
 /// Allows the characters of XML 1.0.
 fn check_body(body: &str) -> Result<(), Error> {
     if body.is_empty() {
-        return Err(Error::new(Kind::NoParameter, "a message needs a MessageBody"));
+        return Err(Error::new(Kind::NoParameter, "MessageBody is required"));
     }
-    match body.chars().find(|it| !is_allowed(*it)) {
+    match body.chars().find(|character| !is_allowed(*character)) {
         Some(bad) => {
             let text = format!(
-                "the message has the character U+{:04X}, which is not allowed; encode it, as in base64",
+                "the message contains the invalid character U+{:04X}; encode the body, for example as base64",
                 u32::from(bad)
             );
             Err(Error::new(Kind::BadContents, text))
@@ -160,8 +161,10 @@ fn check_body(body: &str) -> Result<(), Error> {
     }
 }
 
-fn is_allowed(it: char) -> bool {
-    (' '..'\u{fffe}').contains(&it) || matches!(it, '\t' | '\n' | '\r') || it >= '\u{10000}'
+fn is_allowed(character: char) -> bool {
+    (' '..'\u{fffe}').contains(&character)
+        || matches!(character, '\t' | '\n' | '\r')
+        || character >= '\u{10000}'
 }
 
 /// Derives message IDs from a record's position and append time. The time distinguishes records
@@ -207,25 +210,25 @@ pub(crate) fn sequence_number(offset: Offset) -> String {
 /// The attributes that a client requests with its messages.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Wanted {
+pub(crate) struct AttributeFilter {
     attribute_names: Vec<String>,
     message_system_attribute_names: Vec<String>,
     message_attribute_names: Vec<String>,
 }
 
-impl Wanted {
+impl AttributeFilter {
     fn has_system(&self, name: &str) -> bool {
         let all = self.attribute_names.iter().chain(&self.message_system_attribute_names);
-        all.into_iter().any(|it| it == name || it == "All")
+        all.into_iter().any(|pattern| pattern == name || pattern == "All")
     }
 
     /// `All`, a name, or a prefix as in `trace.*`.
     fn has(&self, name: &str) -> bool {
-        self.message_attribute_names.iter().any(|it| {
-            it == name
-                || it == "All"
-                || it == "*"
-                || it.strip_suffix(".*").is_some_and(|it| name.starts_with(it))
+        self.message_attribute_names.iter().any(|pattern| {
+            pattern == name
+                || pattern == "All"
+                || pattern == "*"
+                || pattern.strip_suffix(".*").is_some_and(|prefix| name.starts_with(prefix))
         })
     }
 }
@@ -261,15 +264,17 @@ impl Received<'_> {
     pub(crate) fn message(
         &self,
         topic: &str,
-        (handle, queued): (String, &QueuedRecord),
-        wanted: &Wanted,
+        handle: String,
+        queued: &QueuedRecord,
+        wanted: &AttributeFilter,
         identity: impl Fn(&str) -> u64,
     ) -> Message {
         let QueuedRecord { offset, record, .. } = queued;
-        let body = text_of(record.value.as_deref().unwrap_or_default());
-        let dead_letter = DeadLetter::of(record);
+        let body = body_text(record.value.as_deref().unwrap_or_default());
+        let dead_letter = DeadLetter::from_record(record);
         // A message keeps its id when it becomes a dead letter.
-        let id = record.control(MESSAGE_ID).map(|it| String::from_utf8_lossy(it).into_owned());
+        let id =
+            record.control(MESSAGE_ID).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         let id = id.unwrap_or_else(|| match &dead_letter {
             Some(DeadLetter { source, source_append_ts, .. }) => self.ids.id(
                 identity(&source.topic),
@@ -279,18 +284,18 @@ impl Received<'_> {
             ),
             None => self.ids.id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
         });
-        let attributes = attributes::of(record, |name| wanted.has(name));
-        let source = dead_letter.map(|it| arn(self.region, &it.deployment));
+        let attributes = attributes::from_record(record, |name| wanted.has(name));
+        let source = dead_letter.map(|letter| arn(self.region, &letter.deployment));
         Message {
             message_id: id,
             receipt_handle: handle,
-            body_sum: checksum::of_body(body.as_bytes()),
+            body_sum: checksum::body_md5(body.as_bytes()),
             body,
             attributes: self.system(queued, source, wanted),
-            attributes_sum: checksum::of_attributes(&attributes),
+            attributes_sum: checksum::attributes_md5(&attributes),
             message_attributes: attributes
                 .iter()
-                .map(|(name, it)| (name.clone(), it.to_json()))
+                .map(|(name, attribute)| (name.clone(), attribute.to_json()))
                 .collect(),
         }
     }
@@ -299,14 +304,15 @@ impl Received<'_> {
         &self,
         queued: &QueuedRecord,
         source: Option<String>,
-        wanted: &Wanted,
+        wanted: &AttributeFilter,
     ) -> BTreeMap<&'static str, String> {
         let QueuedRecord { offset, append_ts, attempt, first_failed_ts, record, .. } = queued;
         let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
         let group = record.key.as_ref().map(text);
         let duplicate_id = record.control(Idempotency::HEADER).map(text).map(|id| {
             // With the scope `messageGroup`, the key begins with the group.
-            let inner = group.as_ref().and_then(|it| id.strip_prefix(it)?.strip_prefix(['/', ' ']));
+            let inner =
+                group.as_ref().and_then(|group| id.strip_prefix(group)?.strip_prefix(['/', ' ']));
             inner.map(str::to_owned).unwrap_or(id)
         });
         let is_fifo = self.queue.is_fifo();
@@ -328,8 +334,8 @@ impl Received<'_> {
     }
 }
 
-/// The value of a record as text. What no client of this API can have sent is in base64.
-fn text_of(value: &[u8]) -> String {
+/// Returns a record value as text, or as base64 if it is not a valid SQS body.
+fn body_text(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) if text.chars().all(is_allowed) => text.to_owned(),
         _ => BASE64_STANDARD.encode(value),

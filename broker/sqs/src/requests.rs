@@ -16,7 +16,7 @@ use serde::Deserialize;
 /// A request that names a queue.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct OfQueue {
+pub(crate) struct QueueRequest {
     pub(crate) queue_url: String,
     /// Only some operations use the following fields.
     attributes: BTreeMap<String, String>,

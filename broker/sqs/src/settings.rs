@@ -65,7 +65,7 @@ pub(crate) struct RedrivePolicy {
 
 impl Queue {
     pub(crate) fn new(name: DeploymentName, settings: DeploymentSettings) -> Self {
-        let attributes = Attributes::of(&settings);
+        let attributes = Attributes::from_settings(&settings);
         Self { name, settings, attributes }
     }
 
@@ -89,17 +89,17 @@ pub(crate) fn arn(region: &str, queue: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT}:{queue}")
 }
 
-/// The queue of an ARN or an address: both end with it.
-pub(crate) fn name_of(address: &str) -> Result<DeploymentName, Error> {
+/// Extracts the queue name from the end of an ARN or URL.
+pub(crate) fn parse_queue_name(address: &str) -> Result<DeploymentName, Error> {
     let name = address.rsplit(['/', ':']).next().unwrap_or_default();
     name.parse().map_err(|_| {
-        let todo = "a queue is 1 to 100 of A-Z a-z 0-9 . _ - and begins with a letter or digit";
-        Error::parameter("queue", format!("{address:?}"), todo)
+        let hint = "the name must be 1 to 100 characters from A-Z a-z 0-9 . _ - and start with a letter or digit";
+        Error::parameter("queue", format!("{address:?}"), hint)
     })
 }
 
 impl Attributes {
-    fn of(settings: &DeploymentSettings) -> Self {
+    fn from_settings(settings: &DeploymentSettings) -> Self {
         let own = settings.config.iter();
         let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
         let mut attributes =
@@ -134,8 +134,8 @@ impl Attributes {
 
     /// An attribute that was set, or its default.
     pub(crate) fn number(&self, name: &str) -> u64 {
-        let default = NUMBERS.iter().find(|(it, ..)| *it == name).map_or(0, |it| it.2);
-        self.0.get(name).and_then(|it| it.parse().ok()).unwrap_or(default)
+        let default = NUMBERS.iter().find(|(key, ..)| *key == name).map_or(0, |entry| entry.2);
+        self.0.get(name).and_then(|value| value.parse().ok()).unwrap_or(default)
     }
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
@@ -153,30 +153,30 @@ impl Attributes {
         name: &str,
         value: &str,
     ) -> Result<(), Error> {
-        let bad = |why: &str| {
-            let text = format!("bad value {value:?} of {name}: {why}");
+        let bad = |reason: &str| {
+            let text = format!("invalid value {value:?} for {name}: {reason}");
             Err(Error::new(Kind::BadAttribute, text))
         };
-        if let Some((_, range, _)) = NUMBERS.iter().find(|(it, ..)| *it == name) {
+        if let Some((_, range, _)) = NUMBERS.iter().find(|(key, ..)| *key == name) {
             if !value.parse().is_ok_and(|number| range.contains(&number)) {
-                return bad(&format!("use {} to {}", range.start(), range.end()));
+                return bad(&format!("must be between {} and {}", range.start(), range.end()));
             }
             if name == "DelaySeconds" && value != "0" && is_fifo(queue) {
                 return bad("a delay would change the order of a FIFO queue");
             }
-        } else if let Some((_, choices)) = CHOICES.iter().find(|(it, _)| *it == name) {
+        } else if let Some((_, choices)) = CHOICES.iter().find(|(key, _)| *key == name) {
             if !choices.contains(&value) {
-                return bad(&format!("use {}", choices.join(" or ")));
+                return bad(&format!("must be {}", choices.join(" or ")));
             }
             if !is_fifo(queue) && value != choices[0] {
-                return bad("it is for queues whose names end with .fifo");
+                return bad("applies only to queues whose names end with .fifo");
             }
         } else {
             match name {
                 "FifoQueue" if value == "true" && is_fifo(queue) => {}
                 "FifoQueue" => {
                     return bad(
-                        "it is true for queues whose names end with .fifo, and else absent",
+                        "must be true for queues whose names end with .fifo, and absent otherwise",
                     );
                 }
                 REDRIVE | REDRIVE_ALLOW if value.is_empty() => {
@@ -188,7 +188,7 @@ impl Attributes {
                 "Policy" | "KmsMasterKeyId" if value.is_empty() => return Ok(()),
                 "Policy" => {
                     return bad(
-                        "the rights of tokens replace policies; see `logmill token create`",
+                        "policies are not supported; grant rights with `logmill token create`",
                     );
                 }
                 "KmsMasterKeyId" | "SqsManagedSseEnabled" if value != "false" => {
@@ -213,7 +213,7 @@ impl Attributes {
         shown.insert("SqsManagedSseEnabled".to_owned(), "false".to_owned());
         if is_fifo(queue) {
             shown.insert("FifoQueue".to_owned(), "true".to_owned());
-            shown.extend(CHOICES.map(|(name, of)| (name.to_owned(), of[0].to_owned())));
+            shown.extend(CHOICES.map(|(name, choices)| (name.to_owned(), choices[0].to_owned())));
         }
         let set = self.0.iter().filter(|(name, _)| !name.starts_with(TAG) && *name != OWN_TOPIC);
         shown.extend(set.map(|(name, value)| (name.clone(), value.clone())));
@@ -227,14 +227,14 @@ impl Attributes {
 
     pub(crate) fn set_tags(&mut self, tags: BTreeMap<String, String>) -> Result<(), Error> {
         if tags.iter().any(|(name, value)| !(1..=128).contains(&name.len()) || value.len() > 256) {
-            let text = "the key of a tag has 1 to 128 bytes, and its value at most 256";
+            let text = "a tag key must be 1 to 128 bytes, and its value at most 256";
             return Err(Error::new(Kind::BadParameter, text));
         }
         self.0.extend(tags.into_iter().map(|(name, value)| (format!("{TAG}{name}"), value)));
         match self.tags().len() {
             TAGS_MAX.. => Err(Error::new(
                 Kind::BadParameter,
-                format!("a queue has at most {} tags", TAGS_MAX - 1),
+                format!("a queue must have at most {} tags", TAGS_MAX - 1),
             )),
             _ => Ok(()),
         }
@@ -249,11 +249,13 @@ impl Attributes {
     }
 
     /// Whether another queue may send its dead letters here.
-    pub(crate) fn allows_dead_letters_of(&self, queue: &DeploymentName) -> bool {
-        let policy = self.text(REDRIVE_ALLOW).and_then(|it| AllowPolicy::parse(it).ok());
-        policy.is_none_or(|it| match it.permission.as_str() {
+    pub(crate) fn allows_dead_letters_from(&self, queue: &DeploymentName) -> bool {
+        let policy = self.text(REDRIVE_ALLOW).and_then(|text| AllowPolicy::parse(text).ok());
+        policy.is_none_or(|policy| match policy.permission.as_str() {
             "allowAll" => true,
-            "byQueue" => it.sources.iter().any(|it| name_of(it).as_ref() == Ok(queue)),
+            "byQueue" => {
+                policy.sources.iter().any(|arn| parse_queue_name(arn).as_ref() == Ok(queue))
+            }
             _ => false,
         })
     }
@@ -273,11 +275,11 @@ impl Attributes {
 
     /// Returns the number of receives before a message is dead-lettered.
     pub(crate) fn attempts_max(&self) -> u32 {
-        self.redrive_policy().map_or(ATTEMPTS_MAX, |it| it.receives_max)
+        self.redrive_policy().map_or(ATTEMPTS_MAX, |policy| policy.receives_max)
     }
 }
 
-pub(crate) fn order_of(queue: &DeploymentName) -> Order {
+pub(crate) fn delivery_order(queue: &DeploymentName) -> Order {
     if is_fifo(queue) { Order::Key } else { Order::None }
 }
 
@@ -299,7 +301,7 @@ impl RedrivePolicy {
         }
         let bad = || {
             let text = format!(
-                r#"bad RedrivePolicy {text}: use {{"deadLetterTargetArn": "…", "maxReceiveCount": 1 to 1000}}"#
+                r#"invalid RedrivePolicy {text}: use {{"deadLetterTargetArn": "…", "maxReceiveCount": 1 to 1000}}"#
             );
             Error::new(Kind::BadAttribute, text)
         };
@@ -328,9 +330,9 @@ impl AllowPolicy {
     fn parse(text: &str) -> Result<Self, Error> {
         let parsed: Option<Self> = serde_json::from_str(text).ok();
         let known = ["allowAll", "denyAll", "byQueue"];
-        parsed.filter(|it| known.contains(&it.permission.as_str())).ok_or_else(|| {
-            let todo = r#"use {"redrivePermission": "allowAll", "denyAll" or "byQueue", "sourceQueueArns": […]}"#;
-            Error::new(Kind::BadAttribute, format!("bad RedriveAllowPolicy {text}: {todo}"))
+        parsed.filter(|policy| known.contains(&policy.permission.as_str())).ok_or_else(|| {
+            let hint = r#"use {"redrivePermission": "allowAll", "denyAll" or "byQueue", "sourceQueueArns": […]}"#;
+            Error::new(Kind::BadAttribute, format!("invalid RedriveAllowPolicy {text}: {hint}"))
         })
     }
 }

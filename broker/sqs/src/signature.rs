@@ -21,11 +21,12 @@ const TIME: &str = "x-amz-date";
 const SIGNED: [&str; 3] = ["host", TIME, "x-amz-target"];
 /// The allowed clock skew.
 const TOLERANCE_MS: u64 = 15 * 60 * 1000;
-/// What stays as it is in a query.
-const KEPT: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const KEPT_IN_PATH: AsciiSet = KEPT.remove(b'/');
+/// The characters to percent-encode in a query: all but the unreserved ones.
+const QUERY_ESCAPES: AsciiSet =
+    NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PATH_ESCAPES: AsciiSet = QUERY_ESCAPES.remove(b'/');
 
-/// The signature of a request. Nothing in it is true before it was [checked](Self::check).
+/// A request signature. Its fields are untrusted until [`check`](Self::check) succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signature {
     /// The access key ID.
@@ -47,20 +48,20 @@ impl Signature {
     /// # Errors
     /// [`Kind::BadSignature`], [`Kind::Expired`].
     pub fn read(headers: &HeaderMap, now: Timestamp) -> Result<Option<Self>, Error> {
-        let authorization = headers.get(AUTHORIZATION).and_then(|it| it.to_str().ok());
-        let Some(fields) = authorization.and_then(|it| it.strip_prefix(ALGORITHM)) else {
+        let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let Some(fields) = authorization.and_then(|value| value.strip_prefix(ALGORITHM)) else {
             return Ok(None);
         };
         let field = |name: &str| {
             let mut fields = fields.split(',').filter_map(|field| field.trim().split_once('='));
-            let found = fields.find(|(it, _)| *it == name).map(|(_, value)| value);
-            found.ok_or_else(|| bad(&format!("it has no {name}")))
+            let found = fields.find(|(key, _)| *key == name).map(|(_, value)| value);
+            found.ok_or_else(|| bad(&format!("missing {name}")))
         };
         let (access_key, scope) = field("Credential")?
             .split_once('/')
-            .ok_or_else(|| bad("its credential has no scope"))?;
+            .ok_or_else(|| bad("the credential has no scope"))?;
         let [day, region, _, "aws4_request"] = scope.split('/').collect::<Vec<_>>()[..] else {
-            return Err(bad("the scope is not DAY/REGION/SERVICE/aws4_request"));
+            return Err(bad("the scope must be DAY/REGION/SERVICE/aws4_request"));
         };
         let signed: Vec<String> = field("SignedHeaders")?.split(';').map(str::to_owned).collect();
         let missing = SIGNED.iter().find(|name| {
@@ -69,12 +70,13 @@ impl Signature {
         if let Some(missing) = missing {
             return Err(bad(&format!("the header {missing} must be signed")));
         }
-        let time = headers.get(TIME).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        let time = headers.get(TIME).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let signed_at = parse_time(time).filter(|_| time.starts_with(day));
-        let signed_at = signed_at.ok_or_else(|| bad("X-Amz-Date is missing or of another day"))?;
+        let signed_at = signed_at
+            .ok_or_else(|| bad("X-Amz-Date is missing or does not match the scope's date"))?;
         if signed_at.0.abs_diff(now.0) > TOLERANCE_MS {
             let text = format!(
-                "request refused: it was signed at {time}, and it is {} here; set the clock of one of the machines",
+                "request expired: signed at {time}, but the broker's time is {}; synchronize the clocks",
                 now.to_rfc3339()
             );
             return Err(Error::new(Kind::Expired, text));
@@ -85,7 +87,7 @@ impl Signature {
             scope: scope.to_owned(),
             headers: signed,
             signature: hex::decode(field("Signature")?)
-                .map_err(|_| bad("it is not hexadecimal"))?,
+                .map_err(|_| bad("Signature must be hexadecimal"))?,
             time: time.to_owned(),
         }))
     }
@@ -103,7 +105,7 @@ impl Signature {
         }
         // In constant time.
         hmac::verify(&sha256_key(&key), text.as_bytes(), &self.signature).map_err(|_| {
-            bad("it is wrong; check the secret access key, and that no proxy changes the path or the host")
+            bad("it does not match; check the secret access key, and that no proxy changes the path or the host")
         })
     }
 
@@ -113,16 +115,16 @@ impl Signature {
             "" => "/",
             path => path,
         };
-        // It is encoded once more than it was sent.
-        let path = utf8_percent_encode(path, &KEPT_IN_PATH);
+        // The path is percent-encoded a second time.
+        let path = utf8_percent_encode(path, &PATH_ESCAPES);
         let encode = |text: &str| {
             let text: Cow<'_, str> = percent_decode_str(text).decode_utf8_lossy();
-            utf8_percent_encode(&text, &KEPT).to_string()
+            utf8_percent_encode(&text, &QUERY_ESCAPES).to_string()
         };
         let parameters =
-            head.uri.query().unwrap_or_default().split('&').filter(|it| !it.is_empty());
+            head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let mut query: Vec<(String, String)> = parameters
-            .map(|it| it.split_once('=').unwrap_or((it, "")))
+            .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
             .map(|(name, value)| (encode(name), encode(value)))
             .collect();
         query.sort_unstable();
@@ -167,8 +169,8 @@ fn sha256_key(key: &[u8]) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, key)
 }
 
-fn bad(why: &str) -> Error {
-    Error::new(Kind::BadSignature, format!("signature refused: {why}"))
+fn bad(reason: &str) -> Error {
+    Error::new(Kind::BadSignature, format!("invalid signature: {reason}"))
 }
 
 #[cfg(test)]
@@ -191,7 +193,7 @@ mod tests {
             request = request.header(*name, *value);
             names.push(name);
         }
-        if headers.iter().any(|it| it.0 == "x-amz-target") {
+        if headers.iter().any(|header| header.0 == "x-amz-target") {
             scope = "eu-north-1/sqs";
         } else {
             request = request.header("host", "example.amazonaws.com");
@@ -261,14 +263,15 @@ mod tests {
             assert!(check(&head, "other").is_err());
             let mut other = head.clone();
             other.uri = "/other".parse().unwrap();
-            assert!(check(&other, body).unwrap_err().text.contains("it is wrong"));
+            assert!(check(&other, body).unwrap_err().text.contains("does not match"));
         }
     }
 
     #[test]
     fn a_request_may_be_off_by_fifteen_minutes() {
         let head = request("POST", "/", &[], &"0".repeat(64));
-        let read = |now: u64| Signature::read(&head.headers, Timestamp(now)).map_err(|it| it.kind);
+        let read =
+            |now: u64| Signature::read(&head.headers, Timestamp(now)).map_err(|error| error.kind);
         for good in [now().0 - TOLERANCE_MS, now().0 + TOLERANCE_MS] {
             assert!(read(good).unwrap().is_some());
         }
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_decides_about_a_request_must_be_signed() {
+    fn target_header_must_be_signed() {
         let mut head = request("POST", "/", &[], &"0".repeat(64));
         head.headers.insert("x-amz-target", "AmazonSQS.DeleteQueue".parse().unwrap());
         let text = check(&head, "").unwrap_err().text;
@@ -286,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_signature_is_refused() {
+    fn a_malformed_signature_is_rejected() {
         let read = |authorization: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());

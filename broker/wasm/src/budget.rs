@@ -15,16 +15,16 @@ const TABLE_ENTRY_BYTES: u64 = 16;
 pub(crate) struct Budget {
     bytes_max: u64,
     bytes: u64,
-    refused: Option<u64>,
+    denied: Option<u64>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, bytes: 0, refused: None }
+        Self { bytes_max, bytes: 0, denied: None }
     }
 
     pub(crate) fn begin(&mut self) {
-        self.refused = None;
+        self.denied = None;
     }
 
     /// Current memory use.
@@ -32,9 +32,9 @@ impl Budget {
         self.bytes
     }
 
-    /// Describes the growth that was refused in this call.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        let wanted = self.refused?;
+    /// Describes the growth that was denied during this call, if any.
+    pub(crate) fn denial(&self) -> Option<String> {
+        let wanted = self.denied?;
         Some(format!(
             "wanted {wanted} bytes of memory, its limit is {}; raise --memory or use less",
             self.bytes_max
@@ -47,7 +47,7 @@ impl Budget {
         if fits {
             self.bytes = bytes;
         } else {
-            self.refused = Some(bytes);
+            self.denied = Some(bytes);
         }
         fits
     }

@@ -50,7 +50,7 @@ impl Cache {
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(failed)?;
         let compiler = compiler_hash(engine);
         let cache = Self { dir, bytes_max, compiler };
-        cache.bound();
+        cache.evict();
         Ok(cache)
     }
 
@@ -60,12 +60,12 @@ impl Cache {
         match read_verified(&path) {
             Ok(Some(code)) => Some(code),
             Ok(None) => {
-                tracing::warn!(path = %path.display(), "cached code is corrupt; compiling again");
+                tracing::warn!(path = %path.display(), "cached code is corrupt; recompiling");
                 None
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %path.display(), "cached code can't be read: {error}");
+                tracing::warn!(path = %path.display(), "failed to read cached code: {error}");
                 None
             }
         }
@@ -75,16 +75,16 @@ impl Cache {
     /// large.
     pub(crate) fn store(&self, digest: ModuleDigest, code: &[u8]) {
         let path = self.path(digest);
-        if let Err(error) = write_whole(&path, code) {
-            tracing::warn!(path = %path.display(), "compiled code can't be cached: {error}");
+        if let Err(error) = write_atomically(&path, code) {
+            tracing::warn!(path = %path.display(), "failed to cache compiled code: {error}");
         }
-        self.bound();
+        self.evict();
     }
 
     /// Removes the code of all modules but these.
     pub(crate) fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
         if let Err(error) = remove_others(&self.dir, kept) {
-            tracing::warn!(dir = %self.dir.display(), "can't remove unused code: {error}");
+            tracing::warn!(dir = %self.dir.display(), "failed to remove unused code: {error}");
         }
     }
 
@@ -92,9 +92,9 @@ impl Cache {
         self.dir.join(format!("{digest}-{}.{EXTENSION}", self.compiler))
     }
 
-    fn bound(&self) {
+    fn evict(&self) {
         if let Err(error) = remove_oldest(&self.dir, self.bytes_max) {
-            tracing::warn!(dir = %self.dir.display(), "can't limit the cache: {error}");
+            tracing::warn!(dir = %self.dir.display(), "failed to evict cached code: {error}");
         }
     }
 }
@@ -121,21 +121,21 @@ fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     let mut file = File::open(path)?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    let is_whole = bytes.len() > HEADER_BYTES
+    let is_intact = bytes.len() > HEADER_BYTES
         && bytes.starts_with(MAGIC)
         && bytes[MAGIC.len()..HEADER_BYTES] == Sha256::digest(&bytes[HEADER_BYTES..])[..];
-    if !is_whole {
+    if !is_intact {
         return Ok(None);
     }
     // The modification time records the last use.
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let omit = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
     futimens(&file, &Timestamps { last_access: omit, last_modification: now })?;
-    Ok(Some(Serialized::by_cache(bytes, HEADER_BYTES)))
+    Ok(Some(Serialized::from_cache(bytes, HEADER_BYTES)))
 }
 
-/// The file appears under its name complete or not at all.
-fn write_whole(path: &Path, code: &[u8]) -> io::Result<()> {
+/// Writes the file atomically.
+fn write_atomically(path: &Path, code: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension(UNFINISHED);
     let mut file =
         OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;

@@ -13,7 +13,7 @@ use wasmtime::component::{Component, InstancePre};
 
 use crate::cache::Cache;
 use crate::check::{Exports, check};
-use crate::compiler_process::compile_apart;
+use crate::compiler_process::compile_in_subprocess;
 use crate::deserialize::Serialized;
 use crate::granted::Interface;
 use crate::guest::Guest;
@@ -40,13 +40,13 @@ const TRIAL_LIMITS: Limits = Limits {
 #[derive(Debug)]
 pub(crate) struct Compiler {
     cache: Option<Cache>,
-    is_apart: bool,
+    use_subprocess: bool,
     busy: Mutex<()>,
 }
 
 impl Compiler {
-    pub(crate) fn new(cache: Option<Cache>, is_apart: bool) -> Self {
-        Self { cache, is_apart, busy: Mutex::new(()) }
+    pub(crate) fn new(cache: Option<Cache>, use_subprocess: bool) -> Self {
+        Self { cache, use_subprocess, busy: Mutex::new(()) }
     }
 
     pub(crate) fn compile(&self, shared: &Shared, bytes: &[u8]) -> Result<Code, Error> {
@@ -77,7 +77,7 @@ impl Compiler {
     fn cached(&self, engine: &Engine, digest: ModuleDigest) -> Option<Component> {
         let code = self.cache.as_ref()?.load(digest)?;
         deserialize::component(engine, &code)
-            .inspect_err(|error| tracing::warn!(%digest, "cached code can't be used: {error:#}"))
+            .inspect_err(|error| tracing::warn!(%digest, "failed to load cached code: {error:#}"))
             .ok()
     }
 
@@ -88,12 +88,16 @@ impl Compiler {
         bytes: &[u8],
     ) -> Result<Component, Error> {
         let _one_at_a_time = self.busy.lock();
-        let code = if self.is_apart { compile_apart(bytes)? } else { precompile(engine, bytes)? };
+        let code = if self.use_subprocess {
+            compile_in_subprocess(bytes)?
+        } else {
+            precompile(engine, bytes)?
+        };
         if let Some(cache) = &self.cache {
             cache.store(digest, &code);
         }
-        deserialize::component(engine, &Serialized::by_compiler(code))
-            .map_err(|error| Error::Runtime(format!("compiled code can't be used: {error:#}")))
+        deserialize::component(engine, &Serialized::from_compiler(code))
+            .map_err(|error| Error::Runtime(format!("failed to load compiled code: {error:#}")))
     }
 }
 
@@ -106,14 +110,14 @@ pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error
             .stack_size(STACK_BYTES)
             .spawn_scoped(scope, || {
                 if let Err(error) = lower_priority() {
-                    tracing::debug!("the compiler keeps its priority: {error}");
+                    tracing::debug!("failed to lower the compiler's priority: {error}");
                 }
                 engine.precompile_component(bytes)
             })
             .map_err(|error| {
-                Error::Runtime(format!("can't start a thread to compile on: {error}"))
+                Error::Runtime(format!("failed to spawn the compiler thread: {error}"))
             })?;
-        thread.join().map_err(|_| Error::Invalid("the compiler panicked on it".to_owned()))
+        thread.join().map_err(|_| Error::Invalid("the compiler panicked".to_owned()))
     })?;
     compiled.map_err(|error| Error::Invalid(format!("{error:#}")))
 }

@@ -31,22 +31,22 @@ const THREADS_MAX: u32 = 4;
 /// Maximum size of the code.
 const CODE_BYTES_MAX: u64 = 1 << 30;
 const COMPILED: u8 = 0;
-const REFUSED: u8 = 1;
+const REJECTED: u8 = 1;
 const BROKEN: u8 = 2;
 
-/// Compiles stdin and returns the exit code if this process was started as a compiler, else None.
-/// Programs that use [`crate::Settings::compile_apart`] must call this first in `main`.
+/// If this process was started as a compiler, compiles stdin and returns the exit code. Programs
+/// that use [`crate::Settings::compile_in_subprocess`] must call this first in `main`.
 #[must_use]
-pub fn compile_if_asked(mut args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+pub fn run_if_compiler_process(mut args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     if args.nth(1)?.to_str() != Some(ARGUMENT) {
         return None;
     }
-    let (kind, answer) = match limit_this_process().and_then(|()| read_standard_input()) {
+    let (kind, response) = match limit_this_process().and_then(|()| read_standard_input()) {
         Ok(bytes) => compile(&bytes),
         Err(error) => (BROKEN, error.to_string().into_bytes()),
     };
     let mut out = io::stdout().lock();
-    let written = out.write_all(&[kind]).and_then(|()| out.write_all(&answer));
+    let written = out.write_all(&[kind]).and_then(|()| out.write_all(&response));
     Some(if written.and_then(|()| out.flush()).is_ok() {
         ExitCode::SUCCESS
     } else {
@@ -87,29 +87,29 @@ fn compile(bytes: &[u8]) -> (u8, Vec<u8>) {
     };
     match precompile(&engine, bytes) {
         Ok(code) => (COMPILED, code),
-        Err(Error::Invalid(text)) => (REFUSED, text.into_bytes()),
+        Err(Error::Invalid(text)) => (REJECTED, text.into_bytes()),
         Err(error) => (BROKEN, error.to_string().into_bytes()),
     }
 }
 
 /// Compiles a component in a separate process.
-pub(crate) fn compile_apart(bytes: &[u8]) -> Result<Vec<u8>, Error> {
+pub(crate) fn compile_in_subprocess(bytes: &[u8]) -> Result<Vec<u8>, Error> {
     let broken =
-        |error: io::Error| Error::Runtime(format!("can't start a process to compile in: {error}"));
+        |error: io::Error| Error::Runtime(format!("failed to run the compiler process: {error}"));
     let mut child = start().map_err(broken)?;
-    let answer = talk(&mut child, bytes);
+    let response = communicate(&mut child, bytes);
     let status = child.wait().map_err(broken)?;
     if !status.success() {
-        return Err(why_it_ended(status));
+        return Err(exit_error(status));
     }
-    let mut answer = answer.map_err(broken)?;
-    match answer.first() {
+    let mut response = response.map_err(broken)?;
+    match response.first() {
         Some(&COMPILED) => {
-            answer.remove(0);
-            Ok(answer)
+            response.remove(0);
+            Ok(response)
         }
-        Some(&REFUSED) => Err(Error::Invalid(text(&answer[1..]))),
-        Some(_) => Err(Error::Runtime(format!("the compiler failed: {}", text(&answer[1..])))),
+        Some(&REJECTED) => Err(Error::Invalid(text(&response[1..]))),
+        Some(_) => Err(Error::Runtime(format!("the compiler failed: {}", text(&response[1..])))),
         None => Err(Error::Runtime("the compiler process returned nothing".to_owned())),
     }
 }
@@ -136,19 +136,19 @@ fn start() -> io::Result<Child> {
         .spawn()
 }
 
-/// The process reads everything before it writes, so that there is no deadlock.
-fn talk(child: &mut Child, bytes: &[u8]) -> io::Result<Vec<u8>> {
+/// Cannot deadlock, because the child reads all input before it writes.
+fn communicate(child: &mut Child, bytes: &[u8]) -> io::Result<Vec<u8>> {
     if let Some(mut input) = child.stdin.take() {
         input.write_all(bytes)?;
     }
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     if let Some(output) = child.stdout.take() {
-        output.take(CODE_BYTES_MAX).read_to_end(&mut answer)?;
+        output.take(CODE_BYTES_MAX).read_to_end(&mut response)?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn why_it_ended(status: ExitStatus) -> Error {
+fn exit_error(status: ExitStatus) -> Error {
     let is_signal = |signal: Signal| status.signal() == Some(signal.as_raw());
     if is_signal(Signal::XCPU) || is_signal(Signal::KILL) {
         Error::TooComplex { what: format!("it takes more than {CPU_SECONDS_MAX} seconds") }
@@ -158,6 +158,6 @@ fn why_it_ended(status: ExitStatus) -> Error {
             what: format!("it takes more than {gib} GiB of memory or nests too deep"),
         }
     } else {
-        Error::Runtime(format!("the compiler process ended with {status}"))
+        Error::Runtime(format!("the compiler process exited with {status}"))
     }
 }

@@ -10,14 +10,14 @@ pub(crate) struct Serialized {
 }
 
 impl Serialized {
-    /// From the compiler: a thread of this process, or this program in a separate process.
-    pub(crate) fn by_compiler(bytes: Vec<u8>) -> Self {
+    /// Wraps compiler output from this process or its compiler subprocess.
+    pub(crate) fn from_compiler(bytes: Vec<u8>) -> Self {
         Self { bytes, begin: 0 }
     }
 
-    /// From the cache, starting at `begin`: the cache wrote the compiler's output to a directory
-    /// that nobody else can write to, and has verified its SHA-256.
-    pub(crate) fn by_cache(file: Vec<u8>, begin: usize) -> Self {
+    /// Wraps a cache file whose code starts at `begin`. The cache directory is writable only by
+    /// this user, and the file's SHA-256 has been verified.
+    pub(crate) fn from_cache(file: Vec<u8>, begin: usize) -> Self {
         Self { bytes: file, begin }
     }
 }

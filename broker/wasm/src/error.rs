@@ -11,7 +11,7 @@ use crate::granted::{EXPORTS, IMPORTS};
 pub enum Error {
     /// The bytes are not WebAssembly.
     #[error(
-        "not a WebAssembly file: {looks_like}; give the .wasm that `logmill module build` printed"
+        "not a WebAssembly file: {looks_like}; pass the .wasm file that `logmill module build` printed"
     )]
     NotWasm {
         /// A description of the actual content.
@@ -19,7 +19,7 @@ pub enum Error {
     },
     /// A core module, which has no interfaces.
     #[error(
-        "a core WebAssembly module, not a component; make it one with `logmill module build` or wit-component's ComponentEncoder"
+        "a core WebAssembly module, not a component; convert it with `logmill module build` or wit-component's ComponentEncoder"
     )]
     CoreModule,
     /// A component without a known export.
@@ -32,21 +32,21 @@ pub enum Error {
     },
     /// An export of this WIT package in an unknown version.
     #[error(
-        "the component exports {exported}, but this broker knows {EXPORTS}; build it against that version of the WIT package"
+        "the component exports {exported}, but this broker supports {EXPORTS}; build it against that version of the WIT package"
     )]
     WrongVersion {
         /// The export.
         exported: String,
     },
-    /// The component has an import that no module gets.
-    #[error("the component imports {import}, which is not granted; granted are {IMPORTS}")]
+    /// The component has an import that is not allowed.
+    #[error("the component imports {import}, which is not granted; allowed imports are {IMPORTS}")]
     NotGranted {
         /// The import.
         import: String,
     },
     /// The component has a consumer-only import, but also exports another world.
     #[error(
-        "the component imports {import}, which only consumers are granted, and exports a {world}; make the {world} a component of its own that doesn't import it"
+        "the component imports {import}, which only consumers are granted, and exports a {world}; move the {world} to a separate component without this import"
     )]
     OnlyForConsumers {
         /// The import.
@@ -56,7 +56,7 @@ pub enum Error {
     },
     /// The module is too large.
     #[error(
-        "the module has {bytes} bytes, at most {MODULE_BYTES_MAX} are allowed; strip debug information and data that it doesn't need"
+        "module size must be at most {MODULE_BYTES_MAX} bytes, got {bytes}; strip debug information and unused data"
     )]
     TooLarge {
         /// Its size.
@@ -64,7 +64,7 @@ pub enum Error {
     },
     /// The component needs too much work to compile.
     #[error(
-        "the component is too complex to compile: {what}; split the module or remove what it doesn't need"
+        "the component is too complex to compile: {what}; split the module or remove unused code"
     )]
     TooComplex {
         /// The limit that was exceeded.
@@ -75,14 +75,14 @@ pub enum Error {
     Invalid(String),
     /// The component's types don't match the WIT package.
     #[error(
-        "the component's types don't fit: {0}; build it against the WIT package of this broker"
+        "the component's types do not match: {0}; build it against the WIT package of this broker"
     )]
     Mismatch(String),
     /// The WebAssembly runtime failed to start.
-    #[error("the WebAssembly runtime can't start: {0}")]
+    #[error("failed to start the WebAssembly runtime: {0}")]
     Runtime(String),
     /// The compiled-code cache can't be read or written.
-    #[error("the compiled-code cache can't use {path}: {source}")]
+    #[error("cannot use {path} for the compiled-code cache: {source}")]
     Cache {
         /// The file or directory.
         path: PathBuf,

@@ -41,8 +41,8 @@ impl Failure {
     /// The module returned an error. If it was denied memory earlier, that is reported as the cause
     /// and the instance is lost, since its memory stays full.
     pub(crate) fn returned(text: String, host: &Host) -> Self {
-        match host.budget.refusal() {
-            Some(refusal) => Self::lost(FailureReason::Memory, format!("{refusal}; {text}")),
+        match host.budget.denial() {
+            Some(denial) => Self::lost(FailureReason::Memory, format!("{denial}; {text}")),
             None => {
                 Self { reason: FailureReason::Error, detail: reason(text), instance_lost: false }
             }
@@ -58,8 +58,8 @@ impl Failure {
         if let Some(exceeded) = error.downcast_ref::<StateLimitExceeded>() {
             return Self::lost(FailureReason::StateLimit, format!("{exceeded}{frames}"));
         }
-        if let Some(refusal) = host.budget.refusal() {
-            return Self::lost(FailureReason::Memory, format!("{refusal}{frames}"));
+        if let Some(denial) = host.budget.denial() {
+            return Self::lost(FailureReason::Memory, format!("{denial}{frames}"));
         }
         // wasmtime has no type for this error; a test checks its text.
         let cause = error.root_cause().to_string();
@@ -81,7 +81,7 @@ impl Failure {
 
     /// The guest is blocked on an event that can never occur.
     pub(crate) fn waits_forever() -> Self {
-        Self::lost(FailureReason::Deadline, "waits for something that never happens".to_owned())
+        Self::lost(FailureReason::Deadline, "blocked on an event that can never occur".to_owned())
     }
 
     /// The instance was lost or never started.
@@ -94,10 +94,10 @@ impl Failure {
 fn trap_text(trap: Trap) -> String {
     match trap {
         Trap::UnreachableCodeReached => {
-            "trapped: `unreachable` executed, as a panic does".to_owned()
+            "trapped: `unreachable` executed (likely a panic)".to_owned()
         }
         Trap::StackOverflow => {
-            "trapped: call stack exhausted, as endless recursion does".to_owned()
+            "trapped: call stack exhausted (likely infinite recursion)".to_owned()
         }
         other => other.to_string().replacen("wasm trap: ", "trapped: ", 1),
     }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_of_the_language_are_not_the_modules() {
+    fn runtime_frames_are_distinguished_from_module_frames() {
         for runtime in [
             "core::panicking::panic_fmt",
             "<alloc::vec::Vec<T> as alloc::vec::spec_from_iter::SpecFromIter<T,I>>::from_iter",

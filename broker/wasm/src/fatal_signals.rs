@@ -22,20 +22,20 @@ static FILE: OnceLock<File> = OnceLock::new();
 /// The previous actions of these signals, in their order.
 static BEFORE: OnceLock<[sigaction; SIGNALS.len()]> = OnceLock::new();
 
-/// Writes a 1 to `file`, at its current position, when a fatal signal ends the process. Only the
-/// first file of a process counts, and the first [`Runtime`](crate::Runtime) must exist already.
-pub fn note_fatal_signals(file: File) {
-    // An error: a test runs several brokers in one process.
+/// Writes a 1 to `file`, at its current position, when a fatal signal kills the process. Only the
+/// first call in a process takes effect, and a [`Runtime`](crate::Runtime) must already exist.
+pub fn record_fatal_signals(file: File) {
+    // Fails if a test runs several brokers in one process.
     let _ = FILE.set(file);
 }
 
 /// Installs the handler. Must be called before wasmtime installs its own.
-pub(crate) fn handle() {
+pub(crate) fn install_handler() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         BEFORE.get_or_init(|| SIGNALS.map(|signal| replace(signal, None)));
         let mut ours = default();
-        ours.sa_sigaction = note as extern "C" fn(_, _, _) as usize;
+        ours.sa_sigaction = on_signal as extern "C" fn(_, _, _) as usize;
         // On std's signal stack, since the thread's own may have overflowed.
         ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         for signal in SIGNALS {
@@ -44,17 +44,17 @@ pub(crate) fn handle() {
     });
 }
 
-extern "C" fn note(signal: c_int, info: *mut siginfo_t, _context: *mut c_void) {
+extern "C" fn on_signal(signal: c_int, info: *mut siginfo_t, _context: *mut c_void) {
     // SAFETY: `info` comes from the kernel, possibly through wasmtime; with a code of 0 or less, a
     // process sent the signal, and the info names it. `getpid`, `write` and `raise` are
     // async-signal-safe, and the file is never closed.
     unsafe {
         let is_sent = (*info).si_code <= 0;
-        let is_of_others = is_sent && (*info).si_pid() != libc::getpid();
-        if !is_of_others && let Some(file) = FILE.get() {
+        let is_external = is_sent && (*info).si_pid() != libc::getpid();
+        if !is_external && let Some(file) = FILE.get() {
             libc::write(file.as_raw_fd(), ptr::from_ref(&1_u8).cast(), 1);
         }
-        let at = SIGNALS.iter().position(|it| *it == signal);
+        let at = SIGNALS.iter().position(|known| *known == signal);
         match BEFORE.get().zip(at) {
             // The faulting instruction runs again, and its signal goes to the previous handler.
             Some((before, at)) if !is_sent && signal != SIGSYS => {

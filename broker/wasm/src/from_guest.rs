@@ -48,25 +48,25 @@ pub(crate) fn outputs(list: Vec<types::Output>, bytes_max: u64) -> Result<Vec<Ou
     }
     let mut bytes = 0;
     let mut outputs = Vec::with_capacity(list.len());
-    for one in list {
+    for output in list {
         let record = Record {
-            key: one.key.map(Into::into),
-            value: one.value.map(Into::into),
-            headers: one
+            key: output.key.map(Into::into),
+            value: output.value.map(Into::into),
+            headers: output
                 .headers
                 .into_iter()
                 .map(|(name, value)| Header::new(name, value))
                 .collect(),
             create_ts: Timestamp::ZERO,
         };
-        let topic_bytes = one.topic.as_ref().map_or(0, String::len);
+        let topic_bytes = output.topic.as_ref().map_or(0, String::len);
         bytes += (BatchBuilder::encoded_bytes(&record) + topic_bytes) as u64;
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));
         }
         let Record { key, value, headers, .. } = record;
-        outputs.push(Output { topic: one.topic, key, value, headers });
+        outputs.push(Output { topic: output.topic, key, value, headers });
     }
     Ok(outputs)
 }
@@ -104,8 +104,8 @@ pub(crate) fn request(request: http::Request) -> HttpOutput {
 
 /// The approximate encoded size of an output.
 pub(crate) fn bytes_of(output: &Output) -> u64 {
-    let headers = output.headers.iter().map(|it| it.name.len() + it.value.len());
-    let value = output.value.as_ref().map_or(0, |it| it.len());
+    let headers = output.headers.iter().map(|header| header.name.len() + header.value.len());
+    let value = output.value.as_ref().map_or(0, |value| value.len());
     (RECORD_OVERHEAD_BYTES + value + headers.sum::<usize>()) as u64
 }
 

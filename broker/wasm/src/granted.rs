@@ -68,7 +68,7 @@ impl<'a> Interface<'a> {
     /// The world that exports this, in any version.
     pub(crate) fn world(self) -> Option<World> {
         let is_ours = self.package == PACKAGE;
-        World::OF_MODULES.into_iter().find(|world| is_ours && world.as_str() == self.name)
+        World::MODULE_WORLDS.into_iter().find(|world| is_ours && world.as_str() == self.name)
     }
 
     /// Whether its version is compatible with ours.

@@ -75,9 +75,8 @@ impl Host {
     /// Random bytes, within the limit.
     pub(crate) fn random_bytes(&mut self, count: u64) -> wasmtime::Result<Vec<u8>> {
         if count > RANDOM_BYTES_MAX {
-            let detail = format!(
-                "asked for {count} random bytes at once, at most {RANDOM_BYTES_MAX} are given"
-            );
+            let detail =
+                format!("requested {count} random bytes at once, the limit is {RANDOM_BYTES_MAX}");
             return Err(Failure::lost(FailureReason::Trap, detail).into());
         }
         Ok(self.random.bytes(count as usize))

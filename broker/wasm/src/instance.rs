@@ -12,11 +12,11 @@ use crate::host::{Host, Requests};
 use crate::runtime::Shared;
 use crate::{CancelFlag, Failure, Limits, Seed, SharedStateBackend, from_guest, to_guest};
 
-/// How much more than its output a guest may pass in one call: lists and strings take more space
-/// while they are passed than in a record.
-const PASSED_PER_OUTPUT_BYTE: u64 = 4;
-/// The minimum of what a guest may pass in one call.
-const PASSED_BYTES_MIN: u64 = 1 << 20;
+/// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
+/// lifted than in a record.
+const FUEL_PER_OUTPUT_BYTE: u64 = 4;
+/// Minimum hostcall fuel per call, in bytes.
+const FUEL_BYTES_MIN: u64 = 1 << 20;
 /// Maximum resource handles of one instance.
 const HANDLES_MAX: usize = 10_000;
 
@@ -154,7 +154,7 @@ impl Instance {
             Err(Stopped::Interrupted(Interrupt::Canceled)) => return Ok(Called::Canceled),
             Err(Stopped::Failed(failure)) => return Err(failure),
         };
-        let requests = self.running.as_mut().map(|it| &mut it.store.data_mut().requests);
+        let requests = self.running.as_mut().map(|running| &mut running.store.data_mut().requests);
         let (requests, bytes) = requests.map(Requests::take).unwrap_or_default();
         let bytes_max = self.limits.output_bytes.saturating_sub(bytes);
         let mut verdict =
@@ -203,7 +203,7 @@ impl Instance {
         &mut self,
         message: &Message,
         call: CallContext<'_>,
-        ask: impl FnOnce(
+        invoke: impl FnOnce(
             &Guest,
             &mut Store<Host>,
             types::Message<'_>,
@@ -219,8 +219,8 @@ impl Instance {
         let message = to_guest::message(message, &headers);
         let world = self.world;
         let result = run(&self.shared, store, self.limits.deadline_ms, call, |store| {
-            let answer = ask(guest, store, message)?;
-            Ok(answer.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
+            let returned = invoke(guest, store, message)?;
+            Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });
         match &result {
             // The guest was stopped within its code and can't be entered again.
@@ -249,7 +249,7 @@ pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) ->
         }
         Ok(UpdateDeadline::Continue(1))
     });
-    let passed = limits.output_bytes.saturating_mul(PASSED_PER_OUTPUT_BYTE).max(PASSED_BYTES_MIN);
+    let passed = limits.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(FUEL_BYTES_MIN);
     store.set_hostcall_fuel(usize::try_from(passed).unwrap_or(usize::MAX));
     store.set_max_component_handles(HANDLES_MAX);
     store
@@ -275,7 +275,7 @@ pub(crate) fn run<R>(
     lines.finish();
     drop(lines);
     let outcome = match result {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(returned)) => Ok(returned),
         Ok(Err(text)) => Err(Stopped::Failed(Failure::returned(text, host))),
         Err(error) => Err(match error.downcast_ref() {
             Some(why) => Stopped::Interrupted(*why),

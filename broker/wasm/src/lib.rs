@@ -42,10 +42,10 @@ mod from_guest;
 mod to_guest;
 
 pub use cancel::CancelFlag;
-pub use compiler_process::compile_if_asked;
+pub use compiler_process::run_if_compiler_process;
 pub use error::Error;
 pub use failure::Failure;
-pub use fatal_signals::note_fatal_signals;
+pub use fatal_signals::record_fatal_signals;
 pub use instance::{CallContext, Called, Instance, InstanceOptions};
 pub use limits::Limits;
 pub use meter::thread_cpu_time;

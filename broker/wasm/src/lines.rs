@@ -147,7 +147,7 @@ impl Lines {
             let (dropped, max) = (self.dropped, self.bytes_max);
             log(
                 LogLevel::Warn,
-                &format!("{dropped} lines were cut or dropped: a call may log {max} bytes"),
+                &format!("{dropped} lines were truncated or dropped: a call may log {max} bytes"),
             );
             self.dropped = 0;
         }
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(all[1].1, "é".repeat(9), "cut at the bound, not inside a character");
         assert_eq!(all.len(), 3, "the empty lines count too");
         assert_eq!(all[2].0, LogLevel::Warn);
-        assert!(all[2].1.starts_with("1000001 lines were cut or dropped"), "{}", all[2].1);
+        assert!(all[2].1.starts_with("1000001 lines were truncated or dropped"), "{}", all[2].1);
         assert_eq!(forwarded(&mut lines), []);
     }
 

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_the_machine_does_not_use_up_the_deadline() {
+    fn time_off_cpu_does_not_use_up_the_deadline() {
         let mut meter = Meter::default();
         meter.begin(20);
         meter.tick().unwrap();

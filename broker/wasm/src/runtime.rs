@@ -28,10 +28,10 @@ pub struct Settings {
     /// Maximum size of the directory, in bytes; the least recently used files are removed first.
     pub cache_bytes_max: u64,
     /// Whether to compile modules in a separate process with limits on memory and time, so that
-    /// none can crash this one. The program must call [`crate::compile_if_asked`] first in `main`.
-    pub compile_apart: bool,
-    /// Called about once a millisecond on the thread of a guest that computes. It may pause the guest, which
-    /// doesn't count for its deadline, until its argument says that the call was canceled.
+    /// none can crash this one. The program must call [`crate::run_if_compiler_process`] first in `main`.
+    pub compile_in_subprocess: bool,
+    /// Called about every millisecond on a running guest's thread. It may pause the guest, without
+    /// using up its deadline, until its argument reports that the call was canceled.
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
 }
 
@@ -39,7 +39,7 @@ impl Default for Settings {
     /// No cache, 1 GiB, compiled in this process, never paused.
     fn default() -> Self {
         let (cache, between_ticks) = (None, None);
-        Self { cache, cache_bytes_max: 1 << 30, compile_apart: false, between_ticks }
+        Self { cache, cache_bytes_max: 1 << 30, compile_in_subprocess: false, between_ticks }
     }
 }
 
@@ -73,11 +73,12 @@ impl Runtime {
     /// # Errors
     /// If the machine can't run WebAssembly, or the cache directory can't be created.
     pub fn new(settings: Settings) -> Result<Self, Error> {
-        fatal_signals::handle();
+        fatal_signals::install_handler();
         let broken = |error: wasmtime::Error| Error::Runtime(format!("{error:#}"));
         let engine = engine(Compiling::OnOneThread).map_err(broken)?;
-        let ticker = Ticker::start(engine.weak())
-            .map_err(|error| Error::Runtime(format!("can't start its thread: {error}")))?;
+        let ticker = Ticker::start(engine.weak()).map_err(|error| {
+            Error::Runtime(format!("failed to spawn the epoch thread: {error}"))
+        })?;
         let mut plain = Linker::new(&engine);
         Worlds::add_to_linker::<Host, HasSelf<Host>>(&mut plain, |host| host).map_err(broken)?;
         let mut with_wasi = plain.clone();
@@ -86,7 +87,7 @@ impl Runtime {
             Some(dir) => Some(Cache::open(dir, settings.cache_bytes_max, &engine)?),
             None => None,
         };
-        let compiler = Compiler::new(cache, settings.compile_apart);
+        let compiler = Compiler::new(cache, settings.compile_in_subprocess);
         let between_ticks = settings.between_ticks;
         let shared = Shared { engine, ticker, compiler, plain, with_wasi, between_ticks };
         Ok(Self { shared: Arc::new(shared) })

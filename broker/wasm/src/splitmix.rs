@@ -38,7 +38,7 @@ mod tests {
 
     /// The first numbers of the reference implementation from seed 1234567.
     #[test]
-    fn the_numbers_are_those_of_the_reference() {
+    fn matches_the_reference_implementation() {
         let mut random = SplitMix64::new(1_234_567);
         let numbers: Vec<_> = (0..5).map(|_| random.next()).collect();
         assert_eq!(
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_cut_to_their_count_and_the_same_from_the_same_seed() {
+    fn bytes_have_the_requested_length_and_are_deterministic() {
         let bytes = SplitMix64::new(7).bytes(13);
         assert_eq!(bytes.len(), 13);
         assert_eq!(bytes, SplitMix64::new(7).bytes(13));

@@ -36,9 +36,9 @@ impl Ticker {
             asleep: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
         });
-        let of_thread = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = thread::Builder::new().name("wasm-epoch".to_owned()).spawn(move || {
-            of_thread.tick_while_running(&engine);
+            thread_shared.tick_while_running(&engine);
         })?;
         Ok(Self { shared, thread: Some(thread) })
     }
@@ -66,7 +66,7 @@ impl Drop for Ticker {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the epoch's thread panicked");
+            tracing::error!("the epoch thread panicked");
         }
     }
 }
@@ -118,10 +118,10 @@ mod tests {
 
     use super::*;
 
-    fn wait_for(what: impl Fn() -> bool) {
+    fn wait_for(condition: impl Fn() -> bool) {
         let began = Instant::now();
-        while !what() {
-            assert!(began.elapsed() < Duration::from_secs(30), "it never happened");
+        while !condition() {
+            assert!(began.elapsed() < Duration::from_secs(30), "timed out");
             thread::yield_now();
         }
     }

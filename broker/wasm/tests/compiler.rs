@@ -9,32 +9,32 @@ use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Trial};
 use logmill_model::World;
-use logmill_wasm::{Error, Runtime, Settings, compile_if_asked};
+use logmill_wasm::{Error, Runtime, Settings, run_if_compiler_process};
 use support::{component, consumer, consumer_text, limits, start};
 
 fn main() -> ExitCode {
-    if let Some(code) = compile_if_asked(std::env::args_os()) {
+    if let Some(code) = run_if_compiler_process(std::env::args_os()) {
         return code;
     }
     let tests = vec![
-        test("a_module_compiled_apart_runs", a_module_compiled_apart_runs),
+        test("a_module_compiled_in_a_subprocess_runs", a_module_compiled_in_a_subprocess_runs),
         test(
             "code_that_the_compiler_rejects_is_invalid",
             code_that_the_compiler_rejects_is_invalid,
         ),
-        test("a_compile_bomb_is_refused", a_compile_bomb_is_refused),
+        test("a_compile_bomb_is_rejected", a_compile_bomb_is_rejected),
     ];
     libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
 }
 
 fn test(name: &str, run: fn(&Runtime)) -> Trial {
     Trial::test(name, move || {
-        run(&Runtime::new(Settings { compile_apart: true, ..Settings::default() })?);
+        run(&Runtime::new(Settings { compile_in_subprocess: true, ..Settings::default() })?);
         Ok(())
     })
 }
 
-fn a_module_compiled_apart_runs(runtime: &Runtime) {
+fn a_module_compiled_in_a_subprocess_runs(runtime: &Runtime) {
     let module = runtime.compile(&consumer("(i32.const 0)")).unwrap();
     assert_ne!(module.description().compile_ms, 0);
     assert!(start(&module, World::Consumer, limits()).unwrap().handle().is_ok());
@@ -52,7 +52,7 @@ fn code_that_the_compiler_rejects_is_invalid(runtime: &Runtime) {
 }
 
 /// Half a megabyte with ten thousand variables that are live through forty thousand branches.
-fn a_compile_bomb_is_refused(runtime: &Runtime) {
+fn a_compile_bomb_is_rejected(runtime: &Runtime) {
     let variables = 10_000;
     let branch = |n: usize| {
         let (to, from) = (n % variables, n * 7 % variables);

@@ -104,8 +104,8 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
         let items = match (major, argument) {
             (0 | 1, Some(_)) => 0,
             (2 | 3, Some(length)) => {
-                let length = usize::try_from(length).map_err(|_| "a length is wrong")?;
-                rest = rest.get(length..).ok_or("a length is wrong")?;
+                let length = usize::try_from(length).map_err(|_| "invalid length")?;
+                rest = rest.get(length..).ok_or("invalid length")?;
                 0
             }
             (4 | 5, Some(count)) => count.saturating_mul(if major == 5 { 2 } else { 1 }),
@@ -115,13 +115,13 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
                 depth -= 1;
                 0
             }
-            _ => return Err("it has an unexpected break, tag or chunked string"),
+            _ => return Err("unexpected break, tag or chunked string"),
         };
         if items > 0 {
             if argument.is_some() && items > rest.len() as u64 {
-                return Err("a count is wrong");
+                return Err("invalid item count");
             }
-            *open.get_mut(depth).ok_or("it is nested too deeply")? = argument.map(|_| items);
+            *open.get_mut(depth).ok_or("nested too deeply")? = argument.map(|_| items);
             depth += 1;
             continue;
         }
@@ -134,22 +134,22 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
             depth -= 1;
         }
         if depth == 0 {
-            return if rest.is_empty() { Ok(()) } else { Err("bytes follow its end") };
+            return if rest.is_empty() { Ok(()) } else { Err("trailing bytes") };
         }
     }
 }
 
 /// The major type of the next item, and its argument; None for an indefinite length or a break.
 fn head(rest: &mut &[u8]) -> Result<(u8, Option<u64>), &'static str> {
-    let early = "it ends early";
-    let (&first, tail) = rest.split_first().ok_or(early)?;
+    let truncated = "unexpected end of input";
+    let (&first, tail) = rest.split_first().ok_or(truncated)?;
     let (major, info) = (first >> 5, first & 0x1f);
     let width = match info {
         0..=23 | 31 => 0,
         24..=27 => 1 << (info - 24),
-        _ => return Err("it is not CBOR"),
+        _ => return Err("not CBOR"),
     };
-    let (argument, tail) = tail.split_at_checked(width).ok_or(early)?;
+    let (argument, tail) = tail.split_at_checked(width).ok_or(truncated)?;
     *rest = tail;
     Ok(match info {
         0..=23 => (major, Some(u64::from(info))),

@@ -110,18 +110,18 @@ codes! {
     RecordTooLarge = 23 "record too large" no_retry no_effect;
     /// A record has a header with a reserved name.
     ReservedHeader = 24 "reserved header" no_retry no_effect;
-    /// A router refused a record, or failed on it.
-    RouterRefused = 25 "router refused batch" no_retry no_effect;
+    /// A router rejected a record, or failed on it.
+    RouterRejected = 25 "router refused batch" no_retry no_effect;
     /// A router of the topic is compiling, paused or failed.
     RouterNotReady = 26 "router not ready" retry no_effect;
     /// The deployment does not exist.
     UnknownDeployment = 30 "unknown deployment" no_retry no_effect;
     /// No module with this digest was uploaded.
     UnknownModule = 31 "unknown module" no_retry no_effect;
-    /// The broker can't run the uploaded module; the text has the reason.
-    ModuleRefused = 32 "module refused" no_retry no_effect;
+    /// The broker cannot run the uploaded module; the text has the reason.
+    ModuleRejected = 32 "module refused" no_retry no_effect;
     /// The deployment's settings are incompatible; the text has the reason.
-    DeploymentRefused = 33 "deployment refused" no_retry no_effect;
+    DeploymentRejected = 33 "deployment refused" no_retry no_effect;
     /// The filter of a subscription failed on a record.
     FilterFailed = 34 "filter failed" no_retry no_effect;
     /// The filter of a subscription is compiling, paused or failed.

@@ -15,27 +15,27 @@ pub struct Accepts(u64);
 
 impl Accepts {
     /// Client to broker, on the connection's first stream.
-    pub const HELLO: Self = Self::of(&[FrameType::Hello]);
+    pub const HELLO: Self = Self::new(&[FrameType::Hello]);
     /// Client to broker, at the start of every other stream.
-    pub const OPENINGS: Self = Self::of(&[
+    pub const OPENINGS: Self = Self::new(&[
         FrameType::Request,
         FrameType::ProduceOpen,
         FrameType::SubscribeOpen,
         FrameType::Upload,
     ]);
     /// Client to broker, after the opening of a produce stream.
-    pub const PRODUCER: Self = Self::of(&[FrameType::Produce, FrameType::Append]);
+    pub const PRODUCER: Self = Self::new(&[FrameType::Produce, FrameType::Append]);
     /// Client to broker, after the opening of a subscribe stream.
-    pub const SUBSCRIBER: Self = Self::of(&[FrameType::Credit]);
+    pub const SUBSCRIBER: Self = Self::new(&[FrameType::Credit]);
     /// Broker to client: the reply to an opening, a request or an upload.
-    pub const REPLY: Self = Self::of(&[FrameType::Reply, FrameType::Page, FrameType::Fault]);
+    pub const REPLY: Self = Self::new(&[FrameType::Reply, FrameType::Page, FrameType::Fault]);
     /// Broker to client, on a produce stream after its reply.
-    pub const ACKS: Self = Self::of(&[FrameType::Ack, FrameType::Fault]);
+    pub const ACKS: Self = Self::new(&[FrameType::Ack, FrameType::Fault]);
     /// Broker to client, on a subscribe stream after its reply.
-    pub const DATA: Self = Self::of(&[FrameType::Data, FrameType::Progress, FrameType::Fault]);
+    pub const DATA: Self = Self::new(&[FrameType::Data, FrameType::Progress, FrameType::Fault]);
 
     /// Accepts these frame types.
-    pub const fn of(frames: &[FrameType]) -> Self {
+    pub const fn new(frames: &[FrameType]) -> Self {
         let (mut bits, mut index) = (0, 0);
         while index < frames.len() {
             bits |= 1 << frames[index].number();
@@ -144,11 +144,11 @@ impl Decoder {
         }
         let body = Bytes::from(std::mem::take(&mut self.body));
         (self.header_bytes, self.expected) = (0, None);
-        Frame::of_body(frame, body).map(Some)
+        Frame::from_body(frame, body).map(Some)
     }
 
     fn check_header(&mut self) -> Result<(FrameType, usize), Error> {
-        let (frame, length) = FrameType::of_header(self.header)?;
+        let (frame, length) = FrameType::from_header(self.header)?;
         if !self.accepts.has(frame) {
             return Err(Error::Unexpected(frame));
         }

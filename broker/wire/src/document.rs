@@ -42,7 +42,7 @@ fn batch() -> RecordBatch {
         headers: vec![Header::new("n", &b"v"[..])],
         create_ts: Timestamp(1000),
     };
-    RecordBatch::of([&record]).unwrap()
+    RecordBatch::from_records([&record]).unwrap()
 }
 
 fn envelope() -> Envelope {
@@ -136,7 +136,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         ("produce-open", open(StreamKind::Produce, &produce)),
         ("produce-open-sequenced", open(StreamKind::Produce, &sequenced)),
         ("subscribe-open", open(StreamKind::Subscribe, &subscribe)),
-        ("upload", open(StreamKind::Upload, &Upload::of_module(46_000))),
+        ("upload", open(StreamKind::Upload, &Upload::for_module(46_000))),
         (
             "upload-edit",
             open(StreamKind::Upload, &Upload { length: 5, edit: Some(edit), copy: None }),
@@ -145,7 +145,8 @@ fn openings() -> Vec<(&'static str, Frame)> {
 }
 
 fn examples() -> Vec<(&'static str, Frame)> {
-    let refused = Fault::new(ErrorCode::RouterRefused, "no route").of_request(1).at_record(Some(0));
+    let rejected =
+        Fault::new(ErrorCode::RouterRejected, "no route").for_request(1).at_record(Some(0));
     let unknown = Fault::new(ErrorCode::UnknownTopic, "unknown topic t");
     let opened = SubscribeOpened { start: Offset(42), end: Offset(43), topic_id: Some(7) };
     let duplicate = DuplicateRecord { index: 1, partition: 0, offset: Offset(9) };
@@ -165,7 +166,7 @@ fn examples() -> Vec<(&'static str, Frame)> {
             Frame::Ack(Ack { is_duplicate: true, duplicates: vec![duplicate], ..ack() }),
         ),
         ("registered", reply(&Response::Producer(ProducerIdentity { id: 7, epoch: 1 }))),
-        ("fault", Frame::Fault(refused)),
+        ("fault", Frame::Fault(rejected)),
         ("fault-end", Frame::Fault(unknown)),
         ("credit", Frame::Credit(119)),
         ("data", Frame::Data(Data { envelope: envelope(), batch: batch().bytes().clone() })),
@@ -187,7 +188,7 @@ fn the_examples_match_the_encoded_frames() {
         frame.encode(&mut bytes).unwrap();
         let golden = blocks.remove(name).unwrap_or_default();
         assert_eq!(hex(&golden), hex(&bytes), "the example {name} differs from the encoded frame");
-        let decoded = Decoder::new(Accepts::of(FrameType::ALL)).feed(&mut Bytes::from(golden));
+        let decoded = Decoder::new(Accepts::new(FrameType::ALL)).feed(&mut Bytes::from(golden));
         assert_eq!(decoded, Decoded::Frame(frame));
     }
     assert!(blocks.is_empty(), "examples without a test: {:?}", blocks.keys());
@@ -206,17 +207,17 @@ fn the_compressed_examples_are_decoded() {
     let mut blocks = golden_blocks();
     for name in COMPRESSED {
         let mut golden = Bytes::from(blocks.remove(name).unwrap());
-        let decoded = Decoder::new(Accepts::of(FrameType::ALL)).feed(&mut golden);
+        let decoded = Decoder::new(Accepts::new(FrameType::ALL)).feed(&mut golden);
         let (batch, compression) = match decoded {
-            Decoded::Frame(Frame::Produce(it)) => {
-                (RecordBatch::check(it.batch, it.crc), Compression::Lz4)
+            Decoded::Frame(Frame::Produce(produce)) => {
+                (RecordBatch::check(produce.batch, produce.crc), Compression::Lz4)
             }
-            Decoded::Frame(Frame::Data(it)) => {
-                let (bytes, crc) = (it.envelope.bytes, it.envelope.crc);
+            Decoded::Frame(Frame::Data(data)) => {
+                let (bytes, crc) = (data.envelope.bytes, data.envelope.crc);
                 let compression = Compression::Zstd;
-                assert_eq!(it.envelope, Envelope { bytes, crc, compression, ..envelope() });
-                assert_eq!(bytes as usize, it.batch.len());
-                (it.envelope.check_batch(it.batch), Compression::Zstd)
+                assert_eq!(data.envelope, Envelope { bytes, crc, compression, ..envelope() });
+                assert_eq!(bytes as usize, data.batch.len());
+                (data.envelope.check_batch(data.batch), Compression::Zstd)
             }
             other => panic!("{name} is not a batch: {other:?}"),
         };

@@ -109,7 +109,7 @@ impl Fault {
 
     /// Makes this fault the response to a produce frame.
     #[must_use]
-    pub fn of_request(self, request: u64) -> Self {
+    pub fn for_request(self, request: u64) -> Self {
         Self { request, ..self }
     }
 
@@ -236,8 +236,8 @@ impl Frame {
     }
 
     /// Decodes a body whose length was checked.
-    pub(crate) fn of_body(frame: FrameType, body: Bytes) -> Result<Self, Error> {
-        let what = match frame {
+    pub(crate) fn from_body(frame: FrameType, body: Bytes) -> Result<Self, Error> {
+        let decoded = match frame {
             FrameType::Reply => return Ok(Self::Reply(body)),
             FrameType::Page => return Ok(Self::Page(body)),
             FrameType::Fault => Fault::decode(body).map(Self::Fault),
@@ -261,23 +261,19 @@ impl Frame {
                 return Ok(Self::Open(kind, body));
             }
         };
-        what.map_err(|what| Error::Layout { frame, what })
+        decoded.map_err(|what| Error::Layout { frame, what })
     }
 }
 
 fn exactly(body: Bytes, length: usize) -> Result<Bytes, String> {
-    if body.len() == length {
-        Ok(body)
-    } else {
-        Err(format!("its body does not have {length} bytes"))
-    }
+    if body.len() == length { Ok(body) } else { Err(format!("body must be {length} bytes")) }
 }
 
 fn at_least(body: Bytes, length: usize) -> Result<Bytes, String> {
     if body.len() >= length {
         Ok(body)
     } else {
-        Err(format!("its body has fewer than {length} bytes"))
+        Err(format!("body must be at least {length} bytes"))
     }
 }
 
@@ -310,10 +306,10 @@ impl Fault {
         let code = ErrorCode::from_number(body.get_u16_le());
         let (flags, zero) = (body.get_u8(), body.get_u8());
         if flags & !(RETRYABLE | NO_SIDE_EFFECTS) != 0 || zero != 0 {
-            return Err("it has unknown flags".into());
+            return Err("unknown flags".into());
         }
         let index = body.get_u32_le();
-        let text = std::str::from_utf8(&body).map_err(|_| "its text is not UTF-8")?;
+        let text = std::str::from_utf8(&body).map_err(|_| "text is not UTF-8")?;
         Ok(Self {
             request,
             code,
@@ -332,7 +328,7 @@ impl Data {
         let head = head[..].try_into().expect("split at the length of an envelope");
         let envelope = Envelope::decode(head).map_err(|error| error.to_string())?;
         if envelope.bytes as usize != batch.len() {
-            return Err("the length of its batch differs from its envelope".into());
+            return Err("batch length does not match the envelope".into());
         }
         Ok(Self { envelope, batch })
     }

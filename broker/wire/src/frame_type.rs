@@ -140,7 +140,7 @@ impl FrameType {
     }
 
     /// Checks a frame header. Returns the type and the length of the body.
-    pub(crate) fn of_header(header: [u8; HEADER_BYTES]) -> Result<(Self, usize), Error> {
+    pub(crate) fn from_header(header: [u8; HEADER_BYTES]) -> Result<(Self, usize), Error> {
         let [magic, number, zero, null, length @ ..] = header;
         let (MAGIC, 0, 0, Some(frame)) = (magic, zero, null, Self::from_number(number)) else {
             return Err(Error::Header([magic, number, zero, null]));

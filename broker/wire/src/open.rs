@@ -74,7 +74,7 @@ pub struct Upload {
 
 impl Upload {
     /// Opens the upload of a module of this size.
-    pub fn of_module(length: u64) -> Self {
+    pub fn for_module(length: u64) -> Self {
         Self { length, edit: None, copy: None }
     }
 }

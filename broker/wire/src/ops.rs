@@ -252,10 +252,10 @@ operations! {
         /// The token's grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
-        /// When it expires, in milliseconds from now; absent is never.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        pub lasts_ms: Option<u64>,
-        /// Whether it gets an access key as well, with which clients sign their requests as those of AWS do.
+        /// Time to live, in milliseconds; the token never expires if absent.
+        #[serde(rename = "lasts_ms", default, skip_serializing_if = "Option::is_none")]
+        pub ttl_ms: Option<u64>,
+        /// Whether to also create an access key for AWS-style request signing.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub aws: bool,
         /// Whether it may replace a valid token of this name.

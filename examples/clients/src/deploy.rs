@@ -23,7 +23,7 @@ async fn main() -> anyhow::Result<()> {
     let file = PathBuf::from(file);
     let name = file.file_stem().and_then(|stem| stem.to_str()).context("the file has no name")?;
     let component =
-        std::fs::read(&file).with_context(|| format!("can't read {}", file.display()))?;
+        std::fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
     let topic: TopicName = output.parse()?;
 
     let client = Client::connect(ConnectOptions::discover(None)?).await?;

@@ -1,4 +1,4 @@
-"""A payment service like a real one: it is busy at first, refuses some cards, and charges an idempotency key once.
+"""A mock payment service: it fails each first attempt, declines some cards, and charges once per idempotency key.
 
     payments.py PORT
 """
@@ -16,14 +16,14 @@ class Payments(http.server.BaseHTTPRequestHandler):
         payment = json.loads(self.rfile.read(int(self.headers["content-length"])))
         if key not in seen:
             seen.add(key)
-            return self.answer(503, {"error": "try again"})
+            return self.respond(503, {"error": "try again"})
         if payment["card"] == "stolen":
-            return self.answer(402, {"error": "card refused"})
+            return self.respond(402, {"error": "card refused"})
         charged.setdefault(key, payment)
         print("charged", payment["order"], "in all", len(charged), flush=True)
-        self.answer(200, {"order": payment["order"], "paid": payment["cents"]})
+        self.respond(200, {"order": payment["order"], "paid": payment["cents"]})
 
-    def answer(self, status, body):
+    def respond(self, status, body):
         body = json.dumps(body).encode()
         self.send_response(status)
         self.send_header("content-type", "application/json")

@@ -1,7 +1,7 @@
-"""A shop with a database of its own, which tells others of its orders through Logmill.
+"""A shop with its own database, which publishes its orders through Logmill.
 
     shop.py order ITEM           writes an order
-    shop.py relay [--crash]      sends the events that the broker may not have; --crash: and dies before it notes that
+    shop.py relay [--crash]      sends pending outbox events; --crash exits before marking one as sent
 """
 
 import json

@@ -35,20 +35,22 @@ impl Crate {
     pub(crate) fn find(dir: &Path) -> Result<Self, Error> {
         let found = dir.canonicalize().ok().filter(|dir| dir.join("Cargo.toml").is_file());
         let dir = found.ok_or_else(|| {
-            let what = "has no Cargo.toml; give a module directory, or create one with `logmill module new`";
+            let what = "has no Cargo.toml; specify a module directory, or create one with `logmill module new`";
             Error::not_module(dir, what)
         })?;
         let manifest = dir.join("Cargo.toml");
         let text = fs::read_to_string(&manifest)
-            .map_err(|error| Error::io("can't read", &manifest, error))?;
+            .map_err(|error| Error::io("failed to read", &manifest, error))?;
         let parsed: toml::Table = toml::from_str(&text).map_err(|error| {
             let what = format!("is not a manifest: {}", error.to_string().trim());
             Error::not_module(&manifest, what)
         })?;
-        let name =
-            parsed.get("package").and_then(|it| it.get("name")).and_then(toml::Value::as_str);
+        let name = parsed
+            .get("package")
+            .and_then(|package| package.get("name"))
+            .and_then(toml::Value::as_str);
         let name = name.ok_or_else(|| {
-            let what = "has no [package] with a name; give the directory of a single crate";
+            let what = "has no [package] with a name; specify the directory of a single crate";
             Error::not_module(&manifest, what)
         })?;
         Ok(Self { name: name.to_owned(), dir, manifest })
@@ -56,8 +58,8 @@ impl Crate {
 
     /// The file name of its component, which differs between directories.
     pub(crate) fn component_name(&self) -> String {
-        let place = Sha256::digest(self.dir.as_os_str().as_encoded_bytes());
-        format!("{}-{place:.8x}.wasm", self.name)
+        let hash = Sha256::digest(self.dir.as_os_str().as_encoded_bytes());
+        format!("{}-{hash:.8x}.wasm", self.name)
     }
 }
 
@@ -128,7 +130,7 @@ pub(crate) fn clean(
 fn run_error(error: std::io::Error) -> Error {
     match error.kind() {
         std::io::ErrorKind::NotFound => Error::NoCargo,
-        _ => Error::io("can't run", "cargo", error),
+        _ => Error::io("failed to run", "cargo", error),
     }
 }
 
@@ -184,7 +186,7 @@ pub(crate) fn run_build_command(
     let mut command = process::command("sh");
     command.args(["-c", text]).current_dir(dir);
     let result = process::run(&mut command, options, |_| ())
-        .map_err(|error| Error::io("can't run a build command in", dir, error))?;
+        .map_err(|error| Error::io("failed to run a build command in", dir, error))?;
     if result.success {
         return Ok(());
     }

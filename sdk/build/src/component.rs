@@ -63,7 +63,7 @@ pub struct Built {
 }
 
 impl Built {
-    fn of(path: PathBuf, component: &[u8]) -> Self {
+    fn new(path: PathBuf, component: &[u8]) -> Self {
         let (bytes, worlds) = (component.len() as u64, worlds(component));
         Self { path, bytes, digest: format!("{:x}", Sha256::digest(component)), worlds }
     }
@@ -106,7 +106,7 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
     let library = cargo::build(&crate_, &toolchain, &target_dir, options)?;
     built_from.save(&library, &target_dir);
     let component = encode(&library, &crate_.dir)?;
-    let built = Built::of(
+    let built = Built::new(
         target_dir.join(target_dir::COMPONENTS).join(crate_.component_name()),
         &component,
     );
@@ -120,19 +120,19 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
 }
 
 fn encode(library: &Path, dir: &Path) -> Result<Vec<u8>, Error> {
-    let bytes = fs::read(library).map_err(|error| Error::io("can't read", library, error))?;
+    let bytes = fs::read(library).map_err(|error| Error::io("failed to read", library, error))?;
     let encoded = ComponentEncoder::default()
         .validate(true)
         .module(&bytes)
         .and_then(|mut encoder| encoder.encode());
     encoded.map_err(|error| {
-        Error::not_module(dir, format!("can't be converted to a component: {error:#}"))
+        Error::not_module(dir, format!("cannot be converted to a component: {error:#}"))
     })
 }
 
 /// Replaces the file atomically, so that readers get the old or the new one.
 fn write(path: &Path, component: &[u8]) -> Result<(), Error> {
-    let failed = |error| Error::io("can't write", path, error);
+    let failed = |error| Error::io("failed to write", path, error);
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed)?;
     }
@@ -141,8 +141,8 @@ fn write(path: &Path, component: &[u8]) -> Result<(), Error> {
 }
 
 fn read(path: &Path) -> Result<Built, Error> {
-    let bytes = fs::read(path).map_err(|error| Error::io("can't read", path, error))?;
-    Ok(Built::of(path.to_owned(), &bytes))
+    let bytes = fs::read(path).map_err(|error| Error::io("failed to read", path, error))?;
+    Ok(Built::new(path.to_owned(), &bytes))
 }
 
 fn worlds(component: &[u8]) -> Vec<World> {

@@ -17,7 +17,7 @@ pub enum Error {
         what: String,
     },
     /// Cargo is not installed.
-    #[error("can't find cargo; install Rust and open a new terminal, so that it is in PATH")]
+    #[error("cannot find cargo; install Rust and open a new terminal, so that it is in PATH")]
     NoCargo,
     /// The standard library for WebAssembly is missing and could not be installed.
     #[error(
@@ -30,7 +30,7 @@ pub enum Error {
         tried: String,
     },
     /// Cargo could not build the project.
-    #[error("{} does not build; cargo says:\n{output}", dir.display())]
+    #[error("failed to build {}; cargo output:\n{output}", dir.display())]
     Compile {
         /// The project.
         dir: PathBuf,
@@ -51,7 +51,7 @@ pub enum Error {
         exported: Vec<World>,
     },
     /// The project's own build command failed.
-    #[error("the module {module} does not build: `{command}` failed; it says:\n{output}")]
+    #[error("failed to build module {module}: `{command}` failed; output:\n{output}")]
     BuildCommand {
         /// The module.
         module: String,
@@ -61,7 +61,7 @@ pub enum Error {
         output: String,
     },
     /// The directory has no project file.
-    #[error("{} has no logmill.toml; give the directory of a module or an example", dir.display())]
+    #[error("{} has no logmill.toml; specify the directory of a module or an example", dir.display())]
     NoProjectFile {
         /// The directory.
         dir: PathBuf,

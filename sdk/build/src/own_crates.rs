@@ -46,7 +46,7 @@ impl BuiltFrom {
         });
         // A failed build leaves crates of unknown state.
         if path.exists() {
-            fs::remove_file(&path).map_err(|error| Error::io("can't remove", &path, error))?;
+            fs::remove_file(&path).map_err(|error| Error::io("failed to remove", &path, error))?;
         }
         if let Some(recorded) = recorded {
             return Ok(recorded);
@@ -77,10 +77,11 @@ impl BuiltFrom {
     /// Whether each file is unchanged, or was changed after this record: cargo notices that, and
     /// removed files too.
     fn is_current(&self, path: &Path) -> bool {
-        let changed = |path: &Path| fs::metadata(path).and_then(|it| it.modified()).ok();
+        let changed =
+            |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
         let written = changed(path);
         self.files.iter().all(|(file, recorded)| {
-            digest(file).is_none_or(|it| it == *recorded) || changed(file) > written
+            digest(file).is_none_or(|actual| actual == *recorded) || changed(file) > written
         })
     }
 }
@@ -116,8 +117,8 @@ mod tests {
         let (file, recorded) = (dir.path().join("lib.rs"), dir.path().join(FILE));
         let write = |text: &str, older_s: u64| {
             fs::write(&file, text).unwrap();
-            let time =
-                fs::metadata(&recorded).map_or(SystemTime::UNIX_EPOCH, |it| it.modified().unwrap());
+            let time = fs::metadata(&recorded)
+                .map_or(SystemTime::UNIX_EPOCH, |metadata| metadata.modified().unwrap());
             let file = fs::File::options().write(true).open(&file).unwrap();
             file.set_modified(time - Duration::from_secs(older_s)).unwrap();
         };

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_outer_cargo_sets_is_not_passed_on() {
+    fn outer_cargo_variables_are_not_inherited() {
         for kept in ["PATH", "HOME", "CARGO_HOME", "CARGO_NET_OFFLINE", "RUSTUP_TOOLCHAIN"] {
             assert!(is_kept(kept), "{kept}");
         }
@@ -146,16 +146,16 @@ mod tests {
     }
 
     #[test]
-    fn both_outputs_are_read_and_the_end_of_stderr_is_kept_within_its_bound() {
+    fn both_outputs_are_read_and_the_stderr_tail_is_bounded() {
         let script =
             "echo out; i=0; while [ $i -lt 20000 ]; do echo line $i >&2; i=$((i+1)); done; exit 3";
-        let mut said = Vec::new();
+        let mut stdout = Vec::new();
         let ran = run(command("sh").args(["-c", script]), &Options::default(), |line| {
-            said.push(line.to_owned());
+            stdout.push(line.to_owned());
         })
         .unwrap();
         assert!(!ran.success);
-        assert_eq!(said, ["out"]);
+        assert_eq!(stdout, ["out"]);
         assert!(ran.output.ends_with("line 19999"));
         assert!(ran.output.len() < 2 * OUTPUT_BYTES_MAX);
     }

@@ -167,7 +167,7 @@ impl Project {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err(Error::NoProjectFile { dir: dir.to_owned() })
             }
-            Err(error) => Err(Error::io("can't read", path, error)),
+            Err(error) => Err(Error::io("failed to read", path, error)),
         }
     }
 }

@@ -11,8 +11,9 @@
 pub fn parse_ms(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 5] =
         [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    scaled(text, &UNITS)
-        .ok_or_else(|| format!("bad time {text:?}; write a number and ms, s, m, h or d, as in 1s"))
+    scaled(text, &UNITS).ok_or_else(|| {
+        format!("invalid duration {text:?}; expected a number and ms, s, m, h or d, as in 1s")
+    })
 }
 
 /// Parses a size such as `65536`, `512KiB`, `64MiB`, `2GiB`, `10MB` into bytes.
@@ -35,7 +36,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         ("GiB", 1 << 30),
     ];
     scaled(text, &UNITS).ok_or_else(|| {
-        format!("bad size {text:?}; write a number and KiB, MiB or GiB, as in 64MiB")
+        format!("invalid size {text:?}; expected a number and KiB, MiB or GiB, as in 64MiB")
     })
 }
 
@@ -56,7 +57,7 @@ mod tests {
             assert_eq!(parse_ms(text), Ok(ms), "{text}");
         }
         for bad in ["", "1", "s", "1.5s", "-1s", "1 s", "1y", "18446744073709551615d"] {
-            assert!(parse_ms(bad).unwrap_err().contains("bad time"), "{bad}");
+            assert!(parse_ms(bad).unwrap_err().contains("invalid duration"), "{bad}");
         }
     }
 
@@ -66,7 +67,7 @@ mod tests {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
         for bad in ["", "KiB", "1kib", "1.5MiB", "-1", "18446744073709551615GiB"] {
-            assert!(parse_bytes(bad).unwrap_err().contains("bad size"), "{bad}");
+            assert!(parse_bytes(bad).unwrap_err().contains("invalid size"), "{bad}");
         }
     }
 }

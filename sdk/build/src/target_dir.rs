@@ -26,8 +26,8 @@ pub(crate) fn choose(project: &Path, options: &Options<'_>) -> Result<PathBuf, E
             None => cache()?.join("logmill/guests"),
         },
     };
-    fs::create_dir_all(&dir).map_err(|error| Error::io("can't create", &dir, error))?;
-    dir.canonicalize().map_err(|error| Error::io("can't find", dir, error))
+    fs::create_dir_all(&dir).map_err(|error| Error::io("failed to create", &dir, error))?;
+    dir.canonicalize().map_err(|error| Error::io("cannot find", dir, error))
 }
 
 fn is_repository(dir: &Path) -> bool {
@@ -43,7 +43,7 @@ fn cache() -> Result<PathBuf, Error> {
     }
     let home = env::home_dir().ok_or_else(|| {
         let error = io::Error::other("HOME is not set");
-        Error::io("can't find the user's cache in", "~", error)
+        Error::io("cannot find the user's cache in", "~", error)
     })?;
     Ok(home.join(if cfg!(target_os = "macos") { "Library/Caches" } else { ".cache" }))
 }
@@ -51,7 +51,7 @@ fn cache() -> Result<PathBuf, Error> {
 /// Removes cargo's artifacts if they exceed `bytes_max`: many belong to toolchains, dependencies
 /// and projects that are no longer used.
 pub(crate) fn limit_artifacts(dir: &Path, bytes_max: u64) -> Result<(), Error> {
-    let failed = |error| Error::io("can't remove old artifacts from", dir, error);
+    let failed = |error| Error::io("failed to remove old artifacts from", dir, error);
     if bytes_under(dir).map_err(failed)? <= bytes_max {
         return Ok(());
     }
@@ -77,12 +77,12 @@ fn bytes_under(dir: &Path) -> io::Result<u64> {
 
 /// Removes the oldest components next to a new one, if there are too many.
 pub(crate) fn limit_components(written: &Path) -> Result<(), Error> {
-    let failed = |error| Error::io("can't remove old components next to", written, error);
+    let failed = |error| Error::io("failed to remove old components next to", written, error);
     let dir = written.parent().unwrap_or(written);
     let mut components: Vec<(SystemTime, PathBuf)> = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        let modified = entry.metadata().and_then(|it| it.modified()).map_err(failed)?;
+        let modified = entry.metadata().and_then(|metadata| metadata.modified()).map_err(failed)?;
         components.push((modified, entry.path()));
     }
     components.sort_unstable();
@@ -98,11 +98,11 @@ pub(crate) struct BuildLock(#[expect(dead_code, reason = "holds the lock while i
 impl BuildLock {
     pub(crate) fn take(dir: &Path, options: &Options<'_>) -> Result<Self, Error> {
         let path = dir.join(".lock");
-        let failed = |error| Error::io("can't lock", &path, error);
+        let failed = |error| Error::io("failed to lock", &path, error);
         let file =
             File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
         if file.try_lock().is_err() {
-            options.note("waiting for another build of modules to finish");
+            options.note("waiting for another module build to finish");
             file.lock().map_err(failed)?;
         }
         Ok(Self(file))

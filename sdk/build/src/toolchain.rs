@@ -76,7 +76,7 @@ fn search(machine: &mut dyn Machine, options: &Options<'_>) -> Result<Toolchain,
     }
     let mut tried = String::new();
     for installer in [Installer::Rustup, Installer::Apt] {
-        if !machine.can(installer) {
+        if !machine.has_installer(installer) {
             continue;
         }
         let command = installer.command();

@@ -171,7 +171,7 @@ fn a_build_command_may_create_the_component() {
 
     let source = Source::Command { command: "echo lost >&2; exit 1".to_owned(), component };
     let error = build_module(&module(&dir, World::Consumer, source), &options()).unwrap_err();
-    assert!(error.to_string().contains("failed; it says:\nlost"), "{error}");
+    assert!(error.to_string().contains("failed; output:\nlost"), "{error}");
 }
 
 /// Writes a file that is older than any build.
@@ -213,7 +213,8 @@ fn words_of(dir: &Path) -> Vec<String> {
     let component = fs::read(build(dir, &options()).unwrap().path).unwrap();
     let has = |word: &String| component.windows(word.len()).any(|part| part == word.as_bytes());
     let words = ["one", "two", "six"];
-    let words = words.iter().flat_map(|it| [format!("library-{it}"), format!("dependency-{it}")]);
+    let words =
+        words.iter().flat_map(|word| [format!("library-{word}"), format!("dependency-{word}")]);
     words.filter(has).collect()
 }
 

@@ -77,8 +77,8 @@ impl Admin {
     /// returns when the copy is complete. [`status`](Self::status) has the progress.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if the directory is neither empty nor a backup of this
-    /// broker; internal if it can't be written, or a file of the log is damaged.
+    /// [`Error::Rejected`]: bad request if the directory is neither empty nor a backup of this
+    /// broker; internal if it cannot be written, or a log file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
         self.call(ops::Backup { to }).await
     }
@@ -86,11 +86,11 @@ impl Admin {
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.
     ///
     /// # Errors
-    /// [`Error::Refused`]: module refused, with the reason.
+    /// [`Error::Rejected`]: module refused, with the reason.
     pub async fn upload(&self, module: Bytes) -> Result<ModuleDescription, Error> {
         match self.send(None, module).await? {
             Response::Module(module) => Ok(module),
-            _ => Err(wrong_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -98,10 +98,10 @@ impl Admin {
     async fn send(&self, edit: Option<DeadLetterEdit>, bytes: Bytes) -> Result<Response, Error> {
         let (max, code) = match edit {
             Some(_) => (RECORD_BYTES_MAX, ErrorCode::RecordTooLarge),
-            None => (MODULE_BYTES_MAX, ErrorCode::ModuleRefused),
+            None => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
         };
         if bytes.len() > max {
-            let text = format!("it has {} bytes, at most {max} are allowed", bytes.len());
+            let text = format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
             return Err(Fault::new(code, text).into());
         }
         let upload = Upload { length: bytes.len() as u64, edit, copy: None };
@@ -111,7 +111,7 @@ impl Admin {
     /// Deploys an uploaded module, or a new version of a deployment.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown module, deployment refused.
+    /// [`Error::Rejected`]: unknown module, deployment refused.
     pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
         self.call(ops::ModuleDeploy(Box::new(request))).await
     }
@@ -127,7 +127,7 @@ impl Admin {
     /// Describes a deployment.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn deployment(&self, name: DeploymentName) -> Result<DeploymentDescription, Error> {
         self.call(ops::ModuleDescribe { name }).await
     }
@@ -135,7 +135,7 @@ impl Admin {
     /// Pauses a deployment until it is resumed.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn pause(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModulePause { name }).await
     }
@@ -143,7 +143,7 @@ impl Admin {
     /// Resumes a deployment. A lane stays lost if retention removed its next record.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModuleResume { name, skip_lost: false }).await.map(drop)
     }
@@ -151,7 +151,7 @@ impl Admin {
     /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn resume_skipping_lost(
         &self,
         name: DeploymentName,
@@ -162,7 +162,7 @@ impl Admin {
     /// Resets cursors of a deployment. Parked records are cleared.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, a position that does not exist, an offset for more
+    /// [`Error::Rejected`]: unknown deployment, a position that does not exist, an offset for more
     /// than one lane.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         self.call(ops::ModuleReset(request)).await
@@ -171,7 +171,7 @@ impl Admin {
     /// Deletes a deployment with its cursors. Its topics are kept.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModuleDelete { name }).await
     }
@@ -180,7 +180,7 @@ impl Admin {
     /// starts `after` the last entry of this one.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, unknown topic; corrupt if some state may be lost.
+    /// [`Error::Rejected`]: unknown deployment, unknown topic; corrupt if some state may be lost.
     pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
         self.call(ops::ModuleState(query)).await
     }
@@ -188,7 +188,7 @@ impl Admin {
     /// Reads a deployment's log.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn module_logs(
         &self,
         name: DeploymentName,
@@ -202,10 +202,10 @@ impl Admin {
     /// Runs any operation of [`ops`] on the shard that owns its resource.
     ///
     /// # Errors
-    /// [`Error::Refused`] with the broker's reason; see [`Error`] for the others.
+    /// [`Error::Rejected`] with the broker's reason; see [`Error`] for the others.
     pub async fn call<O: Control>(&self, operation: O) -> Result<O::Response, Error> {
         let effect = operation.effect();
-        self.exchange(operation.into(), effect).await?.try_into().map_err(|_| wrong_answer())
+        self.exchange(operation.into(), effect).await?.try_into().map_err(|_| unexpected_response())
     }
 
     /// Runs an operation on every shard, and merges the responses.
@@ -229,7 +229,10 @@ impl Admin {
 /// Runs an operation without retries.
 async fn call_once<O: Control>(connection: Connection, operation: O) -> Result<O::Response, Error> {
     let effect = operation.effect();
-    exchange(connection, operation.into(), effect).await?.try_into().map_err(|_| wrong_answer())
+    exchange(connection, operation.into(), effect)
+        .await?
+        .try_into()
+        .map_err(|_| unexpected_response())
 }
 
 async fn exchange(
@@ -237,10 +240,13 @@ async fn exchange(
     request: Request,
     effect: Effect,
 ) -> Result<Response, Error> {
-    let changes = matches!(effect, Effect::Write | Effect::Admin);
+    let has_side_effects = matches!(effect, Effect::Write | Effect::Admin);
     let (mut writer, mut reader) = stream::open(&connection, StreamKind::Control, &request).await?;
     writer.finish();
-    reader.reply(Accepts::of(&[])).await.map_err(|error| lost(error, changes))
+    reader
+        .reply(Accepts::new(&[]))
+        .await
+        .map_err(|error| classify_disconnect(error, has_side_effects))
 }
 
 /// Sends an upload once.
@@ -252,12 +258,15 @@ async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result
             Ok(()) => {}
             // The broker has stopped reading, and its response has the reason.
             Err(quinn::WriteError::Stopped(_)) => break,
-            Err(error) => return Err(Error::from(error).of_unsent()),
+            Err(error) => return Err(Error::from(error).for_unsent()),
         }
     }
     writer.finish();
     // Uploading an existing module again has no effect.
-    reader.reply(Accepts::of(&[])).await.map_err(|error| lost(error, upload.edit.is_some()))
+    reader
+        .reply(Accepts::new(&[]))
+        .await
+        .map_err(|error| classify_disconnect(error, upload.edit.is_some()))
 }
 
 /// Registers a producer, once.
@@ -286,14 +295,14 @@ impl Default for LogQuery {
     }
 }
 
-fn lost(error: Error, changes: bool) -> Error {
+fn classify_disconnect(error: Error, has_side_effects: bool) -> Error {
     match error {
-        Error::Disconnected { .. } if changes => error.of_unanswered(),
+        Error::Disconnected { .. } if has_side_effects => error.for_in_flight(),
         other => other,
     }
 }
 
-fn wrong_answer() -> Error {
+fn unexpected_response() -> Error {
     Error::Protocol("the reply does not match the request".to_owned())
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::link::{FIRST_ANSWER_MAX, Link};
+use crate::link::{FIRST_RESPONSE_TIMEOUT, Link};
 use crate::retry::Retry;
 use crate::{
     Admin, ConnectOptions, Error, Producer, ProducerOptions, SubscribeOptions, Subscriber, Worker,
@@ -64,19 +64,20 @@ impl Client {
     /// Connects to a broker.
     ///
     /// # Errors
-    /// [`Error::Connect`], [`Error::Fingerprint`], [`Error::Options`]; [`Error::Refused`] if the
+    /// [`Error::Connect`], [`Error::Fingerprint`], [`Error::Options`]; [`Error::Rejected`] if the
     /// token is invalid.
     pub async fn connect(options: ConnectOptions) -> Result<Self, Error> {
         let (link, welcome) =
-            Link::await_owner(&options, (options.timeout, options.retry_for)).await?;
-        Ok(Self::of(options, link, welcome, (Arc::default(), None)))
+            Link::await_owner(&options, options.timeout, options.retry_for).await?;
+        Ok(Self::new(options, link, welcome, Arc::default(), None))
     }
 
-    fn of(
+    fn new(
         options: ConnectOptions,
         link: Link,
         welcome: Welcome,
-        (closed, first): (Arc<SetOnce<()>>, Option<Weak<Inner>>),
+        closed: Arc<SetOnce<()>>,
+        first: Option<Weak<Inner>>,
     ) -> Self {
         let inner = Inner {
             options,
@@ -115,9 +116,8 @@ impl Client {
         let mut options = self.inner.options.reloaded();
         options.shard = shard;
         let (link, welcome) = self.find_owner(&options).await?;
-        let shared =
-            (Arc::clone(&self.inner.closed), first.as_ref().map(|it| Arc::downgrade(&it.inner)));
-        let client = Self::of(options, link, welcome, shared);
+        let weak_first = first.as_ref().map(|first| Arc::downgrade(&first.inner));
+        let client = Self::new(options, link, welcome, Arc::clone(&self.inner.closed), weak_first);
         if let Some(first) = first {
             first.inner.others.lock().insert(shard, client.clone());
         }
@@ -139,7 +139,7 @@ impl Client {
     /// Opens a producer for a topic.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the topic does not exist; [`Error::Disconnected`].
+    /// [`Error::Rejected`] if the topic does not exist; [`Error::Disconnected`].
     pub async fn producer(&self, topic: TopicName) -> Result<Producer, Error> {
         self.producer_with(topic, ProducerOptions::default()).await
     }
@@ -159,7 +159,7 @@ impl Client {
     /// Subscribes to a topic.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the topic, partition or filter does not exist;
+    /// [`Error::Rejected`] if the topic, partition or filter does not exist;
     /// [`Error::Disconnected`].
     pub async fn subscribe(&self, options: SubscribeOptions) -> Result<Subscriber, Error> {
         Subscriber::open(self, options).await
@@ -194,7 +194,7 @@ impl Client {
             let mut retry = self.retry();
             all.push(loop {
                 match self.shard(*shard).await {
-                    Err(error) if error.is_of_connection() => retry.wait(error).await?,
+                    Err(error) if error.is_connection_error() => retry.wait(error).await?,
                     connected => break connected?,
                 }
             });
@@ -231,20 +231,20 @@ impl Client {
 
     /// The connection, unless it is lost.
     fn alive(&self) -> Option<Connection> {
-        Some(self.connection()).filter(|it| it.close_reason().is_none())
+        Some(self.connection()).filter(|connection| connection.close_reason().is_none())
     }
 
     /// Tries once to reconnect, on behalf of all callers that wait for it. Uses the broker's
     /// current address from its connection file, if there is one.
     async fn reconnect(&self) -> Result<Connection, Error> {
-        let asked = Instant::now();
+        let requested = Instant::now();
         let mut failed = self.inner.linking.lock().await;
         if let Some(connection) = self.alive() {
             return Ok(connection);
         }
         match &*failed {
-            Some((at, error)) if *at >= asked => return Err(error.clone()),
-            _ => self.closed_or(Duration::ZERO).await?,
+            Some((at, error)) if *at >= requested => return Err(error.clone()),
+            _ => self.sleep_unless_closed(Duration::ZERO).await?,
         }
         match self.find_owner(&self.inner.options.reloaded()).await {
             Ok((link, welcome)) => {
@@ -258,9 +258,9 @@ impl Client {
                 Ok(connection)
             }
             Err(error) => {
-                // A broker without room for a client now has not refused the client's request.
-                let no_place = matches!(error, Error::Refused { retryable: true, .. });
-                let error = if no_place { error.of_unsent() } else { error };
+                // An overloaded broker rejected the connection, not the request.
+                let is_overloaded = matches!(error, Error::Rejected { retryable: true, .. });
+                let error = if is_overloaded { error.for_unsent() } else { error };
                 if failed.is_none() {
                     tracing::warn!(%error, "lost the connection to the broker");
                 }
@@ -273,16 +273,16 @@ impl Client {
     /// Concurrently tries all brokers that may own the shard or know its owner.
     async fn find_owner(&self, options: &ConnectOptions) -> Result<(Link, Welcome), Error> {
         let brokers = self.inner.brokers.lock().clone();
-        let others = brokers.iter().filter(|it| it.address != options.address);
-        let mut tries = JoinSet::new();
-        for options in others.map(|it| options.at(it)).chain([options.clone()]) {
-            tries.spawn(async move {
-                Link::await_owner(&options, (FIRST_ANSWER_MAX, FIRST_ANSWER_MAX)).await
+        let others = brokers.iter().filter(|broker| broker.address != options.address);
+        let mut attempts = JoinSet::new();
+        for options in others.map(|broker| options.at(broker)).chain([options.clone()]) {
+            attempts.spawn(async move {
+                Link::await_owner(&options, FIRST_RESPONSE_TIMEOUT, FIRST_RESPONSE_TIMEOUT).await
             });
         }
         let mut failure = None;
-        while let Some(tried) = tries.join_next().await {
-            match tried {
+        while let Some(attempt) = attempts.join_next().await {
+            match attempt {
                 Ok(Ok(found)) => return Ok(found),
                 // An error from a broker is more informative than a timeout.
                 Ok(Err(error)) if failure.is_none() || error.code().is_some() => {
@@ -291,7 +291,7 @@ impl Client {
                 _ => {}
             }
         }
-        Err(failure.unwrap_or_else(|| Error::Options("the runtime shuts down".to_owned())))
+        Err(failure.unwrap_or_else(|| Error::Options("the runtime is shutting down".to_owned())))
     }
 
     /// Creates a retry policy with the configured time limit.
@@ -307,11 +307,11 @@ impl Client {
     ) -> Result<T, Error> {
         let mut retry = self.retry();
         // Boxed, because the futures of many calls contain this one.
-        Box::pin(retry.run(Error::is_of_connection, work)).await
+        Box::pin(retry.run(Error::is_connection_error, work)).await
     }
 
-    /// Waits, and fails if the client is closed meanwhile.
-    pub(crate) async fn closed_or(&self, wait: Duration) -> Result<(), Error> {
+    /// Sleeps for `wait`, and fails if the client is closed meanwhile.
+    pub(crate) async fn sleep_unless_closed(&self, wait: Duration) -> Result<(), Error> {
         match timeout(wait, self.inner.closed.wait()).await {
             Err(_) => Ok(()),
             Ok(_) => Err(Error::Options("the client was closed".to_owned())),

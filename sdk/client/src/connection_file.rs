@@ -8,8 +8,9 @@ use serde::Deserialize;
 use crate::{Error, Fingerprint, Trust};
 
 const BYTES_MAX: u64 = 64 * 1024;
-/// What to give instead of an invalid path.
-const GIVE: &str = "give a broker's data directory, the connection.json in it, or quic://HOST:PORT";
+/// Hint for an invalid path.
+const PATH_HINT: &str =
+    "specify a broker's data directory, the connection.json in it, or quic://HOST:PORT";
 
 fn bad(path: &Path, what: String) -> Error {
     Error::ConnectionFile { path: path.display().to_string(), what }
@@ -62,13 +63,14 @@ impl ConnectionFile {
         if !path.is_dir() {
             return Self::read(path);
         }
-        let places = ["connection.json", ".logmill/connection.json"].map(|place| path.join(place));
-        // If its metadata can't be read, reading the file reports why.
+        let candidates =
+            ["connection.json", ".logmill/connection.json"].map(|candidate| path.join(candidate));
+        // If its metadata cannot be read, reading the file reports why.
         let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
-        let is_there = |place: &&PathBuf| !place.symlink_metadata().is_err_and(is_missing);
-        match places.iter().find(is_there) {
+        let exists = |candidate: &&PathBuf| !candidate.symlink_metadata().is_err_and(is_missing);
+        match candidates.iter().find(exists) {
             Some(file) => Self::read(file),
-            None => Err(bad(path, format!("this directory has no connection.json; {GIVE}"))),
+            None => Err(bad(path, format!("this directory has no connection.json; {PATH_HINT}"))),
         }
     }
 
@@ -78,7 +80,7 @@ impl ConnectionFile {
         let opened = std::fs::File::open(path);
         let read = opened.and_then(|file| file.take(BYTES_MAX).read_to_string(&mut text));
         read.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => bad(format!("it does not exist; {GIVE}")),
+            io::ErrorKind::NotFound => bad(format!("it does not exist; {PATH_HINT}")),
             _ => bad(error.to_string()),
         })?;
         let mut file: Self = serde_json::from_str(&text).map_err(|error| bad(error.to_string()))?;
@@ -99,7 +101,7 @@ impl ConnectionFile {
     /// Whether the broker keeps this file up to date.
     fn is_original(&self) -> bool {
         let original = self.data.as_ref().map(|data| data.join("connection.json").canonicalize());
-        matches!(original, Some(Ok(path)) if Path::new(&self.path).canonicalize().is_ok_and(|it| it == path))
+        matches!(original, Some(Ok(path)) if Path::new(&self.path).canonicalize().is_ok_and(|canonical| canonical == path))
     }
 }
 

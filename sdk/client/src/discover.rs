@@ -11,8 +11,8 @@ const CA: &str = "LOGMILL_CA";
 const FINGERPRINT: &str = "LOGMILL_FINGERPRINT";
 const SCHEME: &str = "quic://";
 
-/// The environment of a search.
-struct Surroundings<'a> {
+/// The environment in which to search for a broker.
+struct Discovery<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
     dir: Option<PathBuf>,
     runtime_dir: PathBuf,
@@ -43,11 +43,11 @@ impl ConnectOptions {
     pub fn discover_with_ca(connect: Option<&str>, ca: Option<&Path>) -> Result<Self, Error> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let dir = std::env::current_dir().ok();
-        Surroundings { variable: &variable, dir, runtime_dir: runtime_dir() }.find(connect, ca)
+        Discovery { variable: &variable, dir, runtime_dir: runtime_dir() }.find(connect, ca)
     }
 }
 
-impl Surroundings<'_> {
+impl Discovery<'_> {
     fn find(&self, connect: Option<&str>, ca: Option<&Path>) -> Result<ConnectOptions, Error> {
         let options = self.find_broker(connect)?;
         match ca.map(Path::to_owned).or_else(|| (self.variable)(CA).map(PathBuf::from)) {
@@ -58,30 +58,31 @@ impl Surroundings<'_> {
 
     fn find_broker(&self, connect: Option<&str>) -> Result<ConnectOptions, Error> {
         if let Some(target) = connect {
-            return self.of_target(target, "--connect");
+            return self.resolve_target(target, "--connect");
         }
         if let Some(target) = (self.variable)(CONNECT) {
-            return self.of_target(&target, CONNECT);
+            return self.resolve_target(&target, CONNECT);
         }
         let nearest = self.dir.as_deref().and_then(|dir| {
             dir.ancestors()
                 .map(|dir| dir.join(".logmill/connection.json"))
                 .find(|path| path.is_file())
         });
-        let Some(path) = nearest else { return self.of_user() };
+        let Some(path) = nearest else { return self.find_user_broker() };
         let file = ConnectionFile::load(&path)?;
-        if may_listen(&file.address) { self.of_file(file) } else { Err(stopped(file)) }
+        if may_listen(&file.address) { self.resolve_file(file) } else { Err(stopped(file)) }
     }
 
     /// The broker of this user, if exactly one is running.
-    fn of_user(&self) -> Result<ConnectOptions, Error> {
+    fn find_user_broker(&self) -> Result<ConnectOptions, Error> {
         let files = connection_files(&self.runtime_dir);
         // A file that cannot be read was just removed.
         let files = files.iter().filter_map(|path| ConnectionFile::load(path).ok());
-        let (running, mut gone): (Vec<_>, Vec<_>) = files.partition(|it| may_listen(&it.address));
+        let (running, mut stale): (Vec<_>, Vec<_>) =
+            files.partition(|file| may_listen(&file.address));
         match <[_; 1]>::try_from(running) {
-            Ok([only]) => self.of_file(original(only)),
-            Err(none) if none.is_empty() => Err(gone.pop().map_or(Error::NoBroker, stopped)),
+            Ok([only]) => self.resolve_file(original(only)),
+            Err(none) if none.is_empty() => Err(stale.pop().map_or(Error::NoBroker, stopped)),
             Err(several) => {
                 let paths: Vec<_> = several.into_iter().map(|file| original(file).path).collect();
                 let paths = paths.join(", ");
@@ -92,17 +93,17 @@ impl Surroundings<'_> {
         }
     }
 
-    fn of_target(&self, target: &str, origin: &str) -> Result<ConnectOptions, Error> {
+    fn resolve_target(&self, target: &str, origin: &str) -> Result<ConnectOptions, Error> {
         let Some(address) = target.strip_prefix(SCHEME) else {
-            return self.of_file(ConnectionFile::load(target.as_ref())?);
+            return self.resolve_file(ConnectionFile::load(target.as_ref())?);
         };
         let address = address.trim_end_matches('/');
         if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-            return Err(Error::Options(format!("{target} has no port; write quic://HOST:PORT")));
+            return Err(Error::Options(format!("{target} has no port; use quic://HOST:PORT")));
         }
         let token = (self.variable)(TOKEN).ok_or_else(|| {
             Error::Options(format!(
-                "can't connect to {target}: no token; set {TOKEN} to one that the broker accepts"
+                "cannot connect to {target}: no token; set {TOKEN} to one that the broker accepts"
             ))
         })?;
         let trust = match (self.variable)(FINGERPRINT) {
@@ -112,7 +113,7 @@ impl Surroundings<'_> {
         Ok(ConnectOptions::new(address, trust, token).origin(origin))
     }
 
-    fn of_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
+    fn resolve_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
         let from_environment = (self.variable)(TOKEN);
         if file.token.is_some() && from_environment.is_some() && file.token != from_environment {
             tracing::warn!(
@@ -154,7 +155,7 @@ mod tests {
 
     fn write_file(path: &Path, address: &str) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        let fingerprint = Fingerprint::of_certificate(b"c");
+        let fingerprint = Fingerprint::from_certificate(b"c");
         let json = format!(
             r#"{{"address":"{address}","http":"127.0.0.1:1","fingerprint":"{fingerprint}","token":"s3cret"}}"#
         );
@@ -169,13 +170,13 @@ mod tests {
         let variables: HashMap<_, _> = variables.iter().copied().collect();
         let variable = |name: &str| variables.get(name).map(|value| (*value).to_owned());
         let runtime_dir = variable("XDG_RUNTIME_DIR").unwrap_or_default().into();
-        Surroundings { variable: &variable, dir: Some(dir.to_owned()), runtime_dir }
+        Discovery { variable: &variable, dir: Some(dir.to_owned()), runtime_dir }
             .find(connect, None)
     }
 
     /// Removes one location after another; the next one is found.
     #[test]
-    fn places_are_searched_in_order() {
+    fn locations_are_searched_in_order() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
         let (option, variable) = (path("option.json"), path("variable.json"));
@@ -230,35 +231,35 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_a_port_is_refused_with_what_to_write() {
+    fn an_address_without_a_port_is_rejected_with_a_hint() {
         for address in ["quic://broker.example", "quic://broker.example:x", "quic://[::1]"] {
             let error = find(&[], Path::new("/nowhere"), Some(address)).unwrap_err().to_string();
-            assert!(error.contains("write quic://HOST:PORT"), "{error}");
+            assert!(error.contains("use quic://HOST:PORT"), "{error}");
         }
     }
 
     #[test]
     fn a_directory_can_be_given_for_its_connection_file() {
         let root = tempfile::tempdir().unwrap();
-        let at = |place: &str| {
-            find(&[], root.path(), Some(&root.path().join(place).display().to_string()))
+        let at = |location: &str| {
+            find(&[], root.path(), Some(&root.path().join(location).display().to_string()))
         };
         write_file(&root.path().join("data/connection.json"), "data:1");
         write_file(&root.path().join("project/.logmill/connection.json"), "project:1");
         assert_eq!(at("data").unwrap().address, "data:1");
         assert_eq!(at("project").unwrap().address, "project:1");
-        for (place, says) in
+        for (location, expected) in
             [("", "this directory has no connection.json"), ("nowhere", "it does not exist")]
         {
-            let error = at(place).unwrap_err().to_string();
-            assert!(error.contains(says) && error.contains("quic://HOST:PORT"), "{error}");
+            let error = at(location).unwrap_err().to_string();
+            assert!(error.contains(expected) && error.contains("quic://HOST:PORT"), "{error}");
         }
     }
 
     #[test]
     fn an_address_needs_a_token_and_trusts_the_machines_authorities_by_default() {
         let root = tempfile::tempdir().unwrap();
-        let fingerprint = Fingerprint::of_certificate(b"c").to_string();
+        let fingerprint = Fingerprint::from_certificate(b"c").to_string();
         let token = ("LOGMILL_TOKEN", "s3cret");
         let find =
             |variables: &[_]| find(variables, root.path(), Some("quic://broker.example:7460"));
@@ -287,7 +288,7 @@ mod tests {
     fn a_file_without_a_token_uses_the_variable() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("connection.json");
-        let fingerprint = Fingerprint::of_certificate(b"c");
+        let fingerprint = Fingerprint::from_certificate(b"c");
         fs::write(&path, format!(r#"{{"address":"a:1","fingerprint":"{fingerprint}"}}"#)).unwrap();
         let find = |variables: &[_]| find(variables, root.path(), path.to_str());
         let error = find(&[]).unwrap_err().to_string();
@@ -312,7 +313,7 @@ mod tests {
         let write = |server_name: Option<&str>| {
             let json = serde_json::json!({
                 "address": "127.0.0.1:1", "token": "t", "data": data, "server_name": server_name,
-                "fingerprint": Fingerprint::of_certificate(b"c").to_string(),
+                "fingerprint": Fingerprint::from_certificate(b"c").to_string(),
             });
             fs::write(&original, json.to_string()).unwrap();
             fs::copy(&original, &copy).unwrap();

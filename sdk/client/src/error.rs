@@ -16,7 +16,7 @@ use crate::Fingerprint;
 pub enum Error {
     /// The broker rejected the request.
     #[error("{code}: {text}")]
-    Refused {
+    Rejected {
         /// The error code.
         code: ErrorCode,
         /// Index of the record in the batch that caused the rejection, if any.
@@ -46,7 +46,7 @@ pub enum Error {
         reason: String,
     },
     /// Connecting failed.
-    #[error("no connection to the broker at {address} ({origin}): {reason}")]
+    #[error("cannot connect to the broker at {address} ({origin}): {reason}")]
     Connect {
         /// The broker's address.
         address: String,
@@ -54,12 +54,12 @@ pub enum Error {
         origin: String,
         /// Why it failed.
         reason: String,
-        /// Whether one end refused the other, because of the certificate or the protocol version.
-        is_refused: bool,
+        /// Whether one end rejected the other, because of the certificate or the protocol version.
+        is_rejected: bool,
     },
     /// The broker's certificate is not the trusted one.
     #[error(
-        "the broker at {address} shows the certificate {found}, not {expected}; is the connection file that of another broker?"
+        "the broker at {address} presented certificate {found}, expected {expected}; does the connection file belong to another broker?"
     )]
     Fingerprint {
         /// The broker's address.
@@ -71,13 +71,13 @@ pub enum Error {
     },
     /// No broker address was given or found.
     #[error(
-        "no broker found: start one with `logmill dev` or `logmill serve`, or name its data directory with --connect or LOGMILL_CONNECT"
+        "no broker found: start one with `logmill dev` or `logmill serve`, or specify its data directory with --connect or LOGMILL_CONNECT"
     )]
     NoBroker,
     /// The broker of a connection file is not running. It did not remove the file, so the process
     /// or the machine was killed.
     #[error(
-        "no broker found: the one of {path} does not run any more at {address}; start it again, or name another one with --connect or LOGMILL_CONNECT"
+        "no broker found: the broker in {path} is no longer running at {address}; restart it, or specify another with --connect or LOGMILL_CONNECT"
     )]
     BrokerStopped {
         /// The broker's last address.
@@ -85,8 +85,8 @@ pub enum Error {
         /// The file.
         path: String,
     },
-    /// A connection file can't be used.
-    #[error("can't use the connection file {path}: {what}")]
+    /// A connection file cannot be used.
+    #[error("cannot use the connection file {path}: {what}")]
     ConnectionFile {
         /// The file.
         path: String,
@@ -100,7 +100,7 @@ pub enum Error {
     #[error(transparent)]
     Invalid(#[from] logmill_model::Error),
     /// The topic does not have this partition, and the record was not sent.
-    #[error("the topic has no partition {partition}; it has {partitions}, from 0")]
+    #[error("the topic has no partition {partition}; it has {partitions}, numbered from 0")]
     NoSuchPartition {
         /// The requested partition.
         partition: u32,
@@ -117,7 +117,7 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Refused { code, .. } => Some(*code),
+            Self::Rejected { code, .. } => Some(*code),
             Self::Disconnected { code, .. } => *code,
             Self::OutcomeUnknown { .. } => Some(ErrorCode::Unknown),
             _ => None,
@@ -130,9 +130,9 @@ impl Error {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Refused { retryable, .. } => *retryable,
+            Self::Rejected { retryable, .. } => *retryable,
             Self::Disconnected { code, .. } => code.is_none_or(ErrorCode::is_retryable),
-            Self::Connect { is_refused, .. } => !is_refused,
+            Self::Connect { is_rejected, .. } => !is_rejected,
             Self::BrokerStopped { .. } => true,
             _ => false,
         }
@@ -142,7 +142,7 @@ impl Error {
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
         match self {
-            Self::Refused { no_side_effects, .. } => *no_side_effects,
+            Self::Rejected { no_side_effects, .. } => *no_side_effects,
             Self::OutcomeUnknown { .. } | Self::Protocol(_) => false,
             _ => true,
         }
@@ -151,32 +151,32 @@ impl Error {
     /// The shard that has the topic or deployment, if it is another one.
     pub(crate) fn shard(&self) -> Option<ShardId> {
         match self {
-            Self::Refused { code: ErrorCode::OtherShard, index, .. } => {
-                index.and_then(|it| u16::try_from(it).ok()).map(ShardId)
+            Self::Rejected { code: ErrorCode::OtherShard, index, .. } => {
+                index.and_then(|shard| u16::try_from(shard).ok()).map(ShardId)
             }
             _ => None,
         }
     }
 
-    /// The record that caused the refusal of its batch.
-    pub(crate) fn refused_record(&self) -> Option<u32> {
+    /// The record that caused the rejection of its batch.
+    pub(crate) fn rejected_record(&self) -> Option<u32> {
         match self {
-            Self::Refused { code: ErrorCode::OtherShard, .. } => None,
-            Self::Refused { index, no_side_effects: true, .. } => *index,
+            Self::Rejected { code: ErrorCode::OtherShard, .. } => None,
+            Self::Rejected { index, no_side_effects: true, .. } => *index,
             _ => None,
         }
     }
 
-    /// The error of the other records in a batch that was refused because of one record.
-    pub(crate) fn of_neighbor(&self) -> Self {
+    /// The error of the other records in a batch that was rejected because of one record.
+    pub(crate) fn for_neighbor(&self) -> Self {
         match self.clone() {
-            Self::Refused { code, text, .. } => Self::Refused {
+            Self::Rejected { code, text, .. } => Self::Rejected {
                 code,
                 index: None,
                 retryable: true,
                 no_side_effects: true,
                 text: format!(
-                    "not appended, because another record of its batch was refused; send it again ({text})"
+                    "not appended, because another record of its batch was rejected; send it again ({text})"
                 ),
             },
             other => other,
@@ -185,10 +185,10 @@ impl Error {
 
     /// Whether a new connection may help: this one was lost or could not be made, the broker was
     /// shutting down, or the shard had no owner, before the request had any effect.
-    pub(crate) fn is_of_connection(&self) -> bool {
+    pub(crate) fn is_connection_error(&self) -> bool {
         match self {
             Self::Disconnected { .. } | Self::Connect { .. } => self.is_retryable(),
-            Self::Refused { code, no_side_effects, .. } => {
+            Self::Rejected { code, no_side_effects, .. } => {
                 matches!(code, ErrorCode::ShuttingDown | ErrorCode::NotOwner) && *no_side_effects
             }
             _ => false,
@@ -196,10 +196,10 @@ impl Error {
     }
 
     /// The error of unsent requests when the stream ends with this error.
-    pub(crate) fn of_unsent(&self) -> Self {
+    pub(crate) fn for_unsent(&self) -> Self {
         match self {
             Self::Disconnected { .. } => self.clone(),
-            Self::Refused { code, text, .. } => {
+            Self::Rejected { code, text, .. } => {
                 Self::Disconnected { code: Some(*code), reason: text.clone() }
             }
             other => Self::Disconnected { code: other.code(), reason: other.to_string() },
@@ -208,9 +208,9 @@ impl Error {
 
     /// The error of in-flight requests when the stream ends with this error. A fault that ends a
     /// stream comes after the replies to everything that the broker accepted.
-    pub(crate) fn of_unanswered(&self) -> Self {
+    pub(crate) fn for_in_flight(&self) -> Self {
         let reason = match self {
-            Self::Refused { no_side_effects: true, .. } => return self.of_unsent(),
+            Self::Rejected { no_side_effects: true, .. } => return self.for_unsent(),
             Self::Disconnected { code: Some(code), reason } => format!("{code}: {reason}"),
             Self::Disconnected { code: None, reason } => reason.clone(),
             other => other.to_string(),
@@ -221,7 +221,7 @@ impl Error {
 
 impl From<Fault> for Error {
     fn from(fault: Fault) -> Self {
-        Self::Refused {
+        Self::Rejected {
             code: fault.code,
             index: fault.index,
             retryable: fault.retryable,
@@ -242,7 +242,7 @@ impl From<quinn::ConnectionError> for Error {
         let close = match error {
             quinn::ConnectionError::ApplicationClosed(close) => close,
             quinn::ConnectionError::LocallyClosed => {
-                let reason = "the broker was silent for too long, or the client was closed".into();
+                let reason = "the broker stopped responding, or the client was closed".into();
                 return Self::Disconnected { code: None, reason };
             }
             other => return Self::Disconnected { code: None, reason: other.to_string() },
@@ -258,7 +258,7 @@ impl From<quinn::ConnectionError> for Error {
     }
 }
 
-fn stream_given_up(code: quinn::VarInt) -> Error {
+fn stream_reset(code: quinn::VarInt) -> Error {
     let code = u16::try_from(code.into_inner()).ok().filter(|number| *number != 0);
     let code = code.map(ErrorCode::from_number);
     Error::Disconnected { code, reason: "the broker reset the stream".to_owned() }
@@ -268,7 +268,7 @@ impl From<quinn::ReadError> for Error {
     fn from(error: quinn::ReadError) -> Self {
         match error {
             quinn::ReadError::ConnectionLost(error) => error.into(),
-            quinn::ReadError::Reset(code) => stream_given_up(code),
+            quinn::ReadError::Reset(code) => stream_reset(code),
             other => Self::Disconnected { code: None, reason: other.to_string() },
         }
     }
@@ -278,7 +278,7 @@ impl From<quinn::WriteError> for Error {
     fn from(error: quinn::WriteError) -> Self {
         match error {
             quinn::WriteError::ConnectionLost(error) => error.into(),
-            quinn::WriteError::Stopped(code) => stream_given_up(code),
+            quinn::WriteError::Stopped(code) => stream_reset(code),
             other => Self::Disconnected { code: None, reason: other.to_string() },
         }
     }

@@ -45,11 +45,11 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn new() -> Self {
-        Self::of(&CertificateParams::new(["localhost".to_owned()]).unwrap())
+        Self::from_params(&CertificateParams::new(["localhost".to_owned()]).unwrap())
     }
 
     /// Creates a self-signed certificate.
-    pub(crate) fn of(params: &CertificateParams) -> Self {
+    pub(crate) fn from_params(params: &CertificateParams) -> Self {
         let key = KeyPair::generate().unwrap();
         let made = params.self_signed(&key).unwrap();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
@@ -57,7 +57,7 @@ impl Identity {
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of_certificate(&self.certificate)
+        Fingerprint::from_certificate(&self.certificate)
     }
 
     pub(crate) fn tls(&self) -> rustls::ServerConfig {
@@ -141,13 +141,13 @@ impl FakeBroker {
     }
 
     pub(crate) async fn connect_with(&self, options: ConnectOptions) -> (Client, Peer) {
-        let connected = async { tokio::join!(Client::connect(options), self.let_in()) };
+        let connected = async { tokio::join!(Client::connect(options), self.accept_client()) };
         let (client, peer) = soon(connected).await;
         (client.unwrap(), peer)
     }
 
     /// Accepts a connection and its hello.
-    pub(crate) async fn let_in(&self) -> Peer {
+    pub(crate) async fn accept_client(&self) -> Peer {
         let peer = self.accept().await;
         let mut hello = peer.stream().await;
         hello.message::<Hello>();
@@ -185,7 +185,7 @@ impl Peer {
     /// Accepts a stream and reads its opening.
     pub(crate) async fn stream(&self) -> Served {
         let (send, receive) = soon(self.connection.accept_bi()).await.unwrap();
-        Served::of(send, receive).await
+        Served::new(send, receive).await
     }
 
     /// Accepts a produce stream.
@@ -226,8 +226,8 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    async fn of(send: quinn::SendStream, receive: quinn::RecvStream) -> Self {
-        let everything = Accepts::of(logmill_wire::FrameType::ALL);
+    async fn new(send: quinn::SendStream, receive: quinn::RecvStream) -> Self {
+        let everything = Accepts::new(logmill_wire::FrameType::ALL);
         let mut reader = FrameReader::new(receive, everything);
         match soon(reader.next()).await {
             Ok(Some(Frame::Open(kind, opening))) => {
@@ -251,7 +251,7 @@ impl Served {
         self.send(&Frame::Reply(message.to_bytes().unwrap())).await;
     }
 
-    pub(crate) async fn refuse(&mut self, fault: Fault) {
+    pub(crate) async fn reject(&mut self, fault: Fault) {
         self.send(&Frame::Fault(fault)).await;
     }
 
@@ -264,7 +264,7 @@ impl Served {
 
     /// The next frame. Converts an append frame of one batch to a produce frame.
     pub(crate) async fn next(&mut self) -> Option<Frame> {
-        match self.next_as_it_is().await {
+        match self.next_raw().await {
             Some(Frame::Append(Append { request, batches })) if batches.len() == 1 => {
                 let AppendBatch { partition, crc, batch, .. } = batches.into_iter().next()?;
                 Some(Frame::Produce(Produce { request, partition, crc, batch }))
@@ -273,13 +273,13 @@ impl Served {
         }
     }
 
-    pub(crate) async fn next_as_it_is(&mut self) -> Option<Frame> {
+    pub(crate) async fn next_raw(&mut self) -> Option<Frame> {
         if let Some((connection, partitions)) = self.registers_on.clone() {
             tokio::select! {
                 frame = soon(self.reader.next()) => return frame.unwrap(),
                 control = connection.accept_bi() => {
                     let (send, receive) = control.unwrap();
-                    Self::of(send, receive).await.register(IDENTITY).await;
+                    Self::new(send, receive).await.register(IDENTITY).await;
                 }
             }
             *self = Peer { connection }.producer(partitions).await;
@@ -289,7 +289,7 @@ impl Served {
 
     /// The next append frame.
     pub(crate) async fn appended(&mut self) -> Append {
-        match self.next_as_it_is().await {
+        match self.next_raw().await {
             Some(Frame::Append(append)) => append,
             other => panic!("{other:?} is not an append"),
         }
@@ -349,7 +349,7 @@ pub(crate) fn keyed(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Record {
 /// A data frame with these values, from this offset on.
 pub(crate) fn data(base_offset: u64, values: &[Bytes]) -> Data {
     let records: Vec<_> = values.iter().cloned().map(record).collect();
-    let batch = RecordBatch::of(&records).unwrap();
+    let batch = RecordBatch::from_records(&records).unwrap();
     let envelope = Envelope {
         base_offset: Offset(base_offset),
         append_ts: Timestamp(1001),

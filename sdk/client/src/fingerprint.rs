@@ -17,7 +17,7 @@ pub struct Fingerprint([u8; 32]);
 impl Fingerprint {
     /// The fingerprint of a certificate.
     #[must_use]
-    pub fn of_certificate(der: &[u8]) -> Self {
+    pub fn from_certificate(der: &[u8]) -> Self {
         Self(Sha256::digest(der).into())
     }
 }
@@ -28,7 +28,7 @@ impl FromStr for Fingerprint {
     fn from_str(text: &str) -> Result<Self, Error> {
         // A module's digest is a SHA-256 in the same format.
         text.parse().map(|ModuleDigest(bytes)| Self(bytes)).map_err(|_| {
-            Error::Options(format!("bad fingerprint {text:?}; use 64 hexadecimal digits"))
+            Error::Options(format!("invalid fingerprint {text:?}; must be 64 hexadecimal digits"))
         })
     }
 }
@@ -58,8 +58,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_fingerprint_parses_to_the_same() {
-        let fingerprint = Fingerprint::of_certificate(b"certificate");
+    fn fingerprint_round_trips() {
+        let fingerprint = Fingerprint::from_certificate(b"certificate");
         let text = fingerprint.to_string();
         assert_eq!(text.parse::<Fingerprint>(), Ok(fingerprint));
         assert_eq!(text.to_uppercase().parse::<Fingerprint>(), Ok(fingerprint));

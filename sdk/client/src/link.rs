@@ -9,13 +9,13 @@ use rustls::AlertDescription;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::tls::{self, Refused};
+use crate::tls::{self, Rejected};
 use crate::{ConnectOptions, Error, Trust, silence, stream, transport};
 
-/// How long a broker may take for its first reply to a reconnect. A new handshake then finds the
-/// broker sooner than waiting longer, because QUIC doubles the interval between its packets.
-pub(crate) const FIRST_ANSWER_MAX: Duration = Duration::from_millis(1500);
-/// How often to ask for the owner of a shard that has none.
+/// Timeout for a broker's first response to a reconnect. After that, a new handshake finds the
+/// broker sooner than waiting would, because QUIC doubles its retransmission interval.
+pub(crate) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Polling interval while a shard has no owner.
 const NO_OWNER_WAIT: Duration = Duration::from_millis(50);
 
 /// A connection and its socket.
@@ -32,11 +32,12 @@ impl Link {
     /// brokers elect a new owner within seconds.
     pub(crate) async fn await_owner(
         options: &ConnectOptions,
-        (first_answer, limit): (Duration, Duration),
+        response_timeout: Duration,
+        limit: Duration,
     ) -> Result<(Self, Welcome), Error> {
         let begin = Instant::now();
         loop {
-            match Self::establish(options, first_answer).await {
+            match Self::establish(options, response_timeout).await {
                 Err(error)
                     if error.code() == Some(ErrorCode::NotOwner) && begin.elapsed() < limit =>
                 {
@@ -51,13 +52,14 @@ impl Link {
     /// Each has `response_timeout` for its first response.
     async fn establish(
         options: &ConnectOptions,
-        first_answer: Duration,
+        response_timeout: Duration,
     ) -> Result<(Self, Welcome), Error> {
-        let (link, welcome) = Self::greet(options, first_answer).await?;
+        let (link, welcome) = Self::connect(options, response_timeout).await?;
         let Some(owner) = &welcome.owner else { return Ok((link, welcome)) };
         tracing::debug!(owner = owner.address, "another broker owns the shard");
-        let moving = |why: String| Fault::new(ErrorCode::NotOwner, why).into();
-        match Self::greet(&options.at(owner), first_answer.min(FIRST_ANSWER_MAX)).await {
+        let moving = |reason: String| Fault::new(ErrorCode::NotOwner, reason).into();
+        match Self::connect(&options.at(owner), response_timeout.min(FIRST_RESPONSE_TIMEOUT)).await
+        {
             Ok((link, welcome)) if welcome.owner.is_none() => Ok((link, welcome)),
             Ok(_) => Err(moving("the shard is moving to another broker; try again".to_owned())),
             // The other brokers will notice and elect a new owner.
@@ -72,12 +74,12 @@ impl Link {
     }
 
     /// Connects and sends the hello.
-    async fn greet(
+    async fn connect(
         options: &ConnectOptions,
-        first_answer: Duration,
+        response_timeout: Duration,
     ) -> Result<(Self, Welcome), Error> {
         let linked = async {
-            let (endpoint, connection) = shake_hands(options, first_answer).await?;
+            let (endpoint, connection) = handshake(options, response_timeout).await?;
             let welcome = hello(&connection, options).await?;
             let remote = connection.remote_address();
             tracing::debug!(address = %remote, server = %welcome.server, epoch = %welcome.epoch, "connected");
@@ -89,30 +91,30 @@ impl Link {
             Ok((Self { endpoint, connection, broker, _watch }, welcome))
         };
         let linked = timeout(options.timeout, linked).await;
-        linked.unwrap_or_else(|_| Err(no_answer(options, options.timeout)))
+        linked.unwrap_or_else(|_| Err(no_response(options, options.timeout)))
     }
 }
 
 /// Completes the TLS handshake.
-pub(crate) async fn shake_hands(
+pub(crate) async fn handshake(
     options: &ConnectOptions,
-    first_answer: Duration,
+    response_timeout: Duration,
 ) -> Result<(Endpoint, Connection), Error> {
     let remote = resolve(options).await?;
-    let refused = Refused::default();
-    let tls = tls::client_config(&options.trust, &refused)?;
+    let rejected = Rejected::default();
+    let tls = tls::client_config(&options.trust, &rejected)?;
     let endpoint = transport::endpoint(remote)?;
     let config = transport::client_config(tls, remote)?;
     let name = options.server_name.as_deref().unwrap_or_else(|| host_of(&options.address));
     let mut connecting = endpoint
         .connect_with(config, remote, name)
         .map_err(|error| failed(options, error.to_string()))?;
-    // The broker's handshake data, or its refusal, comes with the connection.
-    if timeout(first_answer, connecting.handshake_data()).await.is_err() {
-        return Err(no_answer(options, first_answer));
+    // The broker's handshake data, or its rejection, comes with the connection.
+    if timeout(response_timeout, connecting.handshake_data()).await.is_err() {
+        return Err(no_response(options, response_timeout));
     }
     let connection =
-        connecting.await.map_err(|error| handshake_failed(options, &refused, &error))?;
+        connecting.await.map_err(|error| handshake_failed(options, &rejected, &error))?;
     Ok((endpoint, connection))
 }
 
@@ -135,21 +137,26 @@ pub(crate) fn host_of(address: &str) -> &str {
 
 fn failed(options: &ConnectOptions, reason: String) -> Error {
     let (address, origin) = (options.address.clone(), options.origin.clone());
-    Error::Connect { address, origin, reason, is_refused: false }
+    Error::Connect { address, origin, reason, is_rejected: false }
 }
 
-fn no_answer(options: &ConnectOptions, within: Duration) -> Error {
+fn no_response(options: &ConnectOptions, within: Duration) -> Error {
     let seconds = within.as_secs_f32();
-    failed(options, format!("no answer within {seconds} s; is it running?"))
+    failed(options, format!("no response within {seconds} s; is it running?"))
 }
 
-fn handshake_failed(options: &ConnectOptions, refused: &Refused, error: &ConnectionError) -> Error {
-    if let Some(&(expected, found)) = refused.get() {
+fn handshake_failed(
+    options: &ConnectOptions,
+    rejected: &Rejected,
+    error: &ConnectionError,
+) -> Error {
+    if let Some(&(expected, found)) = rejected.get() {
         if options.server_name.is_none() {
             return Error::Fingerprint { address: options.address.clone(), expected, found };
         }
         // An operator's certificate may have been renewed since the file was read.
-        let reason = format!("its certificate is {found} now, expected {expected}; connect again");
+        let reason =
+            format!("its certificate changed to {found}, expected {expected}; connect again");
         return failed(options, reason);
     }
     let reason = match error {
@@ -157,22 +164,22 @@ fn handshake_failed(options: &ConnectOptions, refused: &Refused, error: &Connect
             if !matches!(options.trust, Trust::Fingerprint(_))
                 && is_unknown_authority(error.code) =>
         {
-            let what = "name who signed its certificate with --ca FILE or LOGMILL_CA; for one that the broker created itself, connect with its connection.json or set LOGMILL_FINGERPRINT";
-            format!("{}; {what}", error.reason)
+            let hint = "specify the certificate authority with --ca FILE or LOGMILL_CA; for the broker's self-signed certificate, connect with its connection.json or set LOGMILL_FINGERPRINT";
+            format!("{}; {hint}", error.reason)
         }
         error => error.to_string(),
     };
     // TLS alerts are transport errors from 0x100 on.
     let is_alert = |code| (0x100..0x200).contains(&u64::from(code));
     // The broker responds but is incompatible: by its certificate, or its protocol version.
-    let is_refused = match error {
+    let is_rejected = match error {
         ConnectionError::VersionMismatch => true,
         ConnectionError::TransportError(error) => is_alert(error.code),
         ConnectionError::ConnectionClosed(close) => is_alert(close.error_code),
         _ => false,
     };
     let (address, origin) = (options.address.clone(), options.origin.clone());
-    Error::Connect { address, origin, reason, is_refused }
+    Error::Connect { address, origin, reason, is_rejected }
 }
 
 /// Whether a certificate was rejected because of its issuer: an unknown authority, a different
@@ -196,7 +203,7 @@ async fn hello(connection: &Connection, options: &ConnectOptions) -> Result<Welc
     };
     let (mut writer, mut reader) = stream::open(connection, StreamKind::Hello, &hello).await?;
     writer.finish();
-    let welcome: Welcome = match reader.reply(Accepts::of(&[])).await {
+    let welcome: Welcome = match reader.reply(Accepts::new(&[])).await {
         Ok(welcome) => welcome,
         // The close of the connection can overtake the reply; both have the reason.
         Err(Error::Disconnected { code: Some(code), reason }) => {
@@ -206,7 +213,7 @@ async fn hello(connection: &Connection, options: &ConnectOptions) -> Result<Welc
         Err(error) => return Err(error),
     };
     if welcome.version != logmill_wire::VERSION {
-        return Err(Error::Protocol(format!("it speaks version {}", welcome.version)));
+        return Err(Error::Protocol(format!("unsupported protocol version {}", welcome.version)));
     }
     Ok(welcome)
 }

@@ -31,10 +31,10 @@ impl Trust {
     ///
     /// # Errors
     /// [`Error::Options`] if it has none.
-    pub fn roots_of_pem(pem: &[u8]) -> Result<Self, Error> {
+    pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
         let roots = CertificateDer::pem_slice_iter(pem)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| Error::Options(format!("bad PEM: {error}")))?;
+            .map_err(|error| Error::Options(format!("invalid PEM: {error}")))?;
         if roots.is_empty() {
             return Err(Error::Options("the PEM file has no certificates".to_owned()));
         }
@@ -110,11 +110,11 @@ impl ConnectOptions {
     /// Trusts the authorities in this PEM file instead of the machine's. The broker's own
     /// certificate is still verified by the fingerprint in its connection file.
     pub(crate) fn trust_ca_file(self, path: &Path) -> Result<Self, Error> {
-        let bad = |why: String| {
-            Error::Options(format!("can't use the CA file {}: {why}", path.display()))
+        let bad = |reason: String| {
+            Error::Options(format!("cannot use the CA file {}: {reason}", path.display()))
         };
         let pem = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
-        let trust = Trust::roots_of_pem(&pem).map_err(|error| bad(error.to_string()))?;
+        let trust = Trust::from_pem(&pem).map_err(|error| bad(error.to_string()))?;
         let is_pinned = self.file.is_some() && self.server_name.is_none();
         if is_pinned {
             tracing::warn!(path = %path.display(), "the CA file is not used, because the connection file pins the certificate");
@@ -182,13 +182,13 @@ impl ConnectOptions {
             (Trust::Fingerprint(_), Ok(fingerprint)) => Trust::Fingerprint(fingerprint),
             (trust, _) => trust.clone(),
         };
-        let (address, origin) = (broker.address.clone(), "named by another broker".to_owned());
+        let (address, origin) = (broker.address.clone(), "advertised by another broker".to_owned());
         Self { address, server_name: None, trust, origin, file: None, ..self.clone() }
     }
 
     /// The fingerprint of the broker's certificate, if known.
     pub(crate) fn fingerprint(&self) -> Option<String> {
-        if let Trust::Fingerprint(it) = &self.trust { Some(it.to_string()) } else { None }
+        if let Trust::Fingerprint(pinned) = &self.trust { Some(pinned.to_string()) } else { None }
     }
 
     /// Sets where the address comes from: a file or an option.

@@ -109,7 +109,7 @@ impl Producer {
         let limits = client.welcome().limits;
         let at_most = |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
         let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
-        let options = options.within(batch_bytes_max);
+        let options = options.clamped(batch_bytes_max);
         let mut open = ProduceOpen { topic: topic.clone(), partition: None, producer: None };
         let mut opening = client.retry();
         let (stream, partitions) = loop {
@@ -120,8 +120,8 @@ impl Producer {
                 open.producer = Some(client.run(register).await?);
             }
             let start = |connection| sender::open(connection, open.clone());
-            let opened = opening.run(Error::is_of_connection, start).await?;
-            // It must be registered in the shard of its topic.
+            let opened = opening.run(Error::is_connection_error, start).await?;
+            // The producer must be registered in the shard of its topic.
             if open.producer.is_none() || opening.client().is_same(&client) {
                 break opened;
             }
@@ -238,7 +238,7 @@ impl Producer {
         }
         if !(1..=logmill_wire::limits::APPEND_BATCHES_MAX).contains(&batches.len()) {
             let max = logmill_wire::limits::APPEND_BATCHES_MAX;
-            return Err(Error::Options(format!("send 1 to {max} batches at a time")));
+            return Err(Error::Options(format!("must send 1 to {max} batches at a time")));
         }
         let bytes = batches.iter().map(|(_, batch)| batch.bytes().len()).sum();
         let max = self.shared.batch_bytes_max;

@@ -2,7 +2,7 @@
 
 use quinn::{Connection, Endpoint, VarInt};
 
-use crate::link::shake_hands;
+use crate::link::handshake;
 use crate::{ConnectOptions, Error};
 
 /// A QUIC connection with the settings of a [`Client`](crate::Client) and no protocol, to benchmark
@@ -19,7 +19,7 @@ impl RawConnection {
     /// # Errors
     /// As [`Client::connect`](crate::Client::connect).
     pub async fn open(options: &ConnectOptions) -> Result<Self, Error> {
-        let (endpoint, connection) = shake_hands(options, options.timeout).await?;
+        let (endpoint, connection) = handshake(options, options.timeout).await?;
         Ok(Self { endpoint, connection })
     }
 

@@ -10,8 +10,8 @@ use crate::{Client, Error};
 /// Minimum and maximum backoff, from the start of one attempt to the start of the next.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// A resumed operation that lasts this long counts as a success, even without any answer.
-const LASTING: Duration = Duration::from_secs(10);
+/// A resumed operation that lasts this long counts as a success, even without a response.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Retries an operation with exponential backoff, for a limited time.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct Retry {
     limit: Duration,
     /// When the operation began to fail, if it is failing.
     failing_since: Option<Instant>,
-    tried: Instant,
+    last_attempt: Instant,
     wait: Duration,
     /// When the last attempt succeeded.
     done: Option<Instant>,
@@ -30,7 +30,7 @@ impl Retry {
     /// Fails after `limit` without success.
     pub(crate) fn new(client: Client, limit: Duration) -> Self {
         let (failing_since, done) = (None, None);
-        Self { client, limit, failing_since, tried: Instant::now(), wait: WAIT_MIN, done }
+        Self { client, limit, failing_since, last_attempt: Instant::now(), wait: WAIT_MIN, done }
     }
 
     /// Records a success: resets the time limit and the backoff.
@@ -43,17 +43,19 @@ impl Retry {
     /// # Errors
     /// `error` once the limit is reached; or an error if the client was closed.
     pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
-        if self.done.take().is_some_and(|done| done.elapsed() > LASTING) {
+        if self.done.take().is_some_and(|done| done.elapsed() > STABLE_AFTER) {
             self.succeeded();
         }
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if failing + self.wait > self.limit {
             return Err(error);
         }
-        tracing::debug!(%error, "trying again");
-        // The time of the last try counts as waiting.
-        self.client.closed_or(self.wait.saturating_sub(self.tried.elapsed())).await?;
-        self.tried = Instant::now();
+        tracing::debug!(%error, "retrying");
+        // The duration of the last attempt counts toward the backoff.
+        self.client
+            .sleep_unless_closed(self.wait.saturating_sub(self.last_attempt.elapsed()))
+            .await?;
+        self.last_attempt = Instant::now();
         self.wait = (self.wait * 2).min(WAIT_MAX);
         Ok(())
     }
@@ -73,7 +75,7 @@ impl Retry {
         is_transient: fn(&Error) -> bool,
         mut work: impl FnMut(Connection) -> F,
     ) -> Result<T, Error> {
-        let mut is_followed = false;
+        let mut was_redirected = false;
         loop {
             let done = match self.client.connected().await {
                 Ok(connection) => work(connection).await,
@@ -81,11 +83,11 @@ impl Retry {
             };
             let done = match done {
                 Err(error) if let Some(shard) = error.shard() => {
-                    if is_followed {
-                        // It is on its way there.
+                    if was_redirected {
+                        // The topic or deployment is still moving.
                         self.wait(error).await?;
                     }
-                    is_followed = true;
+                    was_redirected = true;
                     match self.client.shard(shard).await {
                         Ok(client) => {
                             self.client = client;
@@ -118,11 +120,11 @@ mod tests {
         let broker = FakeBroker::start();
         let (client, _peer) = broker.connect().await;
         let ago = |seconds| Instant::now().checked_sub(Duration::from_secs(seconds));
-        for (lasted, is_tried_again) in [(11, true), (9, false)] {
+        for (lasted, is_retried) in [(11, true), (9, false)] {
             let mut retry = Retry::new(client.clone(), Duration::from_secs(60));
             (retry.failing_since, retry.done) = (ago(70), ago(lasted));
             let lost = Error::Disconnected { code: None, reason: "lost".to_owned() };
-            assert_eq!(retry.wait(lost).await.is_ok(), is_tried_again);
+            assert_eq!(retry.wait(lost).await.is_ok(), is_retried);
         }
     }
 }

@@ -12,7 +12,7 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Maximum number of files to read.
 const FILES_MAX: usize = 64;
 /// How long to wait for this machine to report that a port is not in use.
-const REFUSAL_WAIT: Duration = Duration::from_millis(5);
+const REJECTION_WAIT: Duration = Duration::from_millis(5);
 
 /// The directory, which may be missing: in `XDG_RUNTIME_DIR`, or if that is not set, in the login's
 /// directory or in `/tmp`.
@@ -22,9 +22,9 @@ pub fn runtime_dir() -> PathBuf {
         return Path::new(&dir).join("logmill");
     }
     let user = rustix::process::geteuid().as_raw();
-    let of_login = PathBuf::from(format!("/run/user/{user}"));
-    match is_private_dir(&of_login) {
-        true => of_login.join("logmill"),
+    let login_dir = PathBuf::from(format!("/run/user/{user}"));
+    match is_private_dir(&login_dir) {
+        true => login_dir.join("logmill"),
         false => format!("/tmp/logmill-{user}").into(),
     }
 }
@@ -46,7 +46,8 @@ pub(crate) fn connection_files(dir: &Path) -> Vec<PathBuf> {
         return Vec::new();
     }
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_connection = |path: &PathBuf| path.extension().is_some_and(|it| it == "json");
+    let is_connection =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "json");
     let mut files: Vec<PathBuf> = entries.filter(is_connection).take(FILES_MAX).collect();
     files.sort_unstable();
     files
@@ -56,15 +57,15 @@ pub(crate) fn connection_files(dir: &Path) -> Vec<PathBuf> {
 /// immediately.
 pub(crate) fn may_listen(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_loopback() => !is_refused(address).unwrap_or(false),
+        Ok(address) if address.ip().is_loopback() => !is_rejected(address).unwrap_or(false),
         _ => true,
     }
 }
 
-fn is_refused(address: SocketAddr) -> std::io::Result<bool> {
+fn is_rejected(address: SocketAddr) -> std::io::Result<bool> {
     let socket = UdpSocket::bind((address.ip(), 0))?;
     socket.connect(address)?;
-    socket.set_read_timeout(Some(REFUSAL_WAIT))?;
+    socket.set_read_timeout(Some(REJECTION_WAIT))?;
     // QUIC packets are longer, so a broker ignores this one.
     socket.send(&[0])?;
     let answer = socket.recv(&mut [0]);
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_port_is_detected_at_once() {
+    fn an_unused_port_is_detected_immediately() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap().to_string();
         assert!(may_listen(&address));

@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 use crate::transport::{KEEP_ALIVE, WINDOW_BYTES};
 
 /// How often to check for received packets.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Maximum silence of a nearby broker: it answers a keep-alive immediately.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum silence of a nearby broker: it acknowledges a keep-alive immediately.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Maximum silence in round trips, for a distant broker: it allows for several lost packets in a
 /// row.
@@ -23,12 +23,12 @@ pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
     task.spawn(async move {
         let (mut received, mut silent, mut window) = (0, Duration::ZERO, WINDOW_BYTES);
         while silent < SILENCE_MAX.max(connection.rtt() * SILENCE_ROUND_TRIPS) {
-            if tokio::time::timeout(LOOK_EVERY, connection.closed()).await.is_ok() {
+            if tokio::time::timeout(CHECK_INTERVAL, connection.closed()).await.is_ok() {
                 return;
             }
             let now = connection.stats().udp_rx.datagrams;
             // Counted in checks instead of time, because this program may have been suspended.
-            silent = if now == received { silent + LOOK_EVERY } else { Duration::ZERO };
+            silent = if now == received { silent + CHECK_INTERVAL } else { Duration::ZERO };
             received = now;
             if silent > KEEP_ALIVE {
                 // QUIC probes at growing intervals. Growing the window by a byte sends a packet

@@ -66,7 +66,9 @@ impl FrameReader {
                 Some(Frame::Reply(bytes)) => (bytes, true),
                 Some(Frame::Fault(fault)) => return Err(fault.into()),
                 Some(other) => return Err(unexpected(&other)),
-                None => return Err(Error::Protocol("a stream ended without an answer".to_owned())),
+                None => {
+                    return Err(Error::Protocol("a stream ended without a response".to_owned()));
+                }
             };
             M::check_length(message.len() + bytes.len())?;
             message.extend_from_slice(&bytes);

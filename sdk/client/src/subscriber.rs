@@ -19,7 +19,7 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 use group::{GroupReader, Member, Progress};
 use partition_reader::{Event, PartitionReader, Received, ReturnedCredit, bad_batch};
-use turns::Turns;
+use turns::RoundRobinReader;
 
 pub use options::SubscribeOptions;
 pub use record::{ConsumedBatch, ConsumedRecord};
@@ -82,22 +82,21 @@ impl Subscriber {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         if let Some(group) = &options.group {
             if options.partition.is_some() || options.to.is_some() || options.to_time.is_some() {
-                let text = "a group reads all partitions, and has no end but until_end";
+                let text = "a group subscription cannot set partition, to or to_time; use until_end to stop";
                 return Err(Error::Options(text.to_owned()));
             }
             // If the topic is missing, it may be created now.
             client.admin().topic(options.topic.clone()).await?;
             let member = Member::new(client, group, &options.topic);
             let (progress, reader) = (Arc::<Progress>::default(), member.clone());
-            let events_of = Some(sender);
             let reader = GroupReader {
                 member: reader,
                 options,
-                events: events_of,
+                events: Some(sender),
                 progress: Arc::clone(&progress),
             };
             let task = tokio::spawn(reader.run());
-            let mut subscriber = Self::of(events);
+            let mut subscriber = Self::new(events);
             subscriber.membership = Some(Membership { member, progress, task });
             return Ok(subscriber);
         }
@@ -107,14 +106,14 @@ impl Subscriber {
                 let topic = client.admin().topic(options.topic.clone()).await?;
                 let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
                 if count > client.welcome().limits.streams_max {
-                    let turns = Turns::open(client, options, sender, &topic).await?;
-                    tokio::spawn(turns.run(topic));
-                    return Ok(Self::of(events));
+                    let reader = RoundRobinReader::open(client, options, sender, &topic).await?;
+                    tokio::spawn(reader.run(topic));
+                    return Ok(Self::new(events));
                 }
                 0..count
             }
         };
-        let credit = options.credit_of_each(partitions.len());
+        let credit = options.credit_per_partition(partitions.len());
         let mut readers = Vec::new();
         for partition in partitions {
             readers.push(open_reader(client, &options, partition, credit, sender.clone()).await?);
@@ -122,10 +121,10 @@ impl Subscriber {
         for reader in readers {
             tokio::spawn(reader.run());
         }
-        Ok(Self::of(events))
+        Ok(Self::new(events))
     }
 
-    fn of(events: mpsc::Receiver<Event>) -> Self {
+    fn new(events: mpsc::Receiver<Event>) -> Self {
         Self { events, records: VecDeque::new(), current: None, membership: None }
     }
 
@@ -135,7 +134,7 @@ impl Subscriber {
     /// Cancel safe: no record is lost if the future is dropped.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the broker ends the subscription (such as `filter failed`);
+    /// [`Error::Rejected`] if the broker ends the subscription (such as `filter failed`);
     /// [`Error::Disconnected`] or [`Error::Connect`] if it could not resume in time;
     /// [`Error::Protocol`], also for a wrong checksum.
     pub async fn next(&mut self) -> Option<Result<ConsumedRecord, Error>> {
@@ -164,7 +163,9 @@ impl Subscriber {
         self.records.clear();
         loop {
             let batch = self.receive().await?;
-            if batch.as_ref().map_or(true, |it| self.begin(it.partition, it.envelope.end_offset()))
+            if batch
+                .as_ref()
+                .map_or(true, |batch| self.begin(batch.partition, batch.envelope.end_offset()))
             {
                 return Some(batch);
             }
@@ -174,11 +175,12 @@ impl Subscriber {
     /// Commits the group's offsets for all records returned so far, including the last one.
     ///
     /// # Errors
-    /// [`Error::Refused`] with [`ErrorCode::NotMember`](crate::ErrorCode::NotMember) if another member has one of the partitions
-    /// by now: it processes the records again. [`Error::Options`] without a group.
+    /// [`Error::Rejected`] with [`ErrorCode::NotMember`](crate::ErrorCode::NotMember) if a partition
+    /// has been reassigned: its new owner reprocesses the records. [`Error::Options`] without a
+    /// group.
     pub async fn commit(&self) -> Result<(), Error> {
         let Some(Membership { member, progress, .. }) = &self.membership else {
-            return Err(Error::Options("only a member of a group can commit offsets".to_owned()));
+            return Err(Error::Options("only a group member can commit offsets".to_owned()));
         };
         progress.finish();
         progress.commit(member).await
@@ -205,7 +207,9 @@ impl Subscriber {
     /// Whether the application may process the record or batch that ends at `after`.
     fn begin(&self, partition: u32, after: Offset) -> bool {
         match (&self.membership, &self.current) {
-            (Some(it), Some((from, _))) => it.progress.begin(partition, after, from),
+            (Some(membership), Some((from, _))) => {
+                membership.progress.begin(partition, after, from)
+            }
             _ => true,
         }
     }

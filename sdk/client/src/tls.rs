@@ -13,19 +13,19 @@ use rustls::{
 
 use crate::{Error, Fingerprint, Trust};
 
-/// The expected fingerprint, and that of the refused certificate.
-pub(crate) type Refused = Arc<OnceLock<(Fingerprint, Fingerprint)>>;
+/// The expected fingerprint, and that of the rejected certificate.
+pub(crate) type Rejected = Arc<OnceLock<(Fingerprint, Fingerprint)>>;
 
 /// The TLS configuration. Its verifier records in `refused` any certificate that is not
 /// the pinned one.
-pub(crate) fn client_config(trust: &Trust, refused: &Refused) -> Result<ClientConfig, Error> {
-    let bad = |error: rustls::Error| Error::Options(format!("TLS can't be set up: {error}"));
+pub(crate) fn client_config(trust: &Trust, rejected: &Rejected) -> Result<ClientConfig, Error> {
+    let bad = |error: rustls::Error| Error::Options(format!("cannot configure TLS: {error}"));
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(bad)?;
     let trusted = match trust {
-        Trust::Fingerprint(expected) => Trusted::Certificate(*expected, Arc::clone(refused)),
+        Trust::Fingerprint(expected) => Trusted::Certificate(*expected, Arc::clone(rejected)),
         Trust::Roots(roots) => Trusted::signed_by(roots.clone(), &provider)?,
         // Unreadable certificates are skipped: others may work.
         Trust::System => {
@@ -42,7 +42,7 @@ pub(crate) fn client_config(trust: &Trust, refused: &Refused) -> Result<ClientCo
 #[derive(Debug)]
 enum Trusted {
     /// A single certificate, regardless of its name and dates.
-    Certificate(Fingerprint, Refused),
+    Certificate(Fingerprint, Rejected),
     /// Certificates signed by these authorities, for the expected name and within their dates.
     SignedBy(Vec<CertificateDer<'static>>, Arc<WebPkiServerVerifier>),
 }
@@ -82,14 +82,14 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let (authorities, verifier) = match &self.trusted {
             Trusted::SignedBy(authorities, verifier) => (authorities, verifier),
-            Trusted::Certificate(expected, refused) => {
-                let found = Fingerprint::of_certificate(end_entity);
+            Trusted::Certificate(expected, rejected) => {
+                let found = Fingerprint::from_certificate(end_entity);
                 if found == *expected {
                     return Ok(ServerCertVerified::assertion());
                 }
                 // A handshake verifies one certificate; if there were two, the first would be
                 // reported.
-                let _ = refused.set((*expected, found));
+                let _ = rejected.set((*expected, found));
                 return Err(CertificateError::ApplicationVerificationFailure.into());
             }
         };
@@ -103,7 +103,7 @@ impl ServerCertVerifier for Verifier {
             // A self-signed certificate that is marked as an authority, as created by `openssl req
             // -x509`. Its dates are valid, otherwise the error would be a different one.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if authorities.iter().any(|it| it == end_entity) =>
+                if authorities.iter().any(|authority| authority == end_entity) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
@@ -118,7 +118,7 @@ impl ServerCertVerifier for Verifier {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("QUIC has no TLS 1.2".to_owned()))
+        Err(rustls::Error::General("QUIC does not support TLS 1.2".to_owned()))
     }
 
     fn verify_tls13_signature(

@@ -37,7 +37,7 @@ fn is_loopback(remote: SocketAddr) -> bool {
 
 /// Creates a socket for a connection to this address.
 pub(crate) fn endpoint(remote: SocketAddr) -> Result<Endpoint, Error> {
-    let failed = |error: std::io::Error| Error::Options(format!("can't open a socket: {error}"));
+    let failed = |error: std::io::Error| Error::Options(format!("cannot open a socket: {error}"));
     let any: IpAddr = match remote {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -56,7 +56,7 @@ pub(crate) fn client_config(
     remote: SocketAddr,
 ) -> Result<ClientConfig, Error> {
     let crypto = QuicClientConfig::try_from(tls)
-        .map_err(|error| Error::Options(format!("TLS can't be set up: {error}")))?;
+        .map_err(|error| Error::Options(format!("cannot configure TLS: {error}")))?;
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
     let mut transport = TransportConfig::default();
     transport

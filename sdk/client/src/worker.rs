@@ -6,8 +6,8 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use logmill_model::{
-    Answer, AnswerOutcome, DeploymentName, LeaseId, LeasedRecords, Offset, QueuePoll, QueueReply,
-    Record, RecordBatch, Timestamp,
+    DeploymentName, Disposition, LeaseId, LeasedRecords, Offset, QueuePoll, QueueReply, Record,
+    RecordBatch, SettleOutcome, Timestamp,
 };
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
@@ -16,8 +16,8 @@ use crate::{Admin, Error};
 
 /// Long-poll timeout of a request for records.
 const WAIT: Duration = Duration::from_secs(20);
-/// How long an answer waits that the broker could not store.
-const ANSWER_AGAIN: Duration = Duration::from_millis(500);
+/// Delay before resending a settlement that the broker failed to store.
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How a [`Worker`] handles records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,14 +75,14 @@ impl LeasedRecord {
     /// Decodes the records in a poll response.
     ///
     /// # Errors
-    /// [`Error::Protocol`] if the reply contradicts itself.
-    pub fn all_of(records: LeasedRecords) -> Result<Vec<Self>, Error> {
+    /// [`Error::Protocol`] if the response is inconsistent.
+    pub fn decode_all(records: LeasedRecords) -> Result<Vec<Self>, Error> {
         let LeasedRecords { topic, partition, leases, batch, crc, .. } = records;
         let bad = |error: logmill_model::Error| Error::Protocol(error.to_string());
         let batch = RecordBatch::check(batch, crc).map_err(bad)?;
-        let plain = batch.plain().filter(|it| it.record_count() as usize == leases.len());
+        let plain = batch.plain().filter(|plain| plain.record_count() as usize == leases.len());
         let plain = plain.ok_or_else(|| {
-            Error::Protocol("the reply has more or fewer leases than records".to_owned())
+            Error::Protocol("the response has different numbers of leases and records".to_owned())
         })?;
         let pairs = leases.into_iter().zip(plain.to_records());
         let leased = pairs.map(|(lease, (_, record))| Self {
@@ -120,17 +120,17 @@ pub struct Worker {
 
 /// An in-flight poll and the settlements that it carries.
 struct Poll<'a> {
-    answers: Vec<(LeaseId, Answer)>,
-    /// Some of the answers may have arrived before.
+    answers: Vec<(LeaseId, Disposition)>,
+    /// Some of the settlements may already have been applied.
     is_repeated: bool,
     reply: Pin<Box<dyn Future<Output = Result<QueueReply, Error>> + Send + 'a>>,
 }
 
 /// The events that the worker waits for.
 enum Event {
-    Handled(Result<(Id, Answer), JoinError>),
+    Handled(Result<(Id, Disposition), JoinError>),
     Received(Result<QueueReply, Error>),
-    Answered(Result<QueueReply, Error>),
+    Settled(Result<QueueReply, Error>),
     Extend,
     Stop,
 }
@@ -138,7 +138,7 @@ enum Event {
 /// The records that are being handled.
 #[derive(Default)]
 struct Jobs {
-    tasks: JoinSet<Answer>,
+    tasks: JoinSet<Disposition>,
     /// The lease of each, and when to extend it.
     leases: HashMap<Id, (LeaseId, Instant)>,
 }
@@ -155,31 +155,31 @@ impl Worker {
     /// its lease expires, so a record may be handled twice if its lease expires during the outage.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the queue does not exist; [`Error::Disconnected`]. Calls that run are canceled.
+    /// [`Error::Rejected`] if the queue does not exist; [`Error::Disconnected`]. Calls are canceled.
     pub async fn run<F, A>(&self, handle: F, stop: impl Future<Output = ()>) -> Result<(), Error>
     where
         F: Fn(LeasedRecord) -> A,
-        A: Future<Output = Answer> + Send + 'static,
+        A: Future<Output = Disposition> + Send + 'static,
     {
         let (mut jobs, mut answers, mut is_stopping) = (Jobs::default(), Vec::new(), false);
-        let (mut receiving, mut answering) = (None::<Poll<'_>>, None::<Poll<'_>>);
+        let (mut receiving, mut settling) = (None::<Poll<'_>>, None::<Poll<'_>>);
         let mut stop = pin!(stop);
         loop {
             let free = self.options.concurrency - jobs.leases.len();
             if receiving.is_none() && free > 0 && !is_stopping {
                 receiving = Some(self.poll(std::mem::take(&mut answers), free));
-            } else if answering.is_none() && !answers.is_empty() {
+            } else if settling.is_none() && !answers.is_empty() {
                 let poll = self.poll(std::mem::take(&mut answers), 0);
-                answering = Some(Poll { is_repeated: is_stopping, ..poll });
+                settling = Some(Poll { is_repeated: is_stopping, ..poll });
             }
-            if is_stopping && jobs.leases.is_empty() && receiving.is_none() && answering.is_none() {
+            if is_stopping && jobs.leases.is_empty() && receiving.is_none() && settling.is_none() {
                 return Ok(());
             }
             let extension = jobs.next_extension();
             let event = tokio::select! {
                 handled = jobs.next() => Event::Handled(handled),
-                reply = reply_of(&mut receiving) => Event::Received(reply),
-                reply = reply_of(&mut answering) => Event::Answered(reply),
+                reply = wait_for_reply(&mut receiving) => Event::Received(reply),
+                reply = wait_for_reply(&mut settling) => Event::Settled(reply),
                 () = until(extension) => Event::Extend,
                 () = &mut stop, if !is_stopping => Event::Stop,
             };
@@ -188,13 +188,13 @@ impl Worker {
                 Event::Received(reply) => {
                     let (sent, reply) = (receiving.take(), reply?);
                     answers.extend(unstored(sent, reply.outcomes).await);
-                    let records = reply.records.map_or(Ok(Vec::new()), LeasedRecord::all_of)?;
+                    let records = reply.records.map_or(Ok(Vec::new()), LeasedRecord::decode_all)?;
                     for record in records {
                         jobs.start(record.lease, self.options.lease, handle(record));
                     }
                 }
-                Event::Answered(reply) => {
-                    answers.extend(unstored(answering.take(), reply?.outcomes).await);
+                Event::Settled(reply) => {
+                    answers.extend(unstored(settling.take(), reply?.outcomes).await);
                 }
                 Event::Extend => answers.extend(jobs.extend(&self.options)),
                 Event::Stop => {
@@ -206,7 +206,7 @@ impl Worker {
         }
     }
 
-    fn poll(&self, answers: Vec<(LeaseId, Answer)>, records: usize) -> Poll<'_> {
+    fn poll(&self, answers: Vec<(LeaseId, Disposition)>, records: usize) -> Poll<'_> {
         let poll = QueuePoll {
             answers: answers.clone(),
             max: u32::try_from(records).unwrap_or(u32::MAX).min(QueuePoll::RECORDS_MAX),
@@ -225,31 +225,35 @@ async fn until(time: Option<Instant>) {
     }
 }
 
-async fn reply_of(poll: &mut Option<Poll<'_>>) -> Result<QueueReply, Error> {
+async fn wait_for_reply(poll: &mut Option<Poll<'_>>) -> Result<QueueReply, Error> {
     match poll {
         Some(poll) => (&mut poll.reply).await,
         None => pending().await,
     }
 }
 
-/// The answers that the broker could not store, such as on a full disk. Waits a moment if there are any.
-async fn unstored(sent: Option<Poll<'_>>, outcomes: Vec<AnswerOutcome>) -> Vec<(LeaseId, Answer)> {
+/// Returns the settlements that the broker failed to store, such as on a full disk. Backs off if
+/// there are any.
+async fn unstored(
+    sent: Option<Poll<'_>>,
+    outcomes: Vec<SettleOutcome>,
+) -> Vec<(LeaseId, Disposition)> {
     let (mut unstored, Some(sent)) = (Vec::new(), sent) else { return Vec::new() };
     for (answer, outcome) in sent.answers.into_iter().zip(outcomes) {
         match outcome {
-            AnswerOutcome::Done => {}
-            AnswerOutcome::LeaseLost if sent.is_repeated => {}
-            AnswerOutcome::LeaseLost => {
-                tracing::warn!(offset = %answer.0.offset, "the lease of a record ended before its answer");
+            SettleOutcome::Done => {}
+            SettleOutcome::LeaseLost if sent.is_repeated => {}
+            SettleOutcome::LeaseLost => {
+                tracing::warn!(offset = %answer.0.offset, "lease expired before the record was settled");
             }
-            AnswerOutcome::Failed(why) => {
-                tracing::warn!(offset = %answer.0.offset, why, "an answer was not stored; sending it again");
+            SettleOutcome::Failed(reason) => {
+                tracing::warn!(offset = %answer.0.offset, reason, "failed to settle a lease; retrying");
                 unstored.push(answer);
             }
         }
     }
     if !unstored.is_empty() {
-        tokio::time::sleep(ANSWER_AGAIN).await;
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
     }
     unstored
 }
@@ -259,23 +263,26 @@ impl Jobs {
         &mut self,
         id: LeaseId,
         lease: Duration,
-        call: impl Future<Output = Answer> + Send + 'static,
+        call: impl Future<Output = Disposition> + Send + 'static,
     ) {
         let task = self.tasks.spawn(call).id();
         self.leases.insert(task, (id, Instant::now() + lease / 2));
     }
 
-    async fn next(&mut self) -> Result<(Id, Answer), JoinError> {
+    async fn next(&mut self) -> Result<(Id, Disposition), JoinError> {
         match self.tasks.join_next_with_id().await {
-            Some(ended) => ended,
+            Some(result) => result,
             None => pending().await,
         }
     }
 
-    fn answer(&mut self, ended: Result<(Id, Answer), JoinError>) -> Option<(LeaseId, Answer)> {
-        let (task, answer) = ended.unwrap_or_else(|error| {
+    fn answer(
+        &mut self,
+        result: Result<(Id, Disposition), JoinError>,
+    ) -> Option<(LeaseId, Disposition)> {
+        let (task, answer) = result.unwrap_or_else(|error| {
             let reason = "the worker panicked".to_owned();
-            (error.id(), Answer::Retry { after_ms: None, reason })
+            (error.id(), Disposition::Retry { after_ms: None, reason })
         });
         let (lease, _) = self.leases.remove(&task)?;
         Some((lease, answer))
@@ -285,13 +292,13 @@ impl Jobs {
         self.leases.values().map(|(_, at)| *at).min()
     }
 
-    /// Asks for more time for the calls that take long.
-    fn extend(&mut self, options: &WorkerOptions) -> Vec<(LeaseId, Answer)> {
+    /// Extends the leases of long-running calls.
+    fn extend(&mut self, options: &WorkerOptions) -> Vec<(LeaseId, Disposition)> {
         let (now, lease_ms) = (Instant::now(), options.lease_ms());
         let due = self.leases.values_mut().filter(|(_, at)| *at <= now);
         due.map(|(lease, at)| {
             *at = now + options.lease / 2;
-            (*lease, Answer::Extend { lease_ms })
+            (*lease, Disposition::Extend { lease_ms })
         })
         .collect()
     }

@@ -53,7 +53,7 @@ impl Config {
         let Some(text) = self.get(name) else { return Ok(None) };
         let value = text
             .parse()
-            .map_err(|error| Error::new(format!("bad config {name}={text}: {error}")))?;
+            .map_err(|error| Error::new(format!("invalid config {name}={text}: {error}")))?;
         Ok(Some(value))
     }
 
@@ -84,7 +84,7 @@ mod tests {
         let config = Config::from([("limit", "many")]);
         assert_eq!(
             config.parse::<u32>("limit").unwrap_err().to_string(),
-            "bad config limit=many: invalid digit found in string"
+            "invalid config limit=many: invalid digit found in string"
         );
     }
 }

@@ -53,7 +53,7 @@ impl<T> Instance<T> {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
-    ($module:ty: $trait:ident, $world:ident, $export:ident, $call:ident -> $answer:ty, $convert:expr) => {
+    ($module:ty: $trait:ident, $world:ident, $export:ident, $call:ident -> $output:ty, $convert:expr) => {
         const _: () = {
             std::thread_local! {
                 static INSTANCE: $crate::guest::Instance<$module> =
@@ -64,18 +64,19 @@ macro_rules! __export {
 
             impl $crate::guest::$world::exports::logmill::module::$world::Guest for Export {
                 fn init(config: $crate::guest::types::Config) -> Result<(), String> {
-                    INSTANCE.with(|it| it.init(config, <$module as $crate::$trait>::init))
+                    INSTANCE
+                        .with(|instance| instance.init(config, <$module as $crate::$trait>::init))
                 }
 
-                fn $call(message: $crate::guest::types::Message) -> Result<$answer, String> {
+                fn $call(message: $crate::guest::types::Message) -> Result<$output, String> {
                     let call = |module: &mut $module| {
                         $crate::$trait::$call(module, message.into()).map($convert)
                     };
-                    INSTANCE.with(|it| it.call(call))
+                    INSTANCE.with(|instance| instance.call(call))
                 }
             }
 
-    $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
+            $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
         };
     };
 }

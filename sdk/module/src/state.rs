@@ -44,7 +44,7 @@ pub fn get(key: &str) -> Option<Vec<u8>> {
 /// If it isn't UTF-8.
 pub fn get_text(key: &str) -> Result<Option<String>> {
     get(key)
-        .map(|value| String::from_utf8(value).context("the state holds a value that isn't text"))
+        .map(|value| String::from_utf8(value).context("the state value is not UTF-8"))
         .transpose()
 }
 

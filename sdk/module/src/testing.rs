@@ -189,7 +189,7 @@ pub(crate) fn claim_key(key: &str) -> Claim {
     with_state(|state| match state.claimed.get(key) {
         Some(by) => Claim::Seen(by.clone()),
         None => {
-            if state.log.is_some() && !state.claims.iter().any(|it| it == key) {
+            if state.log.is_some() && !state.claims.iter().any(|claim| claim == key) {
                 state.claims.push(key.to_owned());
             }
             Claim::First
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "an empty key was claimed")]
-    fn an_empty_key_is_refused() {
+    fn an_empty_key_is_rejected() {
         let _claim = idempotency::claim_key("");
     }
 }

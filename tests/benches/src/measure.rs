@@ -56,7 +56,7 @@ pub fn dir(of_build: &str) -> TempDir {
 /// A batch of incompressible records of this encoded size.
 #[must_use]
 pub fn batch(records: usize, record_bytes: usize) -> RecordBatch {
-    let mut rng = Rng::of_seed(1);
+    let mut rng = Rng::from_seed(1);
     let value = |rng: &mut Rng| {
         let words = (record_bytes - RECORD_OVERHEAD).div_ceil(8);
         let mut value: Vec<u8> = (0..words).flat_map(|_| rng.number().to_le_bytes()).collect();
@@ -66,7 +66,7 @@ pub fn batch(records: usize, record_bytes: usize) -> RecordBatch {
     let records: Vec<Record> = (0..records)
         .map(|_| Record { value: Some(value(&mut rng).into()), ..Record::default() })
         .collect();
-    RecordBatch::of(&records).unwrap()
+    RecordBatch::from_records(&records).unwrap()
 }
 
 /// Copies a batch to its own memory, like one received from a network.

@@ -39,13 +39,13 @@ async function click(page, path, name, done) {
 
 async function act(page) {
   await click(page, "/deployments/triage", "Pause", "triage is paused");
-  await click(page, "/", "Resume", "triage continues");
-  await click(page, "/deployments/triage", "Switch to 1", "triage runs version 1");
-  await click(page, "/deployments/triage", "Switch to 2", "triage runs version 2");
-  await click(page, "/deployments/triage", "Change", "The limits of triage are changed");
+  await click(page, "/", "Resume", "triage was resumed");
+  await click(page, "/deployments/triage", "Switch to 1", "triage now runs version 1");
+  await click(page, "/deployments/triage", "Switch to 2", "triage now runs version 2");
+  await click(page, "/deployments/triage", "Update", "The limits of triage were updated");
   await click(page, "/replays", "Replay", "has started");
 
-  await click(page, "/dead-letters/triage", "What would a redrive do?", "Nothing is changed");
+  await click(page, "/dead-letters/triage", "Preview redrive", "Nothing is changed");
   // The page follows the replay without being loaded again.
   await page.getByText("2 done").waitFor();
 
@@ -68,7 +68,7 @@ async function act(page) {
   await other.getByLabel("Key").last().fill("anna");
   await other.getByLabel("Value").fill("9 done");
   await other.getByRole("button", { name: "Produce" }).click();
-  await other.getByRole("status").filter({ hasText: "The record is at in/0@" }).waitFor();
+  await other.getByRole("status").filter({ hasText: "Record produced at in/0@" }).waitFor();
   await other.close();
   where = "follow a topic";
   await page.bringToFront();
@@ -96,7 +96,7 @@ async function main() {
     const page = await context.newPage();
     where = "sign in";
     await page.goto(link);
-    await page.getByRole("heading", { level: 1 }).filter({ hasText: /need|well/ }).waitFor();
+    await page.getByRole("heading", { level: 1 }).filter({ hasText: /needs? attention|No problems/ }).waitFor();
     if (page.url().includes("#")) problem("the token is still in the address");
     for (const path of PAGES) {
       where = path;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_log::storage::{DiskStorage, Storage};
-use logmill_model::{Answer, Timestamp, World};
+use logmill_model::{Disposition, Timestamp, World};
 use logmill_tests::golden::{
     Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
@@ -200,7 +200,7 @@ async fn random_numbers_are_replayed(broker: &Broker) {
 }
 
 async fn queues_continue(broker: &Broker, manifest: &Manifest) {
-    assert_eq!(settle_next(broker, Answer::Ack).await, "waiting");
+    assert_eq!(settle_next(broker, Disposition::Ack).await, "waiting");
     let sqs = async |operation, mut body: Value| {
         body["QueueUrl"] = "sqs.fifo".into();
         manifest.credentials.sqs(broker, manifest.time, operation, body).await

@@ -54,7 +54,7 @@ pub fn sqs_request(input: &[u8]) -> bool {
         };
         let api = Api::default();
         // This fails if an earlier input has changed the queue.
-        let _ = api.answer(&client, "CreateQueue", br#"{"QueueName":"q"}"#).await;
-        api.answer(&client, head.uri.path().trim_start_matches('/'), &body).await.is_ok()
+        let _ = api.handle(&client, "CreateQueue", br#"{"QueueName":"q"}"#).await;
+        api.handle(&client, head.uri.path().trim_start_matches('/'), &body).await.is_ok()
     })
 }

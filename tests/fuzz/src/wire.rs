@@ -18,7 +18,7 @@ pub fn frame(input: &[u8]) -> bool {
 
 /// Decodes frames up to the first malformed one, and returns their encoding.
 fn reencode(stream: &[u8], packet_bytes: usize) -> BytesMut {
-    let mut decoder = Decoder::new(Accepts::of(FrameType::ALL));
+    let mut decoder = Decoder::new(Accepts::new(FrameType::ALL));
     let mut encoded = BytesMut::new();
     for mut packet in stream.chunks(packet_bytes).map(Bytes::copy_from_slice) {
         loop {

@@ -1,4 +1,4 @@
-"""A consumer in Python that does what the value of each record says.
+"""A Python consumer that runs the command in each record's value.
 
 Build it with an absolute path to the WIT package:
 

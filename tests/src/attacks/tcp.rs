@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use super::{AGAIN, TOPIC};
+use super::{RETRY_DELAY, TOPIC};
 use crate::kafka::{self, Api, Connection, fields};
 use crate::{Connector, pause};
 
@@ -119,6 +119,6 @@ pub(super) async fn attack(
             Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
             _ => drop(stream.read_u8().await),
         }
-        pause(10 * AGAIN).await;
+        pause(10 * RETRY_DELAY).await;
     }
 }

@@ -14,8 +14,8 @@ fn main() -> ExitCode {
         .call_before(logmill_tests::lethal::strike);
     if let Ok(millis) = std::env::var(logmill_tests::START_TIME_VARIABLE) {
         let origin = Timestamp(millis.parse().expect("the start time is a number"));
-        hooks =
-            hooks.with_clock(Clock::of(Box::new(ShiftedClock { origin, started: Instant::now() })));
+        hooks = hooks
+            .with_clock(Clock::new(Box::new(ShiftedClock { origin, started: Instant::now() })));
     }
     logmill_cli::run(std::env::args_os(), hooks)
 }

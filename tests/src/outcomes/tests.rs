@@ -79,9 +79,9 @@ impl History {
             newest: HashMap::new(),
             differences: Vec::new(),
         };
-        self.inputs.iter().for_each(|it| outcomes.add_input(it));
-        self.outputs.iter().for_each(|it| outcomes.add_output(it));
-        self.dead_letters.iter().for_each(|it| outcomes.add_dead_letter(it));
+        self.inputs.iter().for_each(|found| outcomes.add_input(found));
+        self.outputs.iter().for_each(|found| outcomes.add_output(found));
+        self.dead_letters.iter().for_each(|found| outcomes.add_dead_letter(found));
         outcomes.finish(&self.counts, self.lag)
     }
 
@@ -90,9 +90,9 @@ impl History {
     }
 }
 
-fn of(records: &[Found], id: u64) -> usize {
+fn index_of(records: &[Found], id: u64) -> usize {
     let begin = format!("{id} ");
-    records.iter().position(|it| crate::text(&it.record).starts_with(&begin)).unwrap()
+    records.iter().position(|found| crate::text(&found.record).starts_with(&begin)).unwrap()
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_correct_history_has_no_difference() {
     }
     let mut cut_off = History::correct(Order::Key);
     cut_off.sent(15).acked = None;
-    assert_eq!(cut_off.differences(), [""; 0], "an unanswered input may be stored");
+    assert_eq!(cut_off.differences(), [""; 0], "an unacknowledged input may be stored");
     let mut lost = History::correct(Order::Key);
     (lost.sent(2).acked, lost.counts.dropped) = (None, 1);
     lost.inputs.remove(2);
@@ -111,77 +111,79 @@ fn a_correct_history_has_no_difference() {
 
 /// A difference as it is reported, and a change of a correct history that causes it.
 const DIFFERENCES: [(&str, Change); 20] = [
-    ("input 2 was acked at Some((0, 1)), is at None", |it| {
-        it.inputs.remove(2);
-        it.counts.dropped -= 1;
+    ("input 2 was acked at Some((0, 1)), is at None", |history| {
+        history.inputs.remove(2);
+        history.counts.dropped -= 1;
     }),
-    ("input 4 was acked at Some((0, 3)), is at Some((0, 2))", |it| {
-        it.sent(4).acked = Some((0, 3));
+    ("input 4 was acked at Some((0, 3)), is at Some((0, 2))", |history| {
+        history.sent(4).acked = Some((0, 3));
     }),
-    ("input 10 was stored twice", |it| {
-        let again = it.inputs[10].clone();
-        it.inputs.push(again);
+    ("input 10 was stored twice", |history| {
+        let again = history.inputs[10].clone();
+        history.inputs.push(again);
     }),
-    ("in/0@1 is of no input: 2 drop", |it| {
-        it.sent.remove(&2);
-        it.counts.dropped -= 1;
+    ("in/0@1 matches no input: 2 drop", |history| {
+        history.sent.remove(&2);
+        history.counts.dropped -= 1;
     }),
-    ("in/0@8 is of no input: 17 dome", |it| {
+    ("in/0@8 matches no input: 17 dome", |history| {
         let record = record("k0", "17 dome");
-        it.inputs.push(Found { offset: 8, record, ..it.inputs[0].clone() });
+        history.inputs.push(Found { offset: 8, record, ..history.inputs[0].clone() });
     }),
-    ("out/0@70 is of no input: 99 done 1", |it| {
+    ("out/0@70 matches no input: 99 done 1", |history| {
         let record = record("k0", "99 done 1");
-        it.outputs.push(Found { offset: 70, record, ..it.outputs[0].clone() });
+        history.outputs.push(Found { offset: 70, record, ..history.outputs[0].clone() });
     }),
-    ("out/0@9 is of no input: 15 done 1", |it| {
-        it.outputs[9].record.key = Some("k0".into());
+    ("out/0@9 matches no input: 15 done 1", |history| {
+        history.outputs[9].record.key = Some("k0".into());
     }),
-    ("input 1 has (1, 0) outputs and dead letters, not (2, 0)", |it| {
-        it.outputs.remove(of(&it.outputs, 1));
+    ("input 1 has (1, 0) outputs and dead letters, not (2, 0)", |history| {
+        history.outputs.remove(index_of(&history.outputs, 1));
     }),
-    ("input 15 has (2, 0) outputs and dead letters, not (1, 0)", |it| {
-        it.outputs.push(it.outputs[of(&it.outputs, 15)].clone());
+    ("input 15 has (2, 0) outputs and dead letters, not (1, 0)", |history| {
+        history.outputs.push(history.outputs[index_of(&history.outputs, 15)].clone());
     }),
-    ("input 10 has (1, 0) outputs and dead letters, not (0, 0)", |it| {
-        it.outputs.insert(of(&it.outputs, 12) + 1, it.inputs[10].clone());
+    ("input 10 has (1, 0) outputs and dead letters, not (0, 0)", |history| {
+        history.outputs.insert(index_of(&history.outputs, 12) + 1, history.inputs[10].clone());
     }),
-    ("input 3 has (0, 0) outputs and dead letters, not (0, 1)", |it| {
-        it.dead_letters.remove(of(&it.dead_letters, 3));
+    ("input 3 has (0, 0) outputs and dead letters, not (0, 1)", |history| {
+        history.dead_letters.remove(index_of(&history.dead_letters, 3));
     }),
-    ("input 14 has (0, 2) outputs and dead letters, not (0, 1)", |it| {
-        it.dead_letters.push(it.dead_letters[of(&it.dead_letters, 14)].clone());
+    ("input 14 has (0, 2) outputs and dead letters, not (0, 1)", |history| {
+        history
+            .dead_letters
+            .push(history.dead_letters[index_of(&history.dead_letters, 14)].clone());
     }),
-    ("is Some((\"trap\", 3, ", |it| {
-        let at = of(&it.dead_letters, 5);
-        it.dead_letters[at].record = dead_letter(&it.inputs[5], FailureReason::Trap, 3);
+    ("is Some((\"trap\", 3, ", |history| {
+        let at = index_of(&history.dead_letters, 5);
+        history.dead_letters[at].record = dead_letter(&history.inputs[5], FailureReason::Trap, 3);
     }),
-    ("is Some((\"retry\", 4, ", |it| {
-        let at = of(&it.dead_letters, 6);
-        it.dead_letters[at].record = dead_letter(&it.inputs[6], FailureReason::Retry, 4);
+    ("is Some((\"retry\", 4, ", |history| {
+        let at = index_of(&history.dead_letters, 6);
+        history.dead_letters[at].record = dead_letter(&history.inputs[6], FailureReason::Retry, 4);
     }),
-    ("\"in\", Some((0, 9)))), expected", |it| {
-        let at = of(&it.dead_letters, 6);
-        let other = Found { offset: 9, ..it.inputs[6].clone() };
-        it.dead_letters[at].record = dead_letter(&other, FailureReason::Retry, 3);
+    ("\"in\", Some((0, 9)))), expected", |history| {
+        let at = index_of(&history.dead_letters, 6);
+        let other = Found { offset: 9, ..history.inputs[6].clone() };
+        history.dead_letters[at].record = dead_letter(&other, FailureReason::Retry, 3);
     }),
-    ("is None, expected Some((\"error\", 3, ", |it| {
-        let at = of(&it.dead_letters, 5);
-        it.dead_letters[at].record = it.inputs[5].record.clone();
+    ("is None, expected Some((\"error\", 3, ", |history| {
+        let at = index_of(&history.dead_letters, 5);
+        history.dead_letters[at].record = history.inputs[5].record.clone();
     }),
-    ("out/0@99 is out of order", |it| {
+    ("out/0@99 is out of order", |history| {
         // Both have the same key and the same commit.
-        let (first, second) = (of(&it.outputs, 4), of(&it.outputs, 8));
-        it.outputs.swap(first, second);
-        it.outputs[second].offset = 99;
-        (it.outputs[first].csn, it.outputs[second].csn) = (106, 106);
+        let (first, second) = (index_of(&history.outputs, 4), index_of(&history.outputs, 8));
+        history.outputs.swap(first, second);
+        history.outputs[second].offset = 99;
+        (history.outputs[first].csn, history.outputs[second].csn) = (106, 106);
     }),
-    ("input 15 was committed too early", |it| {
-        let at = of(&it.dead_letters, 13);
-        it.dead_letters[at].csn = 116;
+    ("input 15 was committed too early", |history| {
+        let at = index_of(&history.dead_letters, 13);
+        history.dead_letters[at].csn = 116;
     }),
-    ("the counts are Counts { done: 9, ", |it| it.counts.done += 1),
-    ("with a lag of 3", |it| it.lag = 3),
+    ("the counts are Counts { done: 9, ", |history| history.counts.done += 1),
+    ("with a lag of 3", |history| history.lag = 3),
 ];
 
 #[test]
@@ -190,7 +192,10 @@ fn each_difference_is_found() {
         let mut history = History::correct(Order::Key);
         change(&mut history);
         let found = history.differences();
-        assert!(found.iter().any(|it| it.contains(expected)), "{expected}: {found:#?}");
+        assert!(
+            found.iter().any(|difference| difference.contains(expected)),
+            "{expected}: {found:#?}"
+        );
     }
 }
 

@@ -38,32 +38,32 @@ impl Args {
         let store = self.to.to_str().filter(|to| to.contains("://")).map(str::to_owned);
         let Some(store) = store else { return self.copy(session).await };
         cluster::ensure_supported()?;
-        let scratch = tempfile::tempdir().context("can't create a directory for the copy")?;
+        let scratch = tempfile::tempdir().context("cannot create a directory for the copy")?;
         let (copy, data) = (scratch.path().join("copy"), scratch.path().join("broker"));
         self.to.clone_from(&copy);
         self.copy(session).await?;
         if !copy.exists() {
             bail!(
-                "the broker is on another machine; run this there, since it copies its log to a directory first"
+                "the broker is on another machine; run this command there, because the log is first copied to a local directory"
             );
         }
         std::fs::create_dir(&data)?;
         Box::pin(cluster::join(&store, &data, Some(&copy), true)).await?;
         let report = serde_json::json!({"store": store});
-        session.output.show(&report, format_args!("and from there to {store}"))
+        session.output.show(&report, format_args!("uploaded the backup to {store}"))
     }
 
     async fn copy(self, session: &mut Session) -> Result<()> {
-        let to = std::path::absolute(&self.to).context("can't find the current directory")?;
+        let to = std::path::absolute(&self.to).context("cannot find the current directory")?;
         let to = to.into_os_string().into_string().map_err(|to| {
-            usage(format!("bad path {}: it is not UTF-8; choose another directory", to.display()))
+            usage(format!("invalid path {}: must be UTF-8; choose another directory", to.display()))
         })?;
         let client = session.client().await?;
         let shards = &client.welcome().shards;
         if self.shard.is_none() && !shards.is_empty() {
-            let others = shards.iter().map(|it| format!(", {it}")).collect::<String>();
+            let others = shards.iter().map(|shard| format!(", {shard}")).collect::<String>();
             return Err(usage(format!(
-                "the cluster has the shards 0{others}; back up each to a directory of its own, with --shard"
+                "the cluster has shards 0{others}; back up each to a separate directory with --shard"
             )));
         }
         let admin = client.shard(ShardId(self.shard.unwrap_or_default())).await?.admin();

@@ -47,9 +47,9 @@ pub(crate) enum Commands {
     Consume(run::Args),
     /// Benchmark end-to-end latency from producer to subscriber
     #[command(
-        mut_arg("records", |it| it.default_value("10000")),
-        mut_arg("batch", |it| it.default_value("1")),
-        mut_arg("in_flight", |it| it.default_value("1")),
+        mut_arg("records", |arg| arg.default_value("10000")),
+        mut_arg("batch", |arg| arg.default_value("1")),
+        mut_arg("in_flight", |arg| arg.default_value("1")),
         after_help = "Example:\n  logmill bench roundtrip\n  logmill bench roundtrip --rate 500/s -o json"
     )]
     Roundtrip(run::Args),

@@ -103,22 +103,23 @@ impl Commands {
             }
             Self::Ls => {
                 let mut bindings = session.admin().await?.deployments().await?;
-                bindings.retain(|it| it.world == World::Binding);
-                bindings.iter().try_for_each(|it| session.output.json(it))?;
-                let rows = bindings.iter().map(|it| {
-                    let conditions = match &it.settings.built_in {
+                bindings.retain(|binding| binding.world == World::Binding);
+                bindings.iter().try_for_each(|binding| session.output.json(binding))?;
+                let rows = bindings.iter().map(|binding| {
+                    let conditions = match &binding.settings.built_in {
                         Some(BuiltIn::Binding(conditions)) => format(conditions),
                         _ => String::new(),
                     };
-                    let to = it.settings.out.iter().map(|grant| &grant.topic);
+                    let to = binding.settings.out.iter().map(|grant| &grant.topic);
                     vec![
-                        it.name.to_string(),
-                        it.state.as_str().to_owned(),
-                        joined(&it.sources),
+                        binding.name.to_string(),
+                        binding.state.as_str().to_owned(),
+                        joined(&binding.sources),
                         conditions,
                         joined(to),
-                        it.settings.unrouted.to_string(),
-                        it.expression_failures
+                        binding.settings.unrouted.to_string(),
+                        binding
+                            .expression_failures
                             .as_ref()
                             .map_or_else(|| "0".to_owned(), ToString::to_string),
                     ]
@@ -152,7 +153,7 @@ pub(crate) fn format(conditions: &RecordConditions) -> String {
     let RecordConditions { pattern, headers, any, expression } = conditions;
     let headers: Vec<_> = headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let all = [
-        pattern.as_ref().map(|it| format!("key {it}")),
+        pattern.as_ref().map(|pattern| format!("key {pattern}")),
         (!headers.is_empty()).then(|| {
             let headers = headers.join(if *any { " or " } else { " and " });
             format!("header {headers}")

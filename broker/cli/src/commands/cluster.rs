@@ -20,13 +20,13 @@ impl Commands {
         let Self::Status = self;
         let cluster = session.admin().await?.cluster().await?;
         cluster.brokers.iter().try_for_each(|broker| session.output.json(broker))?;
-        let row = |it: &BrokerDescription| {
-            let owns = match &it.shards[..] {
+        let row = |broker: &BrokerDescription| {
+            let owns = match &broker.shards[..] {
                 [] => "-".to_owned(),
                 shards => shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
             };
-            let state = if it.is_leaving { "stopping" } else { "alive" };
-            vec![it.address.clone(), it.http.clone(), owns, state.to_owned()]
+            let state = if broker.is_leaving { "stopping" } else { "alive" };
+            vec![broker.address.clone(), broker.http.clone(), owns, state.to_owned()]
         };
         let rows = cluster.brokers.iter().map(row).collect();
         session.output.table(&["broker", "http", "shards", "state"], rows)

@@ -7,7 +7,7 @@ use crate::{Result, Session};
 pub(crate) fn run(session: &mut Session) -> Result<()> {
     let link = session.discover()?.console_link();
     let link = link.context(
-        "the HTTP address of this broker is not known here; open it in a browser, or use --connect with the broker's data directory",
+        "the broker's HTTP address is unknown; open it in a browser, or use --connect with the broker's data directory",
     )?;
     session.output.show(&serde_json::json!({"url": link}), &link)
 }

@@ -8,7 +8,7 @@ use logmill_model::{DeploymentName, GroupName, StartPosition, TopicName};
 use tokio::time::timeout;
 
 use crate::broker::Stop;
-use crate::record_json::PlacedRecord;
+use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text, usage};
 
 /// How long output is buffered, so that many records are written at once.
@@ -67,15 +67,17 @@ fn parse_end(text: &str) -> Result<StartPosition, String> {
     match text.parse() {
         Ok(end @ (StartPosition::Offset(_) | StartPosition::Time(_))) => Ok(end),
         _ => Err(format!(
-            "bad end {text:?}; use an offset, or a time with its zone such as @2026-07-01T12:00:00Z"
+            "invalid end position {text:?}; use an offset, or a time with its zone such as @2026-07-01T12:00:00Z"
         )),
     }
 }
 
 impl Args {
-    /// Whether a position is an offset: then it needs a partition.
-    fn names_offset(&self) -> bool {
-        [Some(self.from), self.to].iter().any(|it| matches!(it, Some(StartPosition::Offset(_))))
+    /// Whether either position is an offset, which requires a partition.
+    fn has_offset(&self) -> bool {
+        [Some(self.from), self.to]
+            .iter()
+            .any(|position| matches!(position, Some(StartPosition::Offset(_))))
     }
 
     fn options(&self) -> SubscribeOptions {
@@ -105,12 +107,12 @@ impl Args {
             return Ok(());
         }
         let client = if self.follow { session.follower().await? } else { session.client().await? };
-        if self.names_offset() && self.partition.is_none() {
+        if self.has_offset() && self.partition.is_none() {
             let topic = &self.topic;
             let partitions = client.admin().topic(topic.clone()).await?.partitions.len();
             if partitions > 1 {
                 return Err(usage(format!(
-                    "{topic} has {partitions} partitions; choose the one of the offset with --partition"
+                    "{topic} has {partitions} partitions; an offset requires --partition"
                 )));
             }
         }
@@ -132,8 +134,10 @@ impl Args {
             };
             match next {
                 // For example after a restart of `logmill dev`, whose data is temporary.
-                Some(Err(Error::Refused { code: ErrorCode::TopicReplaced, .. })) if self.follow => {
-                    tracing::warn!(topic = %self.topic, "the topic was created again; reading it from its start");
+                Some(Err(Error::Rejected { code: ErrorCode::TopicReplaced, .. }))
+                    if self.follow =>
+                {
+                    tracing::warn!(topic = %self.topic, "the topic was recreated; reading from the beginning");
                     subscriber = open(client, self.options().from(StartPosition::Earliest)).await?;
                 }
                 Some(consumed) => {
@@ -175,7 +179,7 @@ async fn next(
 /// requesting the partition count.
 async fn open(client: &Client, options: SubscribeOptions) -> Result<Subscriber> {
     match client.subscribe(options.clone()).await {
-        Err(Error::Refused { code: ErrorCode::UnknownTopic, .. }) => {
+        Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => {
             Ok(client.subscribe(options.partition(0)).await?)
         }
         opened => Ok(opened?),
@@ -184,7 +188,7 @@ async fn open(client: &Client, options: SubscribeOptions) -> Result<Subscriber> 
 
 fn show(output: &mut Output, topic: &TopicName, consumed: &ConsumedRecord) -> Result<()> {
     if output.is_json() {
-        return output.json(&PlacedRecord::new(topic.as_str(), consumed));
+        return output.json(&PositionedRecord::new(topic.as_str(), consumed));
     }
     let ConsumedRecord { partition, offset, record, .. } = consumed;
     output.text(format_args!("{partition}@{offset}  {}", record_text::format_record(record)))
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_ends_at_the_durable_end_unless_it_follows() {
+    fn stops_at_durable_end_unless_following() {
         for (line, expected) in [
             ("t", options().until_end()),
             ("t -f", options().retry_for(Duration::MAX)),
@@ -241,7 +245,7 @@ mod tests {
             ("t --from 0", true),
             ("t --to 1", true),
         ] {
-            assert_eq!(parse::<Args>(line).unwrap().names_offset(), names, "{line}");
+            assert_eq!(parse::<Args>(line).unwrap().has_offset(), names, "{line}");
         }
         for bad in [
             "t --from -1",

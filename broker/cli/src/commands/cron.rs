@@ -75,11 +75,11 @@ impl Commands {
             }
             Self::Ls => {
                 let crons = session.admin().await?.crons().await?;
-                crons.iter().try_for_each(|it| session.output.json(&CronJson::from(it)))?;
-                let rows = crons.iter().map(|it| {
-                    let CronEntry { name, topic, expression, timezone, .. } = &it.entry;
+                crons.iter().try_for_each(|cron| session.output.json(&CronJson::from(cron)))?;
+                let rows = crons.iter().map(|cron| {
+                    let CronEntry { name, topic, expression, timezone, .. } = &cron.entry;
                     let (name, topic) = (name.to_string(), topic.to_string());
-                    vec![name, topic, expression.clone(), timezone.clone(), next(it)]
+                    vec![name, topic, expression.clone(), timezone.clone(), next(cron)]
                 });
                 let head = ["name", "topic", "expression", "timezone", "next"];
                 session.output.table(&head, rows.collect())
@@ -95,6 +95,6 @@ impl Commands {
 }
 
 fn next(cron: &CronDescription) -> String {
-    let next: Vec<String> = cron.next.iter().map(|it| format_time(*it)).collect();
+    let next: Vec<String> = cron.next.iter().map(|time| format_time(*time)).collect();
     if next.is_empty() { "never".to_owned() } else { next.join(", ") }
 }

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Suffix of the error caused by the consumer's bug.
 const BUG: &str = "has no author";
 
-const NEXT: &str = "Where to look next:
+const NEXT: &str = "Next steps:
   examples/github-triage/README.md   what the modules do, file by file
   logmill dev examples/github-triage runs them on your own broker; edit them and try again
   logmill module new DIR             creates your own module
@@ -67,7 +67,6 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     }
 }
 
-/// The result of the demo.
 #[derive(Debug, Serialize)]
 struct Report {
     sent: usize,
@@ -89,22 +88,22 @@ struct Demo<'a> {
 impl Demo<'_> {
     async fn run(&mut self) -> Result<Report> {
         let example = self.example;
-        self.say(format_args!("Building the modules of {}", example.dir.display()))?;
+        self.print(format_args!("Building the modules of {}", example.dir.display()))?;
         let router = project::component(&example.router).await?;
         let consumer = project::component(&example.consumer).await?;
         let sent = example.deliveries().await?;
 
-        self.say("Starting a broker")?;
+        self.print("Starting a broker")?;
         let (broker, client) = Broker::start(self.dir).await?;
         let name = self.deploy(&client, router, consumer.clone()).await?;
         let sent_again = self.produce(&client, &sent).await?;
         let total = client.admin().deployment(name.clone()).await?.lag();
-        self.say(format_args!("Resuming {name}: {total} records are waiting"))?;
+        self.print(format_args!("Resuming {name}: {total} records are waiting"))?;
         client.admin().resume(name.clone()).await?;
         let outcomes_before_kill = wait_for(&client, &name, total / 3).await?;
 
         broker.kill().await?;
-        self.say(format_args!(
+        self.print(format_args!(
             "Killed the broker (SIGKILL) after {outcomes_before_kill} of {total} outcomes"
         ))?;
         let started = Instant::now();
@@ -114,7 +113,7 @@ impl Demo<'_> {
             recovered < total,
             "the broker had finished before it was killed; run the demo again"
         );
-        self.say(format_args!(
+        self.print(format_args!(
             "Restarted it in {:.1?}: {recovered} outcomes are durable, {} records are left",
             started.elapsed(),
             total - recovered
@@ -123,11 +122,11 @@ impl Demo<'_> {
 
         let redriven = self.fix(&client, &name, consumer).await?;
         broker.kill().await?;
-        self.say("Killed the broker again, at once, and restarted it")?;
+        self.print("Killed the broker again immediately and restarted it")?;
         let (broker, client) = Broker::start(self.dir).await?;
         wait_for(&client, &name, total + redriven).await?;
 
-        self.say("Reading the topics back")?;
+        self.print("Reading the topics back")?;
         let (outcomes, wait) = check::read_back(&client, &name).await?;
         let topics = topics(&client, &example.input.topic, sent.len()).await?;
         let sent = sent.len();
@@ -138,7 +137,7 @@ impl Demo<'_> {
         Ok(report)
     }
 
-    fn say(&mut self, line: impl std::fmt::Display) -> Result<()> {
+    fn print(&mut self, line: impl std::fmt::Display) -> Result<()> {
         self.output.text(line)?;
         self.output.flush()
     }
@@ -154,7 +153,7 @@ impl Demo<'_> {
         let router = deploy(&admin, &self.example.router, router, &Flags::default()).await?.name;
         let module = self.example.consumer_with_bug();
         let consumer = deploy(&admin, &module, consumer, &Flags::paused()).await?.name;
-        self.say(format_args!(
+        self.print(format_args!(
             "Deployed the router {router}, and the consumer {consumer}, paused and without {FIX}"
         ))?;
         Ok(consumer)
@@ -173,8 +172,8 @@ impl Demo<'_> {
         }
         let different: HashSet<String> = sent.iter().map(delivery_id).collect();
         let (count, sent_again) = (sent.len(), sent.len() - different.len());
-        self.say(format_args!(
-            "Produced {count} webhook deliveries to {} in {:.1?}, {sent_again} of them repeated; \
+        self.print(format_args!(
+            "Produced {count} webhook deliveries to {} in {:.1?}, {sent_again} of them duplicates; \
              each was acknowledged after fdatasync",
             self.example.input.topic,
             started.elapsed()
@@ -192,15 +191,15 @@ impl Demo<'_> {
     ) -> Result<u64> {
         let admin = client.admin();
         let deployment = admin.deployment(name.clone()).await?;
-        let mut dead_letters = DeadLetterPages::of(client, &deployment).await?;
+        let mut dead_letters = DeadLetterPages::open(client, &deployment).await?;
         let mut offsets: BTreeMap<u32, Vec<Offset>> = BTreeMap::new();
-        while let Some(it) = dead_letters.next().await? {
-            if it.status == DeadLetterStatus::Open && it.cause.detail.ends_with(BUG) {
-                offsets.entry(it.consumed.partition).or_default().push(it.consumed.offset);
+        while let Some(entry) = dead_letters.next().await? {
+            if entry.status == DeadLetterStatus::Open && entry.cause.detail.ends_with(BUG) {
+                offsets.entry(entry.consumed.partition).or_default().push(entry.consumed.offset);
             }
         }
         let count: usize = offsets.values().map(Vec::len).sum();
-        self.say(format_args!(
+        self.print(format_args!(
             "{name} dead-lettered {count} records without an author, as GitHub sends them for \
              deleted accounts"
         ))?;
@@ -209,7 +208,7 @@ impl Demo<'_> {
         for (partition, offsets) in offsets {
             redriven += admin.redrive(name.clone(), partition, offsets, false).await?.marked;
         }
-        self.say(format_args!(
+        self.print(format_args!(
             "Fixed it: version {} has the setting {FIX}; redrove {redriven} dead letters",
             fixed.version
         ))?;
@@ -232,7 +231,7 @@ impl Demo<'_> {
         let seconds = wait.waited_ms as f64 / 1000.0;
         self.output.text(format_args!(
             "{key} waited {seconds:.1} s for attempt {attempt}. Meanwhile, {others_meanwhile} records \
-             of other repositories were handled; {later_of_key} later ones of its own followed in \
+             of other repositories were handled; {later_of_key} later records with its key followed in \
              order."
         ))?;
         self.output.text(format_args!(

@@ -51,8 +51,8 @@ impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         // Checked first, so that a wrong path starts nothing.
         let project = self.dir.as_deref().map(project::load).transpose()?;
-        let here = std::env::current_dir().context("can't find the current directory")?;
-        refuse_second(&here).await?;
+        let here = std::env::current_dir().context("cannot find the current directory")?;
+        ensure_no_running_broker(&here).await?;
         let mut stop = Stop::on_signals()?;
         let (data, _temporary) = match self.data {
             Some(data) => (data, None),
@@ -94,8 +94,8 @@ fn standard_port_if_free(port: u16) -> u16 {
     if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() { port } else { 0 }
 }
 
-/// A second broker in a directory would take over the commands meant for the first.
-async fn refuse_second(here: &Path) -> Result<()> {
+/// Fails if a broker is running for `here`: a second one would receive the first one's commands.
+async fn ensure_no_running_broker(here: &Path) -> Result<()> {
     let file = here.join(".logmill/connection.json");
     let Ok(connection) = ConnectionFile::load(&file) else { return Ok(()) };
     let address = connection.address.clone();
@@ -103,7 +103,7 @@ async fn refuse_second(here: &Path) -> Result<()> {
     if let Ok(client) = Client::connect(options).await {
         client.close().await;
         bail!(
-            "a broker already runs for this directory, at {address}; use it (`logmill module deploy DIR`) or stop it first"
+            "a broker is already running for this directory, at {address}; use it (`logmill module deploy DIR`) or stop it first"
         );
     }
     Ok(())
@@ -122,7 +122,7 @@ async fn work(
         .text(format_args!("Commands in this directory find the broker automatically. Its console is at http://{}/. Press Ctrl-C to stop.", server.http_address()))?;
     session.output.flush()?;
     let Some(project) = project else { return std::future::pending().await };
-    let options = broker::options_of(server)?.client_name("logmill dev");
+    let options = broker::connect_options(server)?.client_name("logmill dev");
     session.client = Some(Client::connect(options).await?);
     development::run(session, project).await
 }

@@ -64,10 +64,11 @@ impl Commands {
             Self::Ls => {
                 let groups = session.admin().await?.groups().await?;
                 groups.iter().try_for_each(|group| session.output.json(group))?;
-                let rows = groups.iter().map(|it| {
-                    let lag: u64 = it.partitions.iter().map(|it| it.lag).sum();
-                    let (state, members) = (it.state.to_string(), it.members.len().to_string());
-                    vec![it.group.to_string(), state, members, lag.to_string()]
+                let rows = groups.iter().map(|group| {
+                    let lag: u64 = group.partitions.iter().map(|partition| partition.lag).sum();
+                    let (state, members) =
+                        (group.state.to_string(), group.members.len().to_string());
+                    vec![group.group.to_string(), state, members, lag.to_string()]
                 });
                 session.output.table(&["group", "state", "members", "lag"], rows.collect())
             }
@@ -82,8 +83,9 @@ impl Commands {
                 }
                 let reset = GroupReset { group, topic, partition, to, dry_run };
                 for moved in session.admin().await?.reset_group(reset).await? {
-                    let before =
-                        moved.from.map_or_else(|| "nothing".to_owned(), |it| it.to_string());
+                    let before = moved
+                        .from
+                        .map_or_else(|| "nothing".to_owned(), |offset| offset.to_string());
                     let verb = if dry_run { "would move" } else { "moved" };
                     let text = format!(
                         "{}/{} {verb} from {before} to {}",
@@ -106,21 +108,24 @@ impl Commands {
 fn describe(output: &mut Output, group: &GroupDescription) -> Result<()> {
     output.show(group, format_args!("{}: {}", group.group, group.state))?;
     let reader = |topic: &TopicName, partition: u32| {
-        let reads = |it: &&logmill_model::GroupMember| {
-            it.partitions.iter().any(|it| it.topic == *topic && it.partition == partition)
+        let reads = |member: &&logmill_model::GroupMember| {
+            member
+                .partitions
+                .iter()
+                .any(|assigned| assigned.topic == *topic && assigned.partition == partition)
         };
-        group.members.iter().find(reads).map(|it| format!("{} ({})", it.client, it.id))
+        group.members.iter().find(reads).map(|member| format!("{} ({})", member.client, member.id))
     };
-    let rows = group.partitions.iter().map(|it| {
+    let rows = group.partitions.iter().map(|partition| {
         vec![
-            format!("{}/{}", it.topic, it.partition),
-            it.committed.map_or_else(|| "-".to_owned(), |it| it.to_string()),
-            it.end.to_string(),
-            it.lag.to_string(),
-            it.lag_ms.map(format_duration).unwrap_or_default(),
-            reader(&it.topic, it.partition).unwrap_or_default(),
+            format!("{}/{}", partition.topic, partition.partition),
+            partition.committed.map_or_else(|| "-".to_owned(), |offset| offset.to_string()),
+            partition.end.to_string(),
+            partition.lag.to_string(),
+            partition.lag_ms.map(format_duration).unwrap_or_default(),
+            reader(&partition.topic, partition.partition).unwrap_or_default(),
         ]
     });
-    let columns = ["partition", "committed", "end", "lag", "behind", "member"];
+    let columns = ["partition", "committed", "end", "lag", "time lag", "member"];
     output.table(&columns, rows.collect())
 }

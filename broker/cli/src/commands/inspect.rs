@@ -77,7 +77,6 @@ impl Commands {
     }
 }
 
-/// An accepted loss.
 #[derive(Serialize)]
 struct Accepted {
     file: String,
@@ -99,7 +98,7 @@ fn repair(session: &mut Session, directory: &Directory) -> Result<()> {
         let text = format!("accepted: {file} at byte {position}");
         let accepted = Accepted { file, position, bytes, lost, may_hide_partitions };
         session.output.show(&accepted, text)?;
-        accepted.lost.iter().try_for_each(|it| session.output.text(format_args!("  {it}")))?;
+        accepted.lost.iter().try_for_each(|lost| session.output.text(format_args!("  {lost}")))?;
     }
     Ok(())
 }
@@ -113,7 +112,6 @@ fn failed(error: logmill_log::Error) -> anyhow::Error {
     }
 }
 
-/// An open data directory.
 struct Directory {
     storage: Arc<dyn Storage>,
     /// The names of topics, by their ids.
@@ -125,17 +123,17 @@ struct Directory {
 impl Directory {
     async fn open(dir: &Path, opened: io::Result<DiskStorage>) -> Result<Self> {
         let storage =
-            opened.with_context(|| format!("can't open data directory {}", dir.display()))?;
+            opened.with_context(|| format!("cannot open data directory {}", dir.display()))?;
         let journal = dir.join("journal");
         let entries = std::fs::read_dir(&journal);
         if entries.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             bail!("{} is not a data directory: it has no journal", dir.display());
         }
-        entries.with_context(|| format!("can't read {}", journal.display()))?;
+        entries.with_context(|| format!("cannot read {}", journal.display()))?;
         let storage: Arc<dyn Storage> = Arc::new(storage);
         // Read-only, so that on an unwritable disk the repair itself reports the error.
         let objects = ObjectFiles::new(Arc::new(DiskStorage::read_only(dir)?));
-        let known = logmill_engine::known(&objects).await;
+        let known = logmill_engine::expected_state(&objects).await;
         logmill_log::require_journal(&*storage, &known).map_err(failed)?;
         let mut topics = BTreeMap::new();
         let mut add = |record: &CatalogRecord| {
@@ -145,8 +143,9 @@ impl Directory {
         };
         known.catalog.iter().for_each(&mut add);
         let mut visit = |entry: DumpedEntry| {
-            let catalog = entry.batches.iter().filter(|it| it.partition == PartitionId::CATALOG);
-            for records in catalog.filter_map(|it| it.batch.as_ref()?.plain()) {
+            let catalog =
+                entry.batches.iter().filter(|dumped| dumped.partition == PartitionId::CATALOG);
+            for records in catalog.filter_map(|dumped| dumped.batch.as_ref()?.plain()) {
                 for (_, Record { key, value, .. }) in records.to_records() {
                     let decoded = CatalogRecord::decode(key.as_deref(), value.as_deref());
                     decoded.iter().for_each(&mut add);

@@ -124,7 +124,7 @@ impl Commands {
             Self::Deploy(args) => args.run(session).await,
             Self::Ls => {
                 let deployments = session.admin().await?.deployments().await?;
-                deployments.iter().try_for_each(|it| session.output.json(it))?;
+                deployments.iter().try_for_each(|deployment| session.output.json(deployment))?;
                 describe::show_all(&mut session.output, &deployments)
             }
             Self::Describe { name } => {
@@ -145,7 +145,7 @@ impl Commands {
             }
             Self::Diff { name, from, to } => {
                 let admin = session.admin().await?;
-                versions::diff(&mut session.output, &admin, name, (from, to)).await
+                versions::diff(&mut session.output, &admin, name, from, to).await
             }
             Self::Rollback { name, to, confirm } => {
                 let admin = session.admin().await?;

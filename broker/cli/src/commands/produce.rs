@@ -96,7 +96,7 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
         .find(|control| **control != name && control.eq_ignore_ascii_case(name))
     {
         terminal::note(&format!(
-            "warning: the header {name} is only data; the control is spelled {control}"
+            "warning: the header {name} is treated as plain data; the control header is spelled {control}"
         ));
     }
     Ok((name.to_owned(), value))
@@ -109,10 +109,9 @@ fn parse_header_from(text: &str) -> Result<(String, Pointer), String> {
 
 fn parse_idempotency_key(text: &str) -> Result<String, &'static str> {
     let is_key = Idempotency::is_key(text.as_bytes());
-    is_key.then(|| text.to_owned()).ok_or("it is empty; give each record its own key")
+    is_key.then(|| text.to_owned()).ok_or("must not be empty; give each record its own key")
 }
 
-/// The parsed arguments.
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
     One(Record),
@@ -130,8 +129,8 @@ struct Report<'a> {
 }
 
 impl Args {
-    /// The first given flag that needs a file.
-    fn flag_of_file(&self) -> Option<&'static str> {
+    /// Returns the first given flag that requires `--file`.
+    fn file_only_flag(&self) -> Option<&'static str> {
         let flags = [
             ("--format", self.format.is_some()),
             ("--key-from", self.key_from.is_some()),
@@ -143,19 +142,19 @@ impl Args {
     }
 
     fn plan(self) -> Result<Plan> {
-        let of_file = self.flag_of_file();
+        let file_only_flag = self.file_only_flag();
         let mut headers: Vec<_> =
             self.header.into_iter().map(|(name, value)| Header::new(name, value)).collect();
         let has_key = self.idempotency_key.is_some() || self.idempotency_key_from.is_some();
         if has_key && headers.iter().any(|header| header.name == Idempotency::HEADER) {
             return Err(usage(format!(
-                "the record would have two idempotency keys; leave out --header {}",
+                "the record would have two idempotency keys; remove --header {}",
                 Idempotency::HEADER
             )));
         }
         let Some(file) = self.file else {
-            if let Some(flag) = of_file {
-                return Err(usage(format!("{flag} needs a --file")));
+            if let Some(flag) = file_only_flag {
+                return Err(usage(format!("{flag} requires --file")));
             }
             headers.extend(self.idempotency_key.map(|key| Header::new(Idempotency::HEADER, key)));
             if self.value.is_none() && !self.tombstone {
@@ -176,7 +175,7 @@ impl Args {
         };
         if mapping.format == LineFormat::Record && mapping.has_pointers() {
             return Err(usage(
-                "--format record can't be combined with JSON pointers; leave them out",
+                "--format record cannot be combined with JSON pointers; remove them",
             ));
         }
         Ok(Plan::Lines(file, mapping))
@@ -193,23 +192,24 @@ impl Args {
         }
         match plan {
             Plan::One(record) if let Some(deliver) = deliver => {
-                delayed(session, ScheduleRequest { topic, partition, record, deliver }).await
+                produce_delayed(session, ScheduleRequest { topic, partition, record, deliver })
+                    .await
             }
             Plan::One(record) => {
                 let producer = session.client().await?.producer_with(topic, options).await?;
-                one(session, &producer, partition, record).await
+                produce_one(session, &producer, partition, record).await
             }
             Plan::Lines(file, mapping) => {
                 // Open the file before connecting, to report a wrong path at once.
                 let records = Records::open(&file, mapping)?;
                 let producer = session.client().await?.producer_with(topic, options).await?;
-                many(session, &producer, partition, records).await
+                produce_lines(session, &producer, partition, records).await
             }
         }
     }
 }
 
-async fn one(
+async fn produce_one(
     session: &mut Session,
     producer: &Producer,
     partition: Option<u32>,
@@ -225,7 +225,7 @@ async fn one(
     session.output.show(&object, format_args!("{topic}/{partition} offset {offset}{is_duplicate}"))
 }
 
-async fn delayed(session: &mut Session, request: ScheduleRequest) -> Result<()> {
+async fn produce_delayed(session: &mut Session, request: ScheduleRequest) -> Result<()> {
     let ScheduleDescription { id, topic, deliver_ts, duplicate } =
         session.admin().await?.schedule(request).await?;
     let object = serde_json::json!({
@@ -236,7 +236,7 @@ async fn delayed(session: &mut Session, request: ScheduleRequest) -> Result<()> 
     session.output.show(&object, format_args!("{id} for {topic} at {time}{is_duplicate}"))
 }
 
-async fn many(
+async fn produce_lines(
     session: &mut Session,
     producer: &Producer,
     partition: Option<u32>,
@@ -251,11 +251,11 @@ async fn many(
     let (elapsed_ms, missing) = (elapsed.as_millis(), misses.pointers());
     let report = Report { records, duplicates, bytes, elapsed_ms, missing };
     let (size, topic) = (format_bytes(bytes), producer.topic());
-    let of_them = match duplicates {
+    let suffix = match duplicates {
         0 => String::new(),
         duplicates => format!(", {duplicates} of them duplicates"),
     };
-    let text = format!("{records} records ({size}) to {topic} in {elapsed:.1?}{of_them}");
+    let text = format!("{records} records ({size}) to {topic} in {elapsed:.1?}{suffix}");
     session.output.show(&report, text)?;
     misses.sentences().try_for_each(|line| session.output.text(line))
 }

@@ -5,8 +5,8 @@ mod work;
 use clap::Subcommand;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Answer, AnswerOutcome, Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName,
-    LeaseId, ModuleDigest, Order, QueuePoll, StartPosition, Timestamp, TopicName, World,
+    Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName, Disposition, LeaseId,
+    ModuleDigest, Order, QueuePoll, SettleOutcome, StartPosition, Timestamp, TopicName, World,
 };
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use super::module::describe;
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::quantity::parse_ms;
-use crate::record_json::PlacedRecord;
+use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text};
 
 /// Manage work queues, which deliver each record to one worker at a time
@@ -143,11 +143,10 @@ pub(crate) struct Leased {
     lease: LeaseId,
 }
 
-/// A received record as JSON.
 #[derive(Serialize)]
 struct LeasedJson<'a> {
     #[serde(flatten)]
-    record: PlacedRecord<'a>,
+    record: PositionedRecord<'a>,
     lease: LeaseJson,
 }
 
@@ -166,7 +165,7 @@ impl Commands {
         let admin = session.admin().await?;
         let output = &mut session.output;
         match self {
-            Self::Work(_) => unreachable!("it runs apart"),
+            Self::Work(_) => unreachable!("handled above"),
             Self::Create(create) => {
                 let queue = create.queue.clone();
                 let confirm = create.confirm;
@@ -177,13 +176,15 @@ impl Commands {
             }
             Self::Ls => {
                 let mut queues = admin.deployments().await?;
-                queues.retain(|it| it.world == World::Queue);
+                queues.retain(|deployment| deployment.world == World::Queue);
                 queues.iter().try_for_each(|queue| output.json(queue))?;
                 describe::show_all(output, &queues)
             }
-            Self::Describe { queue } => describe::show(output, &found(&admin, queue).await?),
+            Self::Describe { queue } => {
+                describe::show(output, &describe_queue(&admin, queue).await?)
+            }
             Self::Delete { queue, confirm } => {
-                found(&admin, queue.clone()).await?;
+                describe_queue(&admin, queue.clone()).await?;
                 confirm.require(&format!("delete queue {queue}"))?;
                 admin.delete_deployment(queue.clone()).await?;
                 output.show(
@@ -192,22 +193,22 @@ impl Commands {
                 )
             }
             Self::Receive(receive) => receive.run(&admin, output).await,
-            Self::Ack(leased) => leased.answer(&admin, output, Answer::Ack).await,
+            Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
             Self::Retry { leased, after, reason } => {
-                leased.answer(&admin, output, Answer::Retry { after_ms: after, reason }).await
+                leased.settle(&admin, output, Disposition::Retry { after_ms: after, reason }).await
             }
             Self::Extend { leased, time } => {
-                leased.answer(&admin, output, Answer::Extend { lease_ms: time }).await
+                leased.settle(&admin, output, Disposition::Extend { lease_ms: time }).await
             }
-            Self::Release(leased) => leased.answer(&admin, output, Answer::Release).await,
+            Self::Release(leased) => leased.settle(&admin, output, Disposition::Release).await,
             Self::Reject { leased, reason } => {
-                leased.answer(&admin, output, Answer::Reject { reason }).await
+                leased.settle(&admin, output, Disposition::Reject { reason }).await
             }
         }
     }
 }
 
-async fn found(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescription> {
+async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescription> {
     let found = admin.deployment(queue).await?;
     let (name, world) = (&found.name, found.world);
     anyhow::ensure!(
@@ -243,17 +244,17 @@ impl Receive {
             return output.lines("no record is available");
         };
         let until_ts = records.until_ts;
-        for leased in LeasedRecord::all_of(records)? {
+        for leased in LeasedRecord::decode_all(records)? {
             let LeasedRecord { topic, partition, offset, append_ts, attempt, record, lease } =
                 leased;
             let text = record_text::format_record(&record);
             let consumed = ConsumedRecord { partition, offset, append_ts, record };
             let json = LeasedJson {
-                record: PlacedRecord::new(&topic, &consumed),
+                record: PositionedRecord::new(&topic, &consumed),
                 lease: LeaseJson { id: lease, attempt, until_ts },
             };
-            let place = format!("{partition}@{offset}  attempt {attempt}  lease {lease}");
-            output.show(&json, place)?;
+            let heading = format!("{partition}@{offset}  attempt {attempt}  lease {lease}");
+            output.show(&json, heading)?;
             output.text(format_args!("  {text}"))?;
         }
         Ok(())
@@ -261,24 +262,24 @@ impl Receive {
 }
 
 impl Leased {
-    async fn answer(self, admin: &Admin, output: &mut Output, answer: Answer) -> Result<()> {
+    async fn settle(self, admin: &Admin, output: &mut Output, answer: Disposition) -> Result<()> {
         let Self { queue, lease } = self;
         let what = match &answer {
-            Answer::Ack => "done",
-            Answer::Retry { .. } => "to be tried again",
-            Answer::Extend { .. } => "leased for longer",
-            Answer::Release => "released",
-            Answer::Reject { .. } => "rejected",
+            Disposition::Ack => "done",
+            Disposition::Retry { .. } => "scheduled for retry",
+            Disposition::Extend { .. } => "lease extended",
+            Disposition::Release => "released",
+            Disposition::Reject { .. } => "rejected",
         };
         let poll = QueuePoll { answers: vec![(lease, answer)], max: 0, ..QueuePoll::new(queue) };
         match admin.poll_queue(poll).await?.outcomes.pop() {
-            Some(AnswerOutcome::Done) => {
+            Some(SettleOutcome::Done) => {
                 let done = serde_json::json!({"offset": lease.offset, "done": true});
                 output.show(&done, format_args!("offset {}: {what}", lease.offset))
             }
-            Some(AnswerOutcome::Failed(why)) => anyhow::bail!("the answer was not stored: {why}"),
+            Some(SettleOutcome::Failed(why)) => anyhow::bail!("failed to settle the lease: {why}"),
             _ => anyhow::bail!(
-                "the lease has ended, and nothing was changed: another worker may have the record; receive it again"
+                "the lease has expired, and nothing was changed: another worker may have the record; receive it again"
             ),
         }
     }

@@ -117,9 +117,9 @@ impl Args {
         if self.mode == ReplayMode::Live {
             let what = match self.again {
                 true => format!(
-                    "handle all these records of {name} again, with real outputs, and send their HTTP requests under new idempotency keys"
+                    "reprocess all these records of {name} with real outputs, and send their HTTP requests under new idempotency keys"
                 ),
-                false => format!("handle the failed records of {name} again, with real outputs"),
+                false => format!("reprocess the failed records of {name} with real outputs"),
             };
             confirm.require(&what)?;
         }
@@ -141,7 +141,7 @@ impl Args {
         let replay = admin.replay(request).await?.replay;
         let Some(replay) = wait(&admin, replay).await? else {
             terminal::note(&format!(
-                "replay {replay} continues; `logmill replay show {replay}` shows it, `logmill replay cancel {replay}` ends it"
+                "replay {replay} continues; `logmill replay show {replay}` shows it, `logmill replay cancel {replay}` cancels it"
             ));
             return Ok(());
         };
@@ -177,11 +177,13 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         if now.state != ReplayState::Running {
             return Ok(Some(admin.describe_replay(replay, true).await?));
         }
-        let of = |it: fn(&logmill_model::ReplayPartition) -> u64| {
-            now.partitions.iter().map(it).sum::<u64>()
+        let sum = |field: fn(&logmill_model::ReplayPartition) -> u64| {
+            now.partitions.iter().map(field).sum::<u64>()
         };
-        let (done, all) =
-            (of(|it| it.from.distance_to(it.next)), of(|it| it.from.distance_to(it.to)));
+        let (done, all) = (
+            sum(|range| range.from.distance_to(range.next)),
+            sum(|range| range.from.distance_to(range.to)),
+        );
         let differences = counted(now.counts.differences, "difference");
         line.set_message(format!("replay {replay}: {done} of {all} records, {differences}"));
         tokio::select! {
@@ -210,13 +212,15 @@ pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
 /// Summarizes the number of changed verdicts and outputs.
 fn differences(replay: &ReplayDescription) -> String {
     let counts = &replay.counts;
-    let verdicts = counts.changes.iter().filter(|it| it.before != it.after);
-    let verdicts: u64 = verdicts.map(|it| it.records).sum();
+    let verdicts = counts.changes.iter().filter(|change| change.before != change.after);
+    let verdicts: u64 = verdicts.map(|change| change.records).sum();
     let outputs = counts.differences.saturating_sub(verdicts);
-    let of =
+    let describe =
         |count, what| (count > 0).then(|| format!("{} another {what}", counted(count, "record")));
-    let parts: Vec<_> =
-        [of(verdicts, "verdict"), of(outputs, "output")].into_iter().flatten().collect();
+    let parts: Vec<_> = [describe(verdicts, "verdict"), describe(outputs, "output")]
+        .into_iter()
+        .flatten()
+        .collect();
     format!("it would give {}", parts.join(" and "))
 }
 
@@ -261,11 +265,19 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         output.text(format_args!("and {more} that were not kept"))?;
     }
     output.json(&summary(replay))?;
-    let kinds = counts.changes.iter().map(|it| {
-        let example =
-            format!("{}/{}@{}", it.example.topic, it.example.partition, it.example.offset);
-        let records = it.records.to_string();
-        vec![it.before.to_string(), it.after.to_string(), it.outputs.to_string(), records, example]
+    let kinds = counts.changes.iter().map(|change| {
+        let example = format!(
+            "{}/{}@{}",
+            change.example.topic, change.example.partition, change.example.offset
+        );
+        let records = change.records.to_string();
+        vec![
+            change.before.to_string(),
+            change.after.to_string(),
+            change.outputs.to_string(),
+            records,
+            example,
+        ]
     });
     output.table(&["before", "after", "outputs", "records", "example"], kinds.collect())?;
     let name = &replay.name;
@@ -294,7 +306,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     if counts.skipped > 0 {
         let skipped = counted(counts.skipped, "record");
         output.text(format_args!(
-            "{skipped} left out: they have no open dead letter; --again handles them too. For failed HTTP requests, use `logmill dlq redrive`"
+            "{skipped} skipped: they have no open dead letter; --again includes them. For failed HTTP requests, use `logmill dlq redrive`"
         ))?;
     }
     if counts.not_compared > 0 {
@@ -308,18 +320,18 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
 }
 
 fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
-    replays.iter().try_for_each(|it| output.json(&summary(it)))?;
-    let rows = replays.iter().map(|it| {
-        let (records, differences) = (it.counts.records, it.counts.differences);
+    replays.iter().try_for_each(|replay| output.json(&summary(replay)))?;
+    let rows = replays.iter().map(|replay| {
+        let (records, differences) = (replay.counts.records, replay.counts.differences);
         vec![
-            it.replay.to_string(),
-            it.name.to_string(),
-            if it.is_candidate { "candidate".to_owned() } else { it.version.to_string() },
-            it.mode.to_string(),
-            it.state.to_string(),
+            replay.replay.to_string(),
+            replay.name.to_string(),
+            if replay.is_candidate { "candidate".to_owned() } else { replay.version.to_string() },
+            replay.mode.to_string(),
+            replay.state.to_string(),
             records.to_string(),
             differences.to_string(),
-            format_time(it.created_ts),
+            format_time(replay.created_ts),
         ]
     });
     let head = ["replay", "name", "version", "mode", "state", "records", "differences", "started"];

@@ -78,7 +78,9 @@ fn parse_delay(text: &str) -> Result<u64, String> {
 
 fn parse_time(text: &str) -> Result<Timestamp, String> {
     let time = Timestamp::from_rfc3339(text);
-    time.ok_or_else(|| format!("bad time {text:?}; add its zone, as in 2026-07-01T12:00:00Z"))
+    time.ok_or_else(|| {
+        format!("invalid time {text:?}; include a time zone, as in 2026-07-01T12:00:00Z")
+    })
 }
 
 impl Commands {
@@ -86,10 +88,14 @@ impl Commands {
         match self {
             Self::Ls { topic, max } => {
                 let page = session.admin().await?.schedules(topic, max).await?;
-                page.schedules.iter().try_for_each(|it| session.output.json(it))?;
+                page.schedules.iter().try_for_each(|schedule| session.output.json(schedule))?;
                 let shown = page.schedules.len() as u64;
-                let rows = page.schedules.iter().map(|it| {
-                    vec![it.id.to_string(), it.topic.to_string(), format_time(it.deliver_ts)]
+                let rows = page.schedules.iter().map(|schedule| {
+                    vec![
+                        schedule.id.to_string(),
+                        schedule.topic.to_string(),
+                        format_time(schedule.deliver_ts),
+                    ]
                 });
                 session.output.table(&["id", "topic", "delivery"], rows.collect())?;
                 match page.total > shown {
@@ -112,7 +118,7 @@ impl Commands {
                 let in_time = session.admin().await?.cancel_schedule(id).await?;
                 session.output.json(&json!({"id": id, "canceled": in_time}))?;
                 if !in_time {
-                    let text = format!("{id} was not canceled: it doesn't wait any more");
+                    let text = format!("{id} was not canceled: it is no longer pending");
                     return Err(Failure::Negative(text).into());
                 }
                 session.output.text(format!("canceled {id}"))
@@ -126,13 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delay_is_a_duration_and_the_past_is_now() {
+    fn negative_delay_is_zero() {
         for (text, ms) in [("5m", 300_000), ("0s", 0), ("-5m", 0)] {
             assert_eq!(parse_delay(text), Ok(ms), "{text}");
         }
         for bad in ["", "5", "-", "--5m", "soon"] {
             assert!(parse_delay(bad).is_err(), "{bad}");
         }
-        assert!(parse_time("2026-07-01T12:00:00").unwrap_err().contains("add its zone"));
+        assert!(parse_time("2026-07-01T12:00:00").unwrap_err().contains("include a time zone"));
     }
 }

@@ -57,10 +57,10 @@ impl Args {
         let settings = self.settings()?;
         // Handle signals before writing anything.
         let mut stop = Stop::on_signals()?;
-        let mut hangup = signal(SignalKind::hangup()).context("can't handle signals")?;
+        let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
         let data = settings.data.clone();
         let listen = settings.listen;
-        let starting = broker::start(settings, MissingTopics::Refuse, &session.hooks);
+        let starting = broker::start(settings, MissingTopics::Reject, &session.hooks);
         let server = tokio::select! {
             server = starting => server?,
             () = stop.requested() => return Ok(()),
@@ -92,7 +92,7 @@ fn reload(reloader: &Reloader) {
     match reloader.reload() {
         Ok(()) => tracing::info!("certificate and tokens reloaded"),
         Err(error) => tracing::error!(
-            "certificate and tokens not reloaded: {error}; the old ones stay in use"
+            "failed to reload certificate and tokens: {error}; the old ones stay in use"
         ),
     }
 }
@@ -105,7 +105,7 @@ fn announce(server: &Server, listen: SocketAddr) -> Option<ConnectionFileGuard> 
         match ConnectionFileGuard::for_user(connection) {
             Ok(connection_file) => return Some(connection_file),
             Err(error) => {
-                tracing::warn!(reason = format!("{error:#}"), "commands can't find this broker")
+                tracing::warn!(reason = format!("{error:#}"), "commands cannot find this broker")
             }
         }
     }

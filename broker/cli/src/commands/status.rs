@@ -55,7 +55,7 @@ fn disk(status: &BrokerStatus) -> String {
     let records = status.journal_bytes;
     // Only a cluster has no disk reserve.
     if reserved_bytes == 0 {
-        return format!("log {}, in the store of the cluster", format_bytes(records));
+        return format!("log {}, in the cluster's object store", format_bytes(records));
     }
     let rest = used_bytes.saturating_sub(records + preallocated_bytes);
     let [used, free, records, preallocated, rest, reserved] =
@@ -63,7 +63,7 @@ fn disk(status: &BrokerStatus) -> String {
             .map(format_bytes);
     let cleanable = match cleanable_bytes {
         0 => String::new(),
-        bytes => format!(" ({} of it for the cleaner to remove)", format_bytes(bytes)),
+        bytes => format!(" ({} reclaimable by the cleaner)", format_bytes(bytes)),
     };
     format!(
         "data directory {used}: {records} records{cleanable}, {preallocated} preallocated, \

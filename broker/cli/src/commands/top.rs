@@ -30,7 +30,6 @@ struct Totals {
     handled: BTreeMap<String, u64>,
 }
 
-/// What is shown.
 struct View {
     status: BrokerStatus,
     produced_per_s: f64,
@@ -41,20 +40,20 @@ struct View {
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     ensure!(
         std::io::stdout().is_terminal(),
-        "this needs a terminal; `logmill status` prints the same once"
+        "logmill top requires a terminal; use `logmill status` for a snapshot"
     );
     let admin = session.follower().await?.admin();
-    // Before the screen changes: an error stays readable.
-    let mut before = (Instant::now(), Totals::of(&admin.status().await?));
+    // Fetch before switching screens, so that an error stays readable.
+    let mut before = (Instant::now(), Totals::new(&admin.status().await?));
     let mut terminal = ratatui::init();
     let result = async {
         loop {
             let status = admin.status().await?;
-            let now = (Instant::now(), Totals::of(&status));
+            let now = (Instant::now(), Totals::new(&status));
             let view = View::new(status, &before.1, &now.1, now.0 - before.0);
             terminal.draw(|frame| view.draw(frame))?;
             before = now;
-            if wait_for_end(&mut terminal, &view).await? {
+            if wait_for_quit(&mut terminal, &view).await? {
                 return Ok(());
             }
         }
@@ -64,8 +63,8 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     result
 }
 
-/// Waits until it is time for new figures. True: the user wants to leave.
-async fn wait_for_end(terminal: &mut DefaultTerminal, view: &View) -> Result<bool> {
+/// Waits for the next refresh. Returns `true` if the user quits.
+async fn wait_for_quit(terminal: &mut DefaultTerminal, view: &View) -> Result<bool> {
     let until = Instant::now() + INTERVAL;
     while Instant::now() < until {
         tokio::time::sleep(KEY_INTERVAL).await;
@@ -89,15 +88,15 @@ async fn wait_for_end(terminal: &mut DefaultTerminal, view: &View) -> Result<boo
 }
 
 impl Totals {
-    fn of(status: &BrokerStatus) -> Self {
-        let partitions = status.topics.iter().flat_map(|it| &it.partitions);
-        let handled = |it: &DeploymentDescription| {
-            let counts = &it.counts;
+    fn new(status: &BrokerStatus) -> Self {
+        let partitions = status.topics.iter().flat_map(|topic| &topic.partitions);
+        let handled = |deployment: &DeploymentDescription| {
+            let counts = &deployment.counts;
             let handled = counts.done + counts.dropped + counts.dead_lettered + counts.duplicates;
-            (it.name.to_string(), handled)
+            (deployment.name.to_string(), handled)
         };
         Self {
-            produced: partitions.map(|it| it.end.0).sum(),
+            produced: partitions.map(|partition| partition.end.0).sum(),
             handled: status.deployments.iter().map(handled).collect(),
         }
     }
@@ -125,7 +124,7 @@ impl View {
             Constraint::Min(3),
             Constraint::Length(1),
         ]);
-        let [head, needs, deployments, foot] = areas.areas(frame.area());
+        let [head, problems_area, deployments, foot] = areas.areas(frame.area());
         let status = &self.status;
         let head_text = format!(
             "logmill {}, up {}\nproduced {:.0}/s   handled {:.0}/s   log {}   disk free {}",
@@ -138,26 +137,28 @@ impl View {
         );
         frame.render_widget(Paragraph::new(head_text), head);
         let problems: Vec<Line<'_>> = match problems.is_empty() {
-            true => vec![Line::from("all is well".fg(Color::Green))],
+            true => vec![Line::from("no problems".fg(Color::Green))],
             false => problems.iter().map(line).collect(),
         };
-        frame.render_widget(Paragraph::new(problems).wrap(Wrap { trim: true }), needs);
+        frame.render_widget(Paragraph::new(problems).wrap(Wrap { trim: true }), problems_area);
         frame.render_widget(self.table(), deployments);
-        frame.render_widget(Paragraph::new("q leaves".dim()), foot);
+        frame.render_widget(Paragraph::new("press q to quit".dim()), foot);
     }
 
     fn table(&self) -> Table<'static> {
         let mut deployments: Vec<_> = self.status.deployments.iter().collect();
-        let rate = |it: &DeploymentDescription| self.handled_per_s.get(it.name.as_str()).copied();
+        let rate = |deployment: &DeploymentDescription| {
+            self.handled_per_s.get(deployment.name.as_str()).copied()
+        };
         deployments.sort_by(|a, b| rate(b).unwrap_or(0.0).total_cmp(&rate(a).unwrap_or(0.0)));
-        let rows = deployments.into_iter().map(|it| {
+        let rows = deployments.into_iter().map(|deployment| {
             Row::new([
-                it.name.to_string(),
-                it.state_in_words(),
-                it.active_version.to_string(),
-                format!("{:.0}/s", rate(it).unwrap_or(0.0)),
-                it.lag().to_string(),
-                it.open_dead_letters.to_string(),
+                deployment.name.to_string(),
+                deployment.display_state(),
+                deployment.active_version.to_string(),
+                format!("{:.0}/s", rate(deployment).unwrap_or(0.0)),
+                deployment.lag().to_string(),
+                deployment.open_dead_letters.to_string(),
             ])
         });
         let widths = [
@@ -175,7 +176,7 @@ impl View {
 
 fn line(problem: &Problem) -> Line<'static> {
     let color = if problem.kind < ProblemKind::NoWorker { Color::Red } else { Color::Yellow };
-    let name = problem.deployment.as_ref().map(|it| format!("{it}: ")).unwrap_or_default();
+    let name = problem.deployment.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
     let text = problem.text.lines().next().unwrap_or_default();
     let kind = Span::from(format!("{}: ", problem.kind)).fg(color);
     Line::from(vec![kind, Span::from(format!("{name}{}", escaped(text)))])
@@ -202,6 +203,6 @@ mod tests {
         let mut terminal = ratatui::Terminal::new(backend).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let shown = terminal.backend().to_string();
-        assert!(shown.contains("produced 10/s") && shown.contains("all is well"), "{shown}");
+        assert!(shown.contains("produced 10/s") && shown.contains("no problems"), "{shown}");
     }
 }

@@ -187,13 +187,13 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     if let Some(scheme) = topic.webhook {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
     }
-    let rows = topic.partitions.iter().map(|it| {
+    let rows = topic.partitions.iter().map(|partition| {
         vec![
-            it.partition.to_string(),
-            it.start.to_string(),
-            it.end.to_string(),
-            it.records().to_string(),
-            format_bytes(it.bytes),
+            partition.partition.to_string(),
+            partition.start.to_string(),
+            partition.end.to_string(),
+            partition.records().to_string(),
+            format_bytes(partition.bytes),
         ]
     });
     output.table(&["partition", "start", "end", "records", "bytes"], rows.collect())
@@ -206,8 +206,8 @@ pub(crate) fn record_count(topic: &TopicDescription) -> u64 {
 
 /// Prints the topics with their partitions and records.
 pub(crate) fn show(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
-    // Those of one shard need no column for it.
-    let has_shards = topics.iter().any(|it| it.shard.is_some_and(|shard| shard.0 > 0));
+    // Omit the column if all topics are in the first shard.
+    let has_shards = topics.iter().any(|topic| topic.shard.is_some_and(|shard| shard.0 > 0));
     let rows = topics.iter().map(|topic| {
         let (partitions, records) = (topic.partitions.len(), record_count(topic));
         let mut row = vec![topic.name.to_string(), partitions.to_string(), records.to_string()];

@@ -62,7 +62,7 @@ impl Args {
         let typed = typed.map(|(partition, offset)| (word, partition, offset));
         let (topic, partition, offset) = typed.or_else(printed).ok_or_else(|| {
             usage(format!(
-                "bad record {word:?}; use TOPIC PARTITION OFFSET or TOPIC/PARTITION@OFFSET"
+                "invalid record position {word:?}; use TOPIC PARTITION OFFSET or TOPIC/PARTITION@OFFSET"
             ))
         })?;
         Ok((topic.parse().map_err(usage)?, partition, Offset(offset)))
@@ -90,15 +90,15 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
     let admin = session.admin().await?;
     loop {
         let page = admin.decisions(query.clone()).await?;
-        for it in &page.decisions {
+        for decision in &page.decisions {
             let TracedDecision { topic, partition, offset, version, attempt, verdict, reason, ts } =
-                it;
-            let reason = reason.map(|it| format!(" ({it})")).unwrap_or_default();
+                decision;
+            let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
             let ts = format_time(*ts);
             let text = format!(
                 "{ts}  {topic}/{partition}@{offset}  v{version} attempt {attempt}: {verdict}{reason}"
             );
-            session.output.show(it, text)?;
+            session.output.show(decision, text)?;
         }
         session.output.flush()?;
         if page.next.is_none() {
@@ -112,8 +112,9 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
 async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     let admin = session.admin().await?;
     let outputs = |trace: &Trace| {
-        let all = trace.attempts.iter().flat_map(|it| it.outputs.clone());
-        all.filter_map(|it| Some((it.topic?, it.partition, it.offset?))).collect::<Vec<_>>()
+        let all = trace.attempts.iter().flat_map(|attempt| attempt.outputs.clone());
+        all.filter_map(|output| Some((output.topic?, output.partition, output.offset?)))
+            .collect::<Vec<_>>()
     };
     let mut next: VecDeque<_> = outputs(trace).into();
     for _ in 0..FOLLOWED_MAX {
@@ -121,27 +122,27 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
         let trace = match admin.trace(topic.clone(), partition, offset).await {
             Ok(trace) => trace,
             Err(error) => {
-                terminal::note(&format!("can't follow {topic}/{partition}@{offset}: {error}"));
+                terminal::note(&format!("cannot follow {topic}/{partition}@{offset}: {error}"));
                 continue;
             }
         };
-        for it in &trace.attempts {
+        for attempt in &trace.attempts {
             let record =
                 serde_json::json!({"topic": topic, "partition": partition, "offset": offset});
-            let mut object = serde_json::to_value(it)?;
+            let mut object = serde_json::to_value(attempt)?;
             object["record"] = record;
             session.output.json(&object)?;
-            let place = format!("{topic}/{partition}@{offset}");
-            show_attempt(&mut session.output, it, &format!("{place}: "))?;
+            let position = format!("{topic}/{partition}@{offset}");
+            show_attempt(&mut session.output, attempt, &format!("{position}: "))?;
         }
         next.extend(outputs(&trace));
     }
     session.output.text("there are more outputs; trace them by their positions")
 }
 
-fn show_attempt(output: &mut Output, it: &TracedAttempt, record: &str) -> Result<()> {
-    let TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs } = it;
-    let reason = reason.map(|it| format!(" ({it})")).unwrap_or_default();
+fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
+    let TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs } = traced;
+    let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
     let ts = format_time(*ts);
     output.text(format!(
         "{ts}  {record}{deployment} v{version} attempt {attempt}: {verdict}{reason}"
@@ -158,7 +159,7 @@ fn show_attempt(output: &mut Output, it: &TracedAttempt, record: &str) -> Result
             output.text("    delayed a record")?;
             continue;
         }
-        let topic = topic.as_ref().map_or("a deleted topic", |it| it.as_str());
+        let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
         output.text(match offset {
             Some(offset) => format!("    wrote {topic}/{partition}@{offset}"),
             None => format!("    wrote to {topic}/{partition}; the record was removed"),
@@ -168,14 +169,14 @@ fn show_attempt(output: &mut Output, it: &TracedAttempt, record: &str) -> Result
 }
 
 fn show(output: &mut Output, trace: &Trace) -> Result<()> {
-    for it in &trace.sources {
-        let TracedSource { deployment, version, topic, partition, offset } = it;
+    for source in &trace.sources {
+        let TracedSource { deployment, version, topic, partition, offset } = source;
         let text = format!("made from {topic}/{partition}@{offset} by {deployment} v{version}");
-        output.show(&serde_json::json!({"source": it}), text)?;
+        output.show(&serde_json::json!({"source": source}), text)?;
     }
-    for it in &trace.attempts {
-        output.json(it)?;
-        show_attempt(output, it, "")?;
+    for attempt in &trace.attempts {
+        output.json(attempt)?;
+        show_attempt(output, attempt, "")?;
     }
     for Waiting { deployment, attempts, retry_at } in &trace.waiting {
         let when = match retry_at {
@@ -202,13 +203,13 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
 /// Lists the readers of `topic`, for a record that has no trace.
 async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
     let mut readers = session.admin().await?.deployments().await?;
-    readers.retain(|it| it.sources.contains(topic) && it.world.has_lanes());
+    readers.retain(|reader| reader.sources.contains(topic) && reader.world.has_lanes());
     if readers.is_empty() {
-        return session.output.text("no consumer handles this record; a dead letter is handled again after `logmill dlq redrive`");
+        return session.output.text("no consumer handles this record; a dead letter is reprocessed after `logmill dlq redrive`");
     }
-    for it in readers {
-        let (name, world) = (&it.name, it.world);
-        session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows how far it is"))?;
+    for reader in readers {
+        let (name, world) = (&reader.name, reader.world);
+        session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
     }
     Ok(())
 }

@@ -79,7 +79,7 @@ pub(crate) struct CreateArgs {
 
 fn parse_order(text: &str) -> Result<Order, String> {
     match text.parse()? {
-        Order::None => Err("the order of a webhook is partition or key".to_owned()),
+        Order::None => Err("webhook order must be partition or key".to_owned()),
         order => Ok(order),
     }
 }
@@ -111,8 +111,8 @@ impl Commands {
             }
             Self::Ls => {
                 let mut webhooks = session.admin().await?.deployments().await?;
-                webhooks.retain(|it| it.world == World::Webhook);
-                webhooks.iter().try_for_each(|it| session.output.json(it))?;
+                webhooks.retain(|deployment| deployment.world == World::Webhook);
+                webhooks.iter().try_for_each(|deployment| session.output.json(deployment))?;
                 let rows = webhooks.iter().map(row).collect();
                 let columns =
                     ["webhook", "url", "state", "on", "lag", "done", "dead-lettered", "failures"];
@@ -149,26 +149,30 @@ fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {
     match previous_until {
         Some(until) => {
             let until = format_time(*until);
-            session.output.text(format_args!("the previous secret signs as well until {until}"))
+            session.output.text(format_args!(
+                "requests are also signed with the previous secret until {until}"
+            ))
         }
-        None => session.output.text("receivers check signatures with it; it is not shown again"),
+        None => session
+            .output
+            .text("receivers verify signatures with this secret; it is not shown again"),
     }
 }
 
-fn row(it: &DeploymentDescription) -> Vec<String> {
-    let url = match &it.settings.built_in {
+fn row(deployment: &DeploymentDescription) -> Vec<String> {
+    let url = match &deployment.settings.built_in {
         Some(BuiltIn::Webhook(webhook)) => webhook.url.clone(),
         _ => String::new(),
     };
-    let sources: Vec<_> = it.sources.iter().map(ToString::to_string).collect();
+    let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
     vec![
-        it.name.to_string(),
+        deployment.name.to_string(),
         url,
-        it.state_in_words(),
+        deployment.display_state(),
         sources.join(","),
-        it.lag().to_string(),
-        it.counts.done.to_string(),
-        it.counts.dead_lettered.to_string(),
-        it.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string),
+        deployment.lag().to_string(),
+        deployment.counts.done.to_string(),
+        deployment.counts.dead_lettered.to_string(),
+        deployment.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string),
     ]
 }

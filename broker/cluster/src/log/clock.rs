@@ -38,8 +38,8 @@ impl SystemClock for DatabaseClock {
     }
 }
 
-/// The time of the newest write, if it is why another was refused.
-pub(super) fn refused_before(error: &impl ToString) -> Option<Timestamp> {
+/// Extracts the time of the latest write from an error caused by clock skew.
+pub(super) fn last_write_time(error: &impl ToString) -> Option<Timestamp> {
     let text = error.to_string();
     let (_, after) = text.split_once("last_tick=`")?;
     after.split('`').next()?.parse().ok().map(Timestamp)

@@ -39,7 +39,7 @@ struct Copying<'a>(&'a SlateLog);
 impl<'a> Copying<'a> {
     fn begin(log: &'a SlateLog) -> Result<Self, Error> {
         match log.0.is_copying.swap(true, Ordering::AcqRel) {
-            true => Err(refused("another backup is running; try again later")),
+            true => Err(rejected("another backup is running; try again later")),
             false => Ok(Self(log)),
         }
     }
@@ -51,8 +51,8 @@ impl Drop for Copying<'_> {
     }
 }
 
-fn refused(what: impl ToString) -> Error {
-    Error::BackupRefused(what.to_string())
+fn rejected(what: impl ToString) -> Error {
+    Error::BackupRejected(what.to_string())
 }
 
 /// Copies everything that is durable now.
@@ -62,23 +62,23 @@ pub(super) async fn export(
     request: BackupRequest,
 ) -> Result<BackupReport, Error> {
     let (begin, _copying) = (Instant::now(), Copying::begin(log)?);
-    let BackupRequest { to, objects: dir, has_object, go_on, .. } = request;
+    let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
     let place = to.display().to_string();
     let opened = spawn_blocking(move || {
-        std::fs::create_dir_all(&to).map_err(refused)?;
-        if std::fs::read_dir(&to).map_err(refused)?.next().is_some() {
-            return Err(refused(format!(
+        std::fs::create_dir_all(&to).map_err(rejected)?;
+        if std::fs::read_dir(&to).map_err(rejected)?.next().is_some() {
+            return Err(rejected(format!(
                 "{} is not empty; choose another directory",
                 to.display()
             )));
         }
-        let storage = Arc::new(DiskStorage::open(&to).map_err(refused)?);
+        let storage = Arc::new(DiskStorage::open(&to).map_err(rejected)?);
         Ok((Arc::clone(&storage), open(storage, Settings::default())?))
     });
     let (storage, opened) = opened.await.map_err(|_| Error::Interrupted)??;
     let Opened { mut journal, log: copy, .. } = opened;
     let newest = log.durable_csn();
-    let bytes = copy_entries(log, newest, &mut *journal, go_on).await?;
+    let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
     drop(copy);
     let (copies, mut files) = (ObjectFiles::new(storage), 0);
@@ -105,7 +105,7 @@ async fn copy_entries(
     log: &SlateLog,
     newest: Csn,
     journal: &mut dyn LogWriter,
-    go_on: Box<dyn Fn(u64, u64) -> bool + Send>,
+    on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
 ) -> Result<u64, Error> {
     let partitions = log.partitions();
     let buffer = (BUFFER_BYTES / partitions.len().max(1)).clamp(64 << 10, 8 << 20);
@@ -126,8 +126,8 @@ async fn copy_entries(
             && next == old
         {
             order.remove(&(next, id));
-            let part = parts.get_mut(&id).expect("it is in order");
-            appends.extend(part.batches.pop_front().and_then(kept));
+            let part = parts.get_mut(&id).expect("every partition in `order` has a part");
+            appends.extend(part.batches.pop_front().and_then(strip_local_records));
             if let Some(following) = part.peek(log, id, newest, buffer).await? {
                 order.insert((following, id));
             }
@@ -136,18 +136,18 @@ async fn copy_entries(
             continue;
         }
         csn = csn.next();
-        time = appends.iter().map(|it| it.envelope.append_ts).fold(time, Timestamp::max);
+        time = appends.iter().map(|stored| stored.envelope.append_ts).fold(time, Timestamp::max);
         for StoredBatch { envelope, .. } in &mut appends {
             *envelope = Envelope { csn, append_ts: time, ..*envelope };
         }
-        bytes += appends.iter().map(|it| it.bytes() as u64).sum::<u64>();
+        bytes += appends.iter().map(|stored| stored.bytes() as u64).sum::<u64>();
         let (durable, is_durable) = oneshot::channel();
-        // An error: nobody waits for this one.
-        let done = Box::new(move |it| durable.send(it).unwrap_or(()));
+        // Sending fails if the result is not awaited.
+        let done = Box::new(move |durability| durable.send(durability).unwrap_or(()));
         journal.append(NewEntry { csn, time, appends }, done).map_err(|_| Error::Interrupted)?;
         if csn.0.is_multiple_of(IN_FLIGHT)
             && (is_durable.await != Ok(Durability::Durable)
-                || !go_on(bytes, log.stats().journal_bytes))
+                || !on_progress(bytes, log.stats().journal_bytes))
         {
             return Err(Error::Interrupted);
         }
@@ -175,12 +175,12 @@ impl Part {
             self.next = last.envelope.end_offset();
             self.batches = batches.into();
         }
-        Ok(self.batches.front().map(|it| it.envelope.csn).filter(|csn| *csn <= newest))
+        Ok(self.batches.front().map(|stored| stored.envelope.csn).filter(|csn| *csn <= newest))
     }
 }
 
-/// The part of a batch that another log can use.
-fn kept(stored: StoredBatch) -> Option<StoredBatch> {
+/// Strips the records that are invalid in another log.
+fn strip_local_records(stored: StoredBatch) -> Option<StoredBatch> {
     let is_kept: fn(&[u8]) -> bool = match stored.partition {
         PartitionId::SEGMENTS => |key| key.starts_with(b"start/"),
         PartitionId::PRODUCERS => |key| key != b"checkpoint",
@@ -192,5 +192,5 @@ fn kept(stored: StoredBatch) -> Option<StoredBatch> {
         return None;
     }
     let batch = records.retain(|record| is_kept(record.key)).compress(stored.batch.compression());
-    Some(StoredBatch { envelope: stored.envelope.around(&batch), batch, ..stored })
+    Some(StoredBatch { envelope: stored.envelope.for_batch(&batch), batch, ..stored })
 }

@@ -22,7 +22,9 @@ const PRODUCERS_ENTRIES: u64 = 1_000_000;
 pub(super) async fn import(
     shared: &Arc<Shared>,
     mut slice: CurrentSlice,
-    (log, newest): (&dyn Log, (Csn, Timestamp)),
+    log: &dyn Log,
+    last_csn: Csn,
+    last_time: Timestamp,
 ) -> Result<(), Error> {
     let db = &shared.db;
     let write = |error| failed("write to", &shared.place, &error);
@@ -44,9 +46,9 @@ pub(super) async fn import(
             append(shared, &mut slice, batches).await?;
         }
     }
-    import_producers(shared, log, newest.0).await?;
+    import_producers(shared, log, last_csn).await?;
     let mut batch = WriteBatch::new();
-    batch.put(rows::NEWEST, rows::encode_newest(newest));
+    batch.put(rows::NEWEST, rows::encode_newest(last_csn, last_time));
     db.write(batch).await.map_err(write)?;
     db.flush().await.map_err(write)
 }
@@ -58,14 +60,14 @@ async fn append(
 ) -> Result<(), Error> {
     let (mut batch, mut chunks) = (WriteBatch::new(), Chunks::default());
     for stored in &batches {
-        slice.turn_at(stored.envelope.append_ts, shared.sizes.slice_bytes);
+        slice.roll_if_needed(stored.envelope.append_ts, shared.sizes.slice_bytes);
         chunks.append(shared, slice, stored, &mut batch);
     }
     let chunks = chunks.finish(&mut batch);
     // Flushing the last write also flushes this one.
     let written = shared.db.write(batch).await;
     written.map_err(|error| failed("write to", &shared.place, &error))?;
-    shared.partitions.show(Vec::new(), chunks);
+    shared.partitions.publish(Vec::new(), chunks);
     Ok(())
 }
 
@@ -76,7 +78,8 @@ async fn import_producers(shared: &Arc<Shared>, log: &dyn Log, newest: Csn) -> R
         let page = log.envelopes_after(next).await?;
         let mut batch = WriteBatch::new();
         for entry in page.envelopes.chunk_by(|a, b| a.1.csn == b.1.csn) {
-            if let Some(envelopes) = rows::encode_envelopes(entry.iter().map(|(id, it)| (*id, it)))
+            if let Some(envelopes) =
+                rows::encode_envelopes(entry.iter().map(|(id, envelope)| (*id, envelope)))
             {
                 batch.put_bytes(rows::envelopes_key(entry[0].1.csn), envelopes);
             }

@@ -61,9 +61,15 @@ impl Partition {
         if from < self.start() || self.tail.front()?.envelope.base_offset > from {
             return None;
         }
-        let first = self.tail.partition_point(|it| it.envelope.end_offset() <= from);
+        let first = self.tail.partition_point(|stored| stored.envelope.end_offset() <= from);
         let mut limit = ByteLimit::new(bytes_max);
-        Some(self.tail.range(first..).take_while(|it| limit.takes(it.bytes())).cloned().collect())
+        Some(
+            self.tail
+                .range(first..)
+                .take_while(|stored| limit.admit(stored.bytes()))
+                .cloned()
+                .collect(),
+        )
     }
 }
 
@@ -71,7 +77,9 @@ impl State {
     /// Removes the chunks of a partition that end before its start.
     fn drop_chunks(&mut self, id: PartitionId) {
         let Some(partition) = self.partitions.get_mut(&id) else { return };
-        while let Some(chunk) = partition.chunks.pop_front_if(|it| it.end <= partition.trimmed_to) {
+        while let Some(chunk) =
+            partition.chunks.pop_front_if(|chunk| chunk.end <= partition.trimmed_to)
+        {
             *self.live_bytes.entry(chunk.slice).or_default() -= chunk.bytes;
             self.unused.push((id, chunk.first));
         }
@@ -103,21 +111,26 @@ impl Partitions {
         self.state.write()
     }
 
-    /// Looks at a partition; `None` for an unknown one.
-    fn with<T>(&self, id: PartitionId, look: impl FnOnce(&Partition) -> T) -> Option<T> {
-        self.read().partitions.get(&id).map(look)
+    /// Calls `f` on a partition. Returns `None` if it is unknown.
+    fn with<T>(&self, id: PartitionId, f: impl FnOnce(&Partition) -> T) -> Option<T> {
+        self.read().partitions.get(&id).map(f)
     }
 
     pub(crate) fn all(&self) -> Vec<(PartitionId, Range<Offset>)> {
-        self.read().partitions.iter().map(|(id, it)| (*id, it.start()..it.end)).collect()
+        self.read()
+            .partitions
+            .iter()
+            .map(|(id, partition)| (*id, partition.start()..partition.end))
+            .collect()
     }
 
     pub(crate) fn ends(&self, id: PartitionId) -> Range<Offset> {
-        self.with(id, |it| it.start()..it.end).unwrap_or_default()
+        self.with(id, |partition| partition.start()..partition.end).unwrap_or_default()
     }
 
     pub(crate) fn bytes(&self, id: PartitionId) -> u64 {
-        self.with(id, |it| it.chunks.iter().map(|chunk| chunk.bytes).sum()).unwrap_or_default()
+        self.with(id, |partition| partition.chunks.iter().map(|chunk| chunk.bytes).sum())
+            .unwrap_or_default()
     }
 
     /// See [`Log::read_tail`](logmill_log::Log::read_tail).
@@ -127,12 +140,13 @@ impl Partitions {
         from: Offset,
         bytes_max: usize,
     ) -> Option<Vec<StoredBatch>> {
-        self.with(id, |it| it.read_tail(from, bytes_max)).unwrap_or_else(|| Some(Vec::new()))
+        self.with(id, |partition| partition.read_tail(from, bytes_max))
+            .unwrap_or_else(|| Some(Vec::new()))
     }
 
     /// The newest chunk of a partition.
     pub(crate) fn last_chunk(&self, id: PartitionId) -> Option<Chunk> {
-        self.with(id, |it| it.chunks.back().copied()).flatten()
+        self.with(id, |partition| partition.chunks.back().copied()).flatten()
     }
 
     /// The next offset range, starting at `from`, that is stored in a single slice.
@@ -140,8 +154,8 @@ impl Partitions {
         self.with(id, |partition| {
             let mut chunks = partition.chunks.range(partition.chunk_at(from)..);
             let first = chunks.next()?;
-            let run = chunks.take_while(|it| it.slice == first.slice);
-            let end = run.last().map_or(first.end, |it| it.end);
+            let run = chunks.take_while(|chunk| chunk.slice == first.slice);
+            let end = run.last().map_or(first.end, |chunk| chunk.end);
             Some((first.slice, first.first.max(from)..end))
         })?
     }
@@ -150,10 +164,10 @@ impl Partitions {
     pub(crate) fn find_chunk(
         &self,
         id: PartitionId,
-        is_it: impl Fn(&Chunk) -> bool,
+        predicate: impl Fn(&Chunk) -> bool,
     ) -> Option<Range<Offset>> {
         self.with(id, |partition| {
-            let chunk = partition.chunks.iter().find(|chunk| is_it(chunk))?;
+            let chunk = partition.chunks.iter().find(|chunk| predicate(chunk))?;
             Some(chunk.first.max(partition.start())..chunk.end)
         })?
     }
@@ -178,7 +192,7 @@ impl Partitions {
         let serves = |partition: &Partition| {
             let chunk = partition.chunks.get(partition.chunk_at(last));
             last >= partition.start()
-                && chunk.is_some_and(|it| it.slice == slice && it.first <= last)
+                && chunk.is_some_and(|chunk| chunk.slice == slice && chunk.first <= last)
         };
         self.with(id, serves).unwrap_or(false)
     }
@@ -199,7 +213,7 @@ impl Partitions {
     }
 
     /// Makes durable batches readable, with the chunks that now contain them.
-    pub(crate) fn show(&self, appends: Vec<StoredBatch>, chunks: Vec<(PartitionId, Chunk)>) {
+    pub(crate) fn publish(&self, appends: Vec<StoredBatch>, chunks: Vec<(PartitionId, Chunk)>) {
         let state = &mut *self.write();
         for (id, chunk) in chunks {
             let partition = state.partitions.entry(id).or_default();
@@ -257,8 +271,8 @@ impl Partitions {
         let unused = std::mem::take(&mut state.unused);
         let partitions = &state.partitions;
         let with_end = |(partition, first)| {
-            let rest = partitions.get(&partition).filter(|it| it.chunks.is_empty());
-            UnusedChunk { partition, first, end: rest.map(|it| it.end) }
+            let rest = partitions.get(&partition).filter(|rest| rest.chunks.is_empty());
+            UnusedChunk { partition, first, end: rest.map(|rest| rest.end) }
         };
         unused.into_iter().map(with_end).collect()
     }

@@ -78,7 +78,7 @@ impl SlateLog {
             && let Some((slice, run)) = self.0.partitions.run_from(id, from)
         {
             from = run.end;
-            self.read_run(id, (slice, run), &mut limit, bytes_max, &mut found).await?;
+            self.read_run(id, slice, run, &mut limit, bytes_max, &mut found).await?;
         }
         Ok(self.0.times.correct_all(found))
     }
@@ -86,7 +86,8 @@ impl SlateLog {
     async fn read_run(
         &self,
         id: PartitionId,
-        (slice, run): (Slice, Range<Offset>),
+        slice: Slice,
+        run: Range<Offset>,
         limit: &mut ByteLimit,
         bytes_max: usize,
         found: &mut Vec<StoredBatch>,
@@ -96,7 +97,7 @@ impl SlateLog {
         while let Some(row) = rows.next().await? {
             let stored = rows::decode_batch(id, &row.value)
                 .map_err(|error| io_error("read", &self.0.place, &error))?;
-            if !limit.takes(stored.bytes()) {
+            if !limit.admit(stored.bytes()) {
                 break;
             }
             found.push(stored);
@@ -124,12 +125,12 @@ impl SlateLog {
 
     async fn find_time(&self, id: PartitionId, time: Timestamp) -> Result<Offset, Error> {
         let is_late = |csn, written| self.0.times.time_of(csn, written) >= time;
-        let chunk = self.0.partitions.find_chunk(id, |it| is_late(it.last.0, it.last.1));
+        let chunk = self.0.partitions.find_chunk(id, |chunk| is_late(chunk.last.0, chunk.last.1));
         let Some(Range { start: mut from, end }) = chunk else { return Ok(self.end_offset(id)) };
         while from < end {
             let batches = self.read(id, from, READ_AHEAD_BYTES).await?;
             let Some(last) = batches.last() else { break };
-            if let Some(late) = batches.iter().find(|it| it.envelope.append_ts >= time) {
+            if let Some(late) = batches.iter().find(|stored| stored.envelope.append_ts >= time) {
                 return Ok(late.envelope.base_offset.max(from));
             }
             from = last.envelope.end_offset();
@@ -221,7 +222,8 @@ impl Log for SlateLog {
 
     fn retained_since(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset> {
         let is_late = |csn, written| self.0.times.time_of(csn, written) >= time;
-        let chunk = self.0.partitions.find_chunk(partition, |it| is_late(it.last.0, it.last.1));
+        let chunk =
+            self.0.partitions.find_chunk(partition, |chunk| is_late(chunk.last.0, chunk.last.1));
         let from = chunk.map_or_else(|| self.end_offset(partition), |chunk| chunk.start);
         Box::pin(std::future::ready(Ok(from)))
     }
@@ -235,8 +237,11 @@ impl Log for SlateLog {
                 return Ok(None);
             }
             let batches = self.read(partition, offset, 1).await?;
-            let batch = batches.first().map(|it| it.envelope).filter(|it| it.base_offset <= offset);
-            Ok(batch.map(|it| EntryId { csn: it.csn, crc: None }))
+            let batch = batches
+                .first()
+                .map(|stored| stored.envelope)
+                .filter(|envelope| envelope.base_offset <= offset);
+            Ok(batch.map(|envelope| EntryId { csn: envelope.csn, crc: None }))
         })
     }
 

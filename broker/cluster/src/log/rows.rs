@@ -36,7 +36,7 @@ impl Slice {
     pub(crate) const FIRST: Self = Self(2);
     pub(crate) const BYTES: usize = 4;
 
-    pub(crate) fn of(key: &[u8]) -> Option<Self> {
+    pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         key.first_chunk().map(|bytes| Self(u32::from_be_bytes(*bytes)))
     }
 }
@@ -90,7 +90,7 @@ fn expect(noun: &'static str, bytes: &[u8], expected: usize) -> Result<(), Error
     if bytes.len() == expected {
         return Ok(());
     }
-    Err(Error::Layout { noun, what: format!("it has {} bytes, not {expected}", bytes.len()) })
+    Err(Error::Layout { noun, what: format!("expected {expected} bytes, got {}", bytes.len()) })
 }
 
 /// The key of a batch by its last offset.
@@ -118,7 +118,7 @@ pub(crate) fn encode_batch(stored: &StoredBatch) -> Bytes {
 
 pub(crate) fn decode_envelope(value: &[u8]) -> Result<Envelope, Error> {
     let Some(envelope) = value.first_chunk::<ENVELOPE_BYTES>() else {
-        let what = format!("it has only {} bytes", value.len());
+        let what = format!("truncated to {} bytes", value.len());
         return Err(Error::Layout { noun: "stored batch", what });
     };
     Envelope::decode(envelope)
@@ -162,7 +162,7 @@ pub(crate) fn decode_chunk(key: &[u8], mut value: &[u8]) -> Result<(PartitionId,
     Ok((partition, Chunk { first, end, slice, bytes, since, last }))
 }
 
-pub(crate) fn encode_newest((csn, time): (Csn, Timestamp)) -> Bytes {
+pub(crate) fn encode_newest(csn: Csn, time: Timestamp) -> Bytes {
     let mut value = BytesMut::with_capacity(16);
     value.put_u64(csn.0);
     value.put_u64(time.0);
@@ -197,7 +197,7 @@ pub(crate) fn encode_envelopes<'a>(
     appends: impl Iterator<Item = (PartitionId, &'a Envelope)>,
 ) -> Option<Bytes> {
     let mut value = BytesMut::new();
-    for (partition, envelope) in appends.filter(|(_, it)| it.producer.is_some()) {
+    for (partition, envelope) in appends.filter(|(_, envelope)| envelope.producer.is_some()) {
         put_partition(&mut value, partition);
         envelope.encode(&mut value);
     }

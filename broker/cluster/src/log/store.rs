@@ -19,15 +19,15 @@ use slatedb::config::{
 use slatedb::{CompactorBuilder, Db, PrefixExtractor, PrefixTarget};
 use tokio::sync::watch;
 
-use super::clock::{DatabaseClock, refused_before};
+use super::clock::{DatabaseClock, last_write_time};
 use super::partitions::Partitions;
 use super::reader::SlateLog;
 use super::rows::{self, Slice};
-use super::upkeep::{Compactions, KeepLive, SlateUpkeep, SliceScheduler};
+use super::upkeep::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
 use super::writer::{CurrentSlice, WriteTask};
 use super::{Shared, Sizes, failed, import, io_error};
 use crate::bucket::{Bucket, read};
-use crate::members::newest_told;
+use crate::members::last_published_csn;
 use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
 
@@ -38,9 +38,9 @@ const MEMTABLE_BYTES: usize = 64 << 20;
 /// Manifest poll interval. Each poll is a request to the store.
 const POLL_EVERY: Duration = Duration::from_secs(30);
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// How often to ask the store who owns a shard while there is doubt.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How long objects stay after nobody needs them: longer than any read of them.
+/// Interval between ownership checks against the store while ownership is in doubt.
+const VERIFY_EVERY: Duration = Duration::from_millis(500);
+/// How long unreferenced objects are retained. Must exceed the duration of any read.
 const GARBAGE_KEPT: Duration = Duration::from_secs(3600);
 
 /// The directory of the objects that belong to a log.
@@ -90,7 +90,7 @@ impl SlateStore {
 
     /// Overrides the size parameters.
     #[must_use]
-    pub fn divided(self, sizes: Sizes) -> Self {
+    pub fn with_sizes(self, sizes: Sizes) -> Self {
         Self { sizes, ..self }
     }
 
@@ -147,20 +147,20 @@ impl SlateStore {
     async fn take_over(
         &self,
     ) -> Result<(Arc<Shared>, Arc<Compactions>, CurrentSlice, Newest), Error> {
-        let place = self.bucket.place_of(self.shard);
+        let place = self.bucket.shard_location(self.shard);
         let compactions = Arc::new(Compactions::default());
         let db = self.open_database(&compactions).await;
         let db = db.map_err(|error| failed("open", &place, &error))?;
         let unread = |error| failed("read", &place, &error);
         let newest = db.get(rows::NEWEST).await.map_err(unread)?;
         let bad = |error: logmill_model::Error| io_error("read", &place, &error);
-        let newest = newest.map(|it| rows::decode_newest(&it)).transpose().map_err(bad)?;
+        let newest = newest.map(|value| rows::decode_newest(&value)).transpose().map_err(bad)?;
         let mut found = db.scan_prefix(rows::CHUNKS, ..).await.map_err(unread)?;
         let mut chunks = Vec::new();
         while let Some(row) = found.next().await.map_err(unread)? {
             chunks.push(rows::decode_chunk(&row.key, &row.value).map_err(bad)?);
         }
-        let slice = CurrentSlice::of(&chunks);
+        let slice = CurrentSlice::from_chunks(&chunks);
         let shared = Arc::new(Shared {
             db,
             place,
@@ -174,51 +174,52 @@ impl SlateStore {
             is_copying: AtomicBool::new(false),
             host: OnceLock::new(),
         });
-        compactions.decide_by(&shared);
+        compactions.attach(&shared);
         Ok((shared, compactions, slice, newest))
     }
 
     async fn open(self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
         let marked = read(&*self.bucket.store(), &self.restoring()).await;
-        let place = self.bucket.place_of(self.shard);
+        let place = self.bucket.shard_location(self.shard);
         if marked.map_err(|error| io_error("read", &place, &error))?.is_some() {
-            let what = "restoring was cut off; start a broker with --restore-from again";
+            let what = "restore was interrupted; start a broker with --restore-from again";
             return Err(io_error("open", &place, &what));
         }
-        let told = newest_told(&self.bucket, self.shard);
-        let (taken, told) = tokio::join!(self.take_over(), told);
+        let published = last_published_csn(&self.bucket, self.shard);
+        let (taken, published) = tokio::join!(self.take_over(), published);
         let (shared, compactions, slice, newest) = taken?;
         let (last_csn, last_time) = newest.unwrap_or_default();
-        let expected = told.map_err(|error| io_error("read", &place, &error))?;
+        let expected = published.map_err(|error| io_error("read", &place, &error))?;
         if expected > last_csn {
             return Err(Error::StoreLost { place, newest: last_csn, expected });
         }
         self.ownership.set_newest(last_csn);
-        let epoch = match self.count_start(&shared).await? {
+        let epoch = match self.increment_epoch(&shared).await? {
             Start::Counted(epoch) => epoch,
             Start::Behind(clock_from) => {
-                tracing::warn!(%place, "the clock of the last owner was ahead of this one");
-                // If this fails, opening it again ends it.
+                tracing::warn!(%place, "the previous owner's clock was ahead of this broker's");
+                // If closing fails, reopening fences this instance.
                 let _ = shared.db.close().await;
                 return Box::pin(self.with_clock_from(clock_from).open(on_fatal)).await;
             }
         };
         tokio::spawn(watch_ownership(Arc::downgrade(&shared), Arc::clone(&on_fatal)));
-        tokio::spawn(merge_before_leaving(Arc::downgrade(&shared)));
+        tokio::spawn(flush_before_handoff(Arc::downgrade(&shared)));
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
-        let upkeep = Box::new(SlateUpkeep { log: log.clone(), compactions, stats });
+        let upkeep = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
         let writer = WriteTask { shared, slice, on_fatal, writes: 0 }.start(last_csn);
         let (cluster, shard) = (self.bucket.cluster(), self.shard);
         let recovered = Recovered { cluster, shard, epoch, last_csn, last_time, unclean: false };
         Ok(OpenLog { log: Arc::new(log), writer, upkeep, recovered })
     }
 
-    /// Counts this start, which proves that the log is ours.
-    async fn count_start(&self, log: &Shared) -> Result<Start, Error> {
+    /// Increments the epoch. A successful write also proves ownership.
+    async fn increment_epoch(&self, log: &Shared) -> Result<Start, Error> {
         let error = |error| failed("write to", &log.place, &error);
         let before = log.db.get(rows::OPENED).await.map_err(error)?;
-        let before = before.and_then(|it| it.first_chunk().map(|it| u64::from_be_bytes(*it)));
+        let before =
+            before.and_then(|value| value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)));
         let epoch = Epoch(before.unwrap_or_default() + 1);
         let written = async {
             log.db.put(rows::OPENED, epoch.0.to_be_bytes()).await?;
@@ -226,9 +227,9 @@ impl SlateStore {
         };
         match written.await {
             Ok(_) => Ok(Start::Counted(epoch)),
-            Err(refused) => match refused_before(&refused).filter(|it| *it > self.clock_from) {
+            Err(cause) => match last_write_time(&cause).filter(|time| *time > self.clock_from) {
                 Some(clock_from) => Ok(Start::Behind(clock_from)),
-                None => Err(error(refused)),
+                None => Err(error(cause)),
             },
         }
     }
@@ -239,7 +240,7 @@ impl SlateStore {
     /// If either log fails. The call can be retried.
     pub async fn restore(&self, from: &dyn LogStore) -> Result<bool, Error> {
         let (store, mark, place) =
-            (self.bucket.store(), self.restoring(), self.bucket.place_of(self.shard));
+            (self.bucket.store(), self.restoring(), self.bucket.shard_location(self.shard));
         let failed_at = |error| io_error("use", &place, &error);
         // Check without opening the log, which would fence its owner.
         let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
@@ -252,8 +253,7 @@ impl SlateStore {
         let (shared, _, slice, _) = self.take_over().await?;
         let opened = from.open(ExpectedState::default(), Arc::new(|_| {})).await?;
         let OpenLog { log, recovered, writer: _writer, .. } = opened;
-        let newest = (recovered.last_csn, recovered.last_time);
-        import::import(&shared, slice, (&*log, newest)).await?;
+        import::import(&shared, slice, &*log, recovered.last_csn, recovered.last_time).await?;
         let (objects, copies) = (from.objects(), self.objects());
         for name in objects.list(MODULES).await? {
             let name = format!("{MODULES}/{name}");
@@ -284,20 +284,20 @@ async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
                 ownership.lose();
                 return on_fatal(&error);
             }
-            Err(error) => tracing::warn!(%error, "can't find out who owns the shard"),
+            Err(error) => tracing::warn!(%error, "failed to verify shard ownership"),
         }
         drop(log);
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(VERIFY_EVERY).await;
     }
 }
 
-/// Merges the newest writes while the log is still served, so that the next owner has few to read.
-async fn merge_before_leaving(log: Weak<Shared>) {
+/// Flushes the memtable before a handoff, so that the next owner has less WAL to replay.
+async fn flush_before_handoff(log: Weak<Shared>) {
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     ownership.is_leaving().await;
     if let Some(log) = log.upgrade() {
-        // If this fails, the next owner reads more.
-        let _ = log.merge_writes().await;
+        // A failure only lengthens the replay.
+        let _ = log.flush_memtable().await;
     }
 }
 

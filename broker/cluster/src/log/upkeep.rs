@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use logmill_log::{
-    CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogUpkeep, NotCommitted, TaskFuture,
+    CleanerStats, Error, KeyCompaction, Log as _, LogHost, LogMaintenance, NotCommitted, TaskFuture,
 };
 use logmill_model::Csn;
 use parking_lot::RwLock;
@@ -25,8 +25,8 @@ use super::Shared;
 use super::reader::SlateLog;
 use super::rows::Slice;
 
-const EVERY: Duration = Duration::from_secs(10);
-/// After how many entries the producers are committed: a take-over reads those that came later.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Number of entries between producer checkpoints. A failover replays the later entries.
 const CHECKPOINT_ENTRIES: u64 = 50_000;
 /// Memory budget for the keys of compacted partitions.
 const KEYS_BYTES_MAX: usize = 64 << 20;
@@ -44,8 +44,8 @@ pub(super) struct Compactions {
 }
 
 impl Compactions {
-    /// From now on, the log decides.
-    pub(super) fn decide_by(&self, log: &Arc<Shared>) {
+    /// Attaches the opened log.
+    pub(super) fn attach(&self, log: &Arc<Shared>) {
         // Called once, when the log is opened.
         let _ = self.log.set(Arc::downgrade(log));
     }
@@ -59,19 +59,19 @@ impl Compactions {
     }
 }
 
-pub(super) struct SlateUpkeep {
+pub(super) struct SlateMaintenance {
     pub(super) log: SlateLog,
     pub(super) compactions: Arc<Compactions>,
     pub(super) stats: watch::Sender<CleanerStats>,
 }
 
-impl std::fmt::Debug for SlateUpkeep {
+impl std::fmt::Debug for SlateMaintenance {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SlateUpkeep").field("log", &self.log).finish_non_exhaustive()
     }
 }
 
-impl LogUpkeep for SlateUpkeep {
+impl LogMaintenance for SlateMaintenance {
     fn watch(&self) -> watch::Receiver<CleanerStats> {
         self.stats.subscribe()
     }
@@ -85,12 +85,12 @@ impl LogUpkeep for SlateUpkeep {
         let _ = self.log.0.host.set(Arc::downgrade(&host));
         Box::pin(async move {
             let mut read_at = 0;
-            while timeout(EVERY, stop.wait_for(|stop| *stop)).await.is_err() {
-                match self.turn(&*host, &mut read_at).await {
+            while timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_err() {
+                match self.run_once(&*host, &mut read_at).await {
                     Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
                     Err(Error::Fenced { .. }) => return,
                     Err(error) => {
-                        tracing::warn!(%error, "upkeep of the log failed; no data was lost");
+                        tracing::warn!(%error, "log maintenance failed; no data was lost");
                         self.stats.send_modify(|stats| stats.failed_jobs += 1);
                     }
                 }
@@ -99,15 +99,15 @@ impl LogUpkeep for SlateUpkeep {
     }
 }
 
-impl SlateUpkeep {
-    async fn turn(&self, host: &dyn LogHost, read_at: &mut u64) -> Result<(), Error> {
+impl SlateMaintenance {
+    async fn run_once(&self, host: &dyn LogHost, read_at: &mut u64) -> Result<(), Error> {
         let shared = &self.log.0;
         let (newest, _) = shared.newest();
         if newest.0 > host.checkpointed_csn().0 + CHECKPOINT_ENTRIES {
             match host.checkpoint().await {
                 Ok(()) => {}
-                Err(NotCommitted::Refused(why)) => {
-                    tracing::warn!(why, "can't checkpoint the producers");
+                Err(NotCommitted::Rejected(why)) => {
+                    tracing::warn!(why, "failed to checkpoint producers");
                 }
                 Err(NotCommitted::Unknown) => return Ok(()),
             }
@@ -136,7 +136,7 @@ impl SlateUpkeep {
                 let batches = self.log.read(partition, next, READ_BYTES).await?;
                 let Some(last) = batches.last() else { break };
                 next = last.envelope.end_offset();
-                if !batches.iter().all(|it| keys.add(it)) {
+                if !batches.iter().all(|stored| keys.add(stored)) {
                     break;
                 }
             }

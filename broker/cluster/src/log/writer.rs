@@ -21,9 +21,9 @@ use super::queue::{Queue, Waiting};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, failed};
 
-/// After how many writes they are merged.
-const MERGE_AFTER: u64 = 500;
-/// How long a write may take without a complaint.
+/// Number of writes between memtable flushes.
+const FLUSH_AFTER: u64 = 500;
+/// Writes slower than this log a warning.
 const SLOW: Duration = Duration::from_secs(10);
 /// Maximum time span of a chunk. Retention removes whole chunks.
 const CHUNK_MS: u64 = 3600 * 1000;
@@ -40,17 +40,17 @@ pub(super) struct CurrentSlice {
 }
 
 impl CurrentSlice {
-    /// The newest one with records, or the first.
-    pub(super) fn of(chunks: &[(PartitionId, Chunk)]) -> Self {
-        let newest = chunks.iter().map(|(_, it)| it.slice).max();
+    /// The newest slice with records, or the first slice.
+    pub(super) fn from_chunks(chunks: &[(PartitionId, Chunk)]) -> Self {
+        let newest = chunks.iter().map(|(_, chunk)| chunk.slice).max();
         let slice = newest.map_or(Slice::FIRST, |newest| newest.max(Slice::FIRST));
-        let here = || chunks.iter().map(|(_, it)| it).filter(|it| it.slice == slice);
-        let since = here().map(|it| it.since).min().unwrap_or_default();
-        Self { slice, bytes: here().map(|it| it.bytes).sum(), since }
+        let here = || chunks.iter().map(|(_, chunk)| chunk).filter(|chunk| chunk.slice == slice);
+        let since = here().map(|chunk| chunk.since).min().unwrap_or_default();
+        Self { slice, bytes: here().map(|chunk| chunk.bytes).sum(), since }
     }
 
-    /// Begins a new one if this one is full or old.
-    pub(super) fn turn_at(&mut self, now: Timestamp, bytes_max: u64) {
+    /// Rolls to a new slice if this one is full or too old.
+    pub(super) fn roll_if_needed(&mut self, now: Timestamp, bytes_max: u64) {
         let is_new = self.bytes == 0;
         if !is_new && (self.bytes >= bytes_max || self.since.ms_until(now) >= SLICE_MS) {
             *self = Self { slice: Slice(self.slice.0 + 1), bytes: 0, since: now };
@@ -106,7 +106,7 @@ impl Chunks {
         });
         let last = (envelope.csn, envelope.append_ts);
         let chunk = Chunk { end: envelope.end_offset(), bytes: old.bytes + bytes, last, ..old };
-        match changed.last_mut().filter(|it| it.first == chunk.first) {
+        match changed.last_mut().filter(|last| last.first == chunk.first) {
             Some(last) => *last = chunk,
             None => changed.push(chunk),
         }
@@ -115,7 +115,7 @@ impl Chunks {
     /// Adds the chunks themselves to a write, and returns them.
     pub(super) fn finish(self, write: &mut WriteBatch) -> Vec<(PartitionId, Chunk)> {
         let all = self.0.into_iter();
-        let all = all.flat_map(|(id, chunks)| chunks.into_iter().map(move |it| (id, it)));
+        let all = all.flat_map(|(id, chunks)| chunks.into_iter().map(move |chunk| (id, chunk)));
         let put = |(id, chunk): &(PartitionId, Chunk)| {
             write.put_bytes(rows::chunk_key(*id, chunk.first), rows::encode_chunk(chunk));
         };
@@ -160,14 +160,14 @@ impl WriteTask {
         let mut newest = (Csn::ZERO, Timestamp::default());
         let mut appends = Vec::with_capacity(group.len());
         for NewEntry { csn, time, appends: entry } in
-            group.iter_mut().filter_map(|it| it.entry.take())
+            group.iter_mut().filter_map(|waiting| waiting.entry.take())
         {
             newest = (csn, time);
-            self.slice.turn_at(time, self.shared.sizes.slice_bytes);
+            self.slice.roll_if_needed(time, self.shared.sizes.slice_bytes);
             self.shared.set_current_slice(self.slice.slice);
-            if let Some(envelopes) =
-                rows::encode_envelopes(entry.iter().map(|it| (it.partition, &it.envelope)))
-            {
+            if let Some(envelopes) = rows::encode_envelopes(
+                entry.iter().map(|stored| (stored.partition, &stored.envelope)),
+            ) {
                 batch.put_bytes(rows::envelopes_key(csn), envelopes);
             }
             for stored in entry {
@@ -178,19 +178,19 @@ impl WriteTask {
         self.remove_unused(&mut batch);
         // Must follow the deletes: an emptied partition may get a new chunk at the same offset.
         let chunks = chunks.finish(&mut batch);
-        batch.put(rows::NEWEST, rows::encode_newest(newest));
+        batch.put(rows::NEWEST, rows::encode_newest(newest.0, newest.1));
         let write = |error| failed("write to", &self.shared.place, &error);
         let written = async {
             self.shared.db.write(batch).await?;
             self.shared.db.flush().await
         };
-        complain_if_slow(&self.shared.place, written).await.map_err(write)?;
-        self.merge_writes();
+        warn_if_slow(&self.shared.place, written).await.map_err(write)?;
+        self.maybe_flush_memtable();
         let (entries, bytes) =
-            (group.len() as u64, appends.iter().map(|it| it.bytes() as u64).sum());
-        self.shared.partitions.show(appends, chunks);
+            (group.len() as u64, appends.iter().map(|stored| stored.bytes() as u64).sum());
+        self.shared.partitions.publish(appends, chunks);
         self.shared.count(newest.0, entries, bytes);
-        group.iter_mut().for_each(|it| it.complete(Durability::Durable));
+        group.iter_mut().for_each(|waiting| waiting.complete(Durability::Durable));
         Ok(())
     }
 }
@@ -208,26 +208,26 @@ impl WriteTask {
         }
     }
 
-    fn merge_writes(&mut self) {
+    fn maybe_flush_memtable(&mut self) {
         self.writes += 1;
-        if self.writes == MERGE_AFTER {
+        if self.writes == FLUSH_AFTER {
             self.writes = 0;
             let shared = Arc::clone(&self.shared);
             // The next write reports a failure.
-            tokio::spawn(async move { shared.merge_writes().await });
+            tokio::spawn(async move { shared.flush_memtable().await });
         }
     }
 }
 
-/// Says when records wait for the store, which tries again by itself.
-async fn complain_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
+/// Logs a warning while a write is stalled. The store client retries on its own.
+async fn warn_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
     let mut writing = pin!(writing);
     loop {
         match timeout(SLOW, &mut writing).await {
             Ok(written) => return written,
             Err(_) => tracing::warn!(
                 place,
-                "the store has not taken a write for a while; records wait until it does: it may be full, or away"
+                "write to the store is stalled; records are waiting; the store may be full or unreachable"
             ),
         }
     }
@@ -282,8 +282,8 @@ impl Drop for SlateWriter {
             self.queue.abort();
             task.abort();
             let db = self.db.clone();
-            let at_once = CloseOptions::default().with_flush_type(None);
-            self.runtime.spawn(async move { db.close_with_options(at_once).await });
+            let no_flush = CloseOptions::default().with_flush_type(None);
+            self.runtime.spawn(async move { db.close_with_options(no_flush).await });
         }
     }
 }

@@ -15,19 +15,19 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::{HURRY, Members};
+use super::{FAST_POLL_INTERVAL, Members};
 use crate::assignment::ContentsVersion;
 use crate::bucket::read;
 
-/// How long to wait for news.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+/// Maximum wait for a change notification.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The newest contents that this broker knows.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     pub(super) contents: watch::Sender<Arc<Contents>>,
-    /// There is something to write, or to read.
-    pub(super) news: Notify,
+    /// Signals that contents need to be written or read.
+    pub(super) changed: Notify,
 }
 
 fn path(members: &Members, shard: ShardId, epoch: Epoch) -> Path {
@@ -35,18 +35,18 @@ fn path(members: &Members, shard: ShardId, epoch: Epoch) -> Path {
 }
 
 impl Members {
-    /// Keeps the contents of a shard of this broker, and those that the others know up to date.
-    pub(super) fn note_contents(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
+    /// Updates the contents of an owned shard and queues them for publication.
+    pub(super) fn update_contents(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
         let mut state = self.lock();
-        let number = state.versions.get(&shard).map_or(0, |it| it.number) + 1;
+        let number = state.versions.get(&shard).map_or(0, |version| version.number) + 1;
         state.versions.insert(shard, ContentsVersion { epoch, number });
         state.unpublished.insert(shard, contents.clone());
         drop(state);
-        self.show_contents(shard, contents);
-        self.contents.news.notify_one();
+        self.cache_contents(shard, contents);
+        self.contents.changed.notify_one();
     }
 
-    fn show_contents(&self, shard: ShardId, contents: ShardContents) {
+    fn cache_contents(&self, shard: ShardId, contents: ShardContents) {
         self.contents.contents.send_modify(|all| {
             Arc::make_mut(all).insert(shard, contents);
         });
@@ -64,14 +64,14 @@ impl Members {
             if let Err(error) = &done
                 && !is_failing
             {
-                tracing::warn!(%error, "can't exchange the contents of shards; retrying");
+                tracing::warn!(%error, "failed to exchange shard contents; retrying");
             }
             is_failing = done.is_err();
-            let wait = if is_failing { HURRY } else { LOOK_AGAIN };
+            let wait = if is_failing { FAST_POLL_INTERVAL } else { IDLE_TIMEOUT };
             let known = Arc::clone(&members.contents);
             drop(members);
-            // Too late: it is time to look whether the broker still exists.
-            let _ = timeout(wait, known.news.notified()).await;
+            // Time out to check whether `members` still exists.
+            let _ = timeout(wait, known.changed.notified()).await;
         }
     }
 
@@ -80,16 +80,16 @@ impl Members {
             let next = {
                 let state = self.lock();
                 let next = state.unpublished.first_key_value();
-                next.map(|(shard, it)| (*shard, state.versions[shard], it.clone()))
+                next.map(|(shard, contents)| (*shard, state.versions[shard], contents.clone()))
             };
             let Some((shard, version, contents)) = next else { return Ok(()) };
             let json = serde_json::to_vec(&contents).expect("names and numbers");
             let store = self.bucket.store();
             store.put(&path(self, shard, version.epoch), PutPayload::from(json)).await?;
             let before = self.lock().published(shard, version);
-            self.news.notify_one();
-            if let Some(old) = before.filter(|it| it.epoch < version.epoch) {
-                // If this fails, the others still use the newer one.
+            self.changed.notify_one();
+            if let Some(old) = before.filter(|old| old.epoch < version.epoch) {
+                // If this fails, peers still use the newer version.
                 let _ = store.delete(&path(self, shard, old.epoch)).await;
             }
         }
@@ -100,12 +100,14 @@ impl Members {
         let mut newest = BTreeMap::<ShardId, ContentsVersion>::new();
         {
             let state = self.lock();
-            let members = state.others.values().map(|it| &it.member).chain([&state.me]);
-            for (shard, version) in members.flat_map(|it| &it.contents) {
+            let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
+            for (shard, version) in members.flat_map(|member| &member.contents) {
                 let known = newest.entry(*shard).or_default();
                 *known = (*known).max(*version);
             }
-            newest.retain(|shard, version| state.versions.get(shard).is_none_or(|it| it < version));
+            newest.retain(|shard, version| {
+                state.versions.get(shard).is_none_or(|known| known < version)
+            });
         }
         for (shard, version) in newest {
             // A missing object was superseded by a version that a later heartbeat will announce.
@@ -114,7 +116,7 @@ impl Members {
             let contents = match serde_json::from_slice(&json) {
                 Ok(contents) => contents,
                 Err(error) => {
-                    tracing::error!(%shard, %error, "can't decode the contents of a shard; this broker keeps its last known topics and denies tokens that it cannot decode");
+                    tracing::error!(%shard, %error, "failed to decode the contents of a shard; this broker keeps its last known topics and denies tokens that it cannot decode");
                     let known = self.contents.contents.borrow().get(&shard).cloned();
                     match known {
                         // Empty contents would release the shard's names.
@@ -131,7 +133,7 @@ impl Members {
                 is_new
             };
             if is_new {
-                self.show_contents(shard, contents);
+                self.cache_contents(shard, contents);
             }
         }
         Ok(())

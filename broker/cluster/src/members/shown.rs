@@ -1,4 +1,4 @@
-//! What the server and the engines see of the other brokers.
+//! The [`Cluster`] implementation used by the server and the engines.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, ModuleDigest, ShardId};
 use tokio::sync::watch;
 
-use super::{HURRY, Members, REACHABLE, State, now};
-use crate::assignment::VALID;
+use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, now};
+use crate::assignment::READ_LEASE;
 use crate::log::SlateStore;
 use crate::ownership::Ownership;
 
@@ -23,7 +23,7 @@ impl Cluster for Members {
         tokio::spawn(Self::run(Arc::downgrade(&self)));
         tokio::spawn(Self::follow_contents(Arc::downgrade(&self)));
         Box::pin(async move {
-            self.tell(|state| state.me.address = broker).await;
+            self.announce(|state| state.me.address = broker).await;
             self.wait_for_others().await;
         })
     }
@@ -34,9 +34,9 @@ impl Cluster for Members {
 
     fn accepts(&self, token: &[u8; 32]) -> bool {
         let state = self.lock();
-        let members = state.others.values().map(|it| &it.member).chain([&state.me]);
-        let tokens = members.filter_map(|it| it.address.token.as_deref());
-        tokens.filter_map(|it| it.parse().ok()).any(|ModuleDigest(hash)| hash == *token)
+        let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
+        let tokens = members.filter_map(|member| member.address.token.as_deref());
+        tokens.filter_map(|text| text.parse().ok()).any(|ModuleDigest(hash)| hash == *token)
     }
 
     fn assigned(&self) -> watch::Receiver<BTreeSet<ShardId>> {
@@ -44,9 +44,9 @@ impl Cluster for Members {
     }
 
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore> {
-        let owned = self.lock().shards.get(&shard).map(|it| Arc::clone(&it.ownership));
+        let owned = self.lock().shards.get(&shard).map(|wanted| Arc::clone(&wanted.ownership));
         let ownership = owned.unwrap_or_else(|| {
-            let lost = Ownership::unconfirmed(&self.bucket.place_of(shard));
+            let lost = Ownership::unconfirmed(&self.bucket.shard_location(shard));
             lost.lose();
             Arc::new(lost)
         });
@@ -57,20 +57,22 @@ impl Cluster for Members {
         Box::pin(async move {
             loop {
                 let wait = match self.lock().shards.get(&shard) {
-                    Some(it) if it.is_taken_over => it.told.map(|told| told + VALID),
+                    Some(wanted) if wanted.is_taken_over => {
+                        wanted.published_at.map(|published_at| published_at + READ_LEASE)
+                    }
                     _ => return,
                 };
                 match wait.map(|until| until.saturating_sub(now())) {
                     Some(Duration::ZERO) => return,
                     Some(wait) => tokio::time::sleep(wait).await,
-                    None => tokio::time::sleep(HURRY).await,
+                    None => tokio::time::sleep(FAST_POLL_INTERVAL).await,
                 }
             }
         })
     }
 
     fn publish(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
-        self.note_contents(shard, epoch, contents);
+        self.update_contents(shard, epoch, contents);
     }
 
     fn contents(&self) -> watch::Receiver<Arc<Contents>> {
@@ -81,16 +83,16 @@ impl Cluster for Members {
         let mut state = self.lock();
         if state.me.shards.insert(shard) {
             state.revision += 1;
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 
     fn is_reachable(&self) -> bool {
-        now().saturating_sub(self.lock().heard) < REACHABLE
+        now().saturating_sub(self.lock().last_heartbeat) < REACHABLE
     }
 
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()> {
-        Box::pin(self.tell(move |state| {
+        Box::pin(self.announce(move |state| {
             if let Some(wanted) = state.shards.remove(&shard) {
                 wanted.ownership.lose();
             }
@@ -103,9 +105,9 @@ impl Cluster for Members {
         Box::pin(async move {
             let owned = |state: &mut State| {
                 state.me.is_leaving = true;
-                state.shards.values().for_each(|it| it.ownership.prepare_to_leave());
+                state.shards.values().for_each(|wanted| wanted.ownership.prepare_to_leave());
             };
-            self.tell(owned).await;
+            self.announce(owned).await;
             self.wait_for_others().await;
         })
     }

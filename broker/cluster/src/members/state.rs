@@ -10,8 +10,8 @@ use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
 
-use super::{Beat, DIRECTORY, Found};
-use crate::assignment::{self, ContentsVersion, Member, Plan, Seen, VALID};
+use super::{DIRECTORY, Found, Heartbeat};
+use crate::assignment::{self, ContentsVersion, Member, Plan, READ_LEASE, Seen};
 use crate::bucket::{Bucket, read};
 use crate::ownership::Ownership;
 
@@ -30,8 +30,8 @@ pub(super) struct State {
     pub(super) versions: BTreeMap<ShardId, ContentsVersion>,
     /// Contents of owned shards that are not yet published.
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
-    /// When the others last knew that this one is alive, by [`boot_ms`].
-    pub(super) heard: Duration,
+    /// Start of the last successful heartbeat, by [`boot_ms`].
+    pub(super) last_heartbeat: Duration,
 }
 
 /// A shard that this broker owns or claims.
@@ -40,10 +40,10 @@ pub(super) struct Wanted {
     pub(super) ownership: Arc<Ownership>,
     /// When ownership began, by [`boot_ms`].
     pub(super) since: Option<Duration>,
-    /// Since when the others can know that it is wanted here, by [`boot_ms`].
-    pub(super) told: Option<Duration>,
-    /// Whether they can know that it is owned here. It is opened only then, or a broker that has just started might
-    /// take it as well.
+    /// When the claim or ownership was first published, by [`boot_ms`].
+    pub(super) published_at: Option<Duration>,
+    /// Whether ownership is published. The shard is only opened afterwards, or a broker that has
+    /// just started might take it too.
     pub(super) is_announced: bool,
     /// Whether a former owner may still be serving reads.
     pub(super) is_taken_over: bool,
@@ -54,9 +54,9 @@ pub(super) struct Wanted {
 impl State {
     /// The newest entry of each shard that this broker has owned.
     pub(super) fn newest(&mut self) -> BTreeMap<ShardId, u64> {
-        for (shard, it) in self.shards.iter().filter(|(_, it)| it.since.is_some()) {
+        for (shard, wanted) in self.shards.iter().filter(|(_, wanted)| wanted.since.is_some()) {
             let newest = self.newest.entry(*shard).or_default();
-            *newest = it.ownership.newest().max(*newest);
+            *newest = wanted.ownership.newest().max(*newest);
         }
         self.newest.clone()
     }
@@ -91,18 +91,18 @@ impl State {
         }
     }
 
-    /// Allows this broker to answer for its shards for a while, except for those that others want.
-    pub(super) fn confirm(&mut self, begin: Duration, told: &Member, now: Duration) {
+    /// Renews the read lease of each owned shard, unless a peer disputes it.
+    pub(super) fn confirm(&mut self, begin: Duration, published: &Member, now: Duration) {
         for (shard, wanted) in &mut self.shards {
-            if told.owns.contains(shard) || told.claims.contains(shard) {
-                wanted.told.get_or_insert(now);
+            if published.owns.contains(shard) || published.claims.contains(shard) {
+                wanted.published_at.get_or_insert(now);
             }
-            if !told.owns.contains(shard) {
+            if !published.owns.contains(shard) {
                 continue;
             }
             wanted.is_announced = true;
             match assignment::is_disputed(*shard, &self.others, now) {
-                false => wanted.ownership.confirm(begin, VALID),
+                false => wanted.ownership.confirm(begin, READ_LEASE),
                 true => wanted.ownership.dispute(),
             }
         }
@@ -111,14 +111,14 @@ impl State {
     /// Applies a plan: takes and claims its shards.
     pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
         let Plan { owns, claims } = plan;
-        self.shards.retain(|shard, it| {
-            it.since.is_some() || owns.contains(shard) || claims.contains(shard)
+        self.shards.retain(|shard, wanted| {
+            wanted.since.is_some() || owns.contains(shard) || claims.contains(shard)
         });
         for shard in owns.union(&claims) {
             let wanted = self.shards.entry(*shard).or_insert_with(|| Wanted {
-                ownership: Arc::new(Ownership::unconfirmed(&bucket.place_of(*shard))),
+                ownership: Arc::new(Ownership::unconfirmed(&bucket.shard_location(*shard))),
                 since: None,
-                told: None,
+                published_at: None,
                 is_announced: false,
                 is_taken_over: false,
                 is_moving: false,
@@ -126,15 +126,19 @@ impl State {
             if owns.contains(shard) && wanted.since.is_none() {
                 wanted.since = Some(now);
                 wanted.is_taken_over =
-                    self.others.values().any(|it| it.member.owns.contains(shard));
+                    self.others.values().any(|peer| peer.member.owns.contains(shard));
             }
         }
         for (shard, wanted) in &mut self.shards {
             wanted.is_moving |= wanted.since.is_some() && !owns.contains(shard);
         }
-        // What moves away stays here until it is released.
-        let owns =
-            self.shards.iter().filter(|(_, it)| it.since.is_some()).map(|(it, _)| *it).collect();
+        // A moving shard stays owned until it is released.
+        let owns = self
+            .shards
+            .iter()
+            .filter(|(_, wanted)| wanted.since.is_some())
+            .map(|(shard, _)| *shard)
+            .collect();
         if (&self.me.owns, &self.me.claims) != (&owns, &claims) {
             (self.me.owns, self.me.claims) = (owns, claims);
             self.revision += 1;
@@ -142,8 +146,8 @@ impl State {
     }
 }
 
-/// The newest entry of a shard that any broker has had.
-pub(crate) async fn newest_told(
+/// The highest CSN that any broker has published for a shard.
+pub(crate) async fn last_published_csn(
     bucket: &Bucket,
     shard: ShardId,
 ) -> Result<Csn, object_store::Error> {
@@ -153,11 +157,12 @@ pub(crate) async fn newest_told(
     let mut newest = 0;
     for json in join_all(read).await {
         let beat = json?.and_then(|json| {
-            serde_json::from_slice::<Beat>(&json)
-                .inspect_err(|error| tracing::warn!(%error, "can't decode a heartbeat"))
+            serde_json::from_slice::<Heartbeat>(&json)
+                .inspect_err(|error| tracing::warn!(%error, "failed to decode a heartbeat"))
                 .ok()
         });
-        newest = newest.max(beat.and_then(|it| it.newest.get(&shard).copied()).unwrap_or_default());
+        newest =
+            newest.max(beat.and_then(|beat| beat.newest.get(&shard).copied()).unwrap_or_default());
     }
     Ok(Csn(newest))
 }

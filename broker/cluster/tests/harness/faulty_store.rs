@@ -68,8 +68,8 @@ impl FaultyStore {
         if self.is_one_of(faults.lost) {
             return Err(Self::lost());
         }
-        let answer = request.await;
-        if self.is_one_of(faults.unanswered) { Err(Self::lost()) } else { answer }
+        let response = request.await;
+        if self.is_one_of(faults.unanswered) { Err(Self::lost()) } else { response }
     }
 
     async fn write<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {

@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use logmill_wire::ops;
 
-use crate::broker::{Broker, Refusal};
+use crate::broker::{Broker, ErrorResponse};
 use crate::{text, value};
 
 /// Maximum open dead letters found, and offsets searched, per partition, newest first.
@@ -47,7 +47,7 @@ impl DeadLetters {
     pub(super) async fn find(
         broker: &dyn Broker,
         deployment: &DeploymentDescription,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, ErrorResponse> {
         let mut found = Self { entries: Vec::new() };
         if deployment.open_dead_letters == 0 {
             return Ok(found);
@@ -63,35 +63,39 @@ impl DeadLetters {
                 && (found.entries.len() as u64) < deployment.open_dead_letters
             {
                 let from = Offset(end.0.saturating_sub(u64::from(PAGE_MAX))).max(oldest);
-                let range = (partition, from, end);
-                found.search(broker, (&deployment.name, &topic.name), range).await?;
+                found.search(broker, &deployment.name, &topic.name, partition, from, end).await?;
                 end = from;
             }
         }
-        found.entries.sort_by_key(|it| Reverse((it.cause.last_failed_ts, it.offset)));
+        found.entries.sort_by_key(|entry| Reverse((entry.cause.last_failed_ts, entry.offset)));
         Ok(found)
     }
 
     async fn search(
         &mut self,
         broker: &dyn Broker,
-        (name, topic): (&DeploymentName, &TopicName),
-        (partition, mut from, end): (u32, Offset, Offset),
-    ) -> Result<(), Refusal> {
+        name: &DeploymentName,
+        topic: &TopicName,
+        partition: u32,
+        mut from: Offset,
+        end: Offset,
+    ) -> Result<(), ErrorResponse> {
         while from < end {
             let request =
                 ops::DlqLs { name: name.clone(), partition, from, to: Some(end), max: PAGE_MAX };
             let page = broker.call(request).await?;
-            let open = page.dead_letters.iter().filter(|it| it.status == DeadLetterStatus::Open);
-            let open: HashSet<Offset> = open.map(|it| it.offset).collect();
+            let open =
+                page.dead_letters.iter().filter(|summary| summary.status == DeadLetterStatus::Open);
+            let open: HashSet<Offset> = open.map(|summary| summary.offset).collect();
             let to = page.next.unwrap_or(end);
             let mut at = open.iter().min().copied().unwrap_or(to);
             while at < to {
                 let (position, max) = (StartPosition::Offset(at), at.distance_to(to) as usize);
                 let read = broker.read(topic, partition, position, max).await?;
-                let records = read.records.iter().filter(|it| open.contains(&it.offset));
-                self.entries
-                    .extend(records.filter_map(|it| Entry::of(partition, it.offset, &it.record)));
+                let records = read.records.iter().filter(|stored| open.contains(&stored.offset));
+                self.entries.extend(records.filter_map(|stored| {
+                    Entry::from_record(partition, stored.offset, &stored.record)
+                }));
                 if read.next <= at {
                     break;
                 }
@@ -120,19 +124,19 @@ impl DeadLetters {
             }
         }
         let mut groups: Vec<_> = groups.into_values().collect();
-        groups.sort_by_key(|it| Reverse(it.count));
+        groups.sort_by_key(|group| Reverse(group.count));
         groups
     }
 }
 
 impl Entry {
-    pub(super) fn of(partition: u32, offset: Offset, record: &Record) -> Option<Self> {
+    pub(super) fn from_record(partition: u32, offset: Offset, record: &Record) -> Option<Self> {
         Some(Self {
             partition,
             offset,
-            cause: DeadLetter::of(record)?.latest(),
-            key: value::start(record.key.as_deref()),
-            value: value::start(record.value.as_deref()),
+            cause: DeadLetter::from_record(record)?.latest(),
+            key: value::preview(record.key.as_deref()),
+            value: value::preview(record.value.as_deref()),
         })
     }
 }
@@ -143,7 +147,7 @@ pub(super) async fn mark(
     name: &DeploymentName,
     action: &str,
     entries: &[&Entry],
-) -> Result<String, Refusal> {
+) -> Result<String, ErrorResponse> {
     let mut by_partition: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
     for entry in entries {
         by_partition.entry(entry.partition).or_default().push(entry);
@@ -151,9 +155,10 @@ pub(super) async fn mark(
     let mut all = DeadLettersMarked::default();
     for (partition, mut entries) in by_partition {
         // A lane accepts them in the order of its source.
-        entries.sort_by_key(|it| (it.cause.source.offset, it.offset));
+        entries.sort_by_key(|entry| (entry.cause.source.offset, entry.offset));
         for entries in entries.chunks(DEAD_LETTERS_MAX) {
-            let (name, offsets) = (name.clone(), entries.iter().map(|it| it.offset).collect());
+            let (name, offsets) =
+                (name.clone(), entries.iter().map(|entry| entry.offset).collect());
             let marked = match action {
                 "redrive" => {
                     broker
@@ -162,8 +167,8 @@ pub(super) async fn mark(
                 }
                 "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await?,
                 _ => {
-                    let text = format!("{action:?} can't be done with dead letters");
-                    return Err(Refusal::bad(text));
+                    let text = format!("unknown dead-letter action {action:?}");
+                    return Err(ErrorResponse::bad(text));
                 }
             };
             all.marked += marked.marked;
@@ -175,7 +180,7 @@ pub(super) async fn mark(
     let done = text::counted(&all.marked, "dead letter");
     let mut text = match action {
         "purge" => format!("{done} purged."),
-        _ => format!("{done} redriven. What fails again is a dead letter again."),
+        _ => format!("{done} redriven. Records that fail again are dead-lettered again."),
     };
     let left = all.skipped.iter().chain(&all.no_room).chain(&all.busy);
     for left in left.take(3) {
@@ -191,19 +196,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_names_the_first_version_that_failed_so() {
+    fn a_group_names_the_first_version_that_failed() {
         let entry = |detail: &str, version, at| {
             let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(at) };
             let (reason, digest) = (FailureReason::Rejected, ModuleDigest([0; 32]));
             let mut cause = DeadLetter::new(reason, detail, source, "d", version, digest);
             cause.first_failed_ts = Timestamp(at);
-            Entry::of(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
+            Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
         };
         let entries = vec![entry("b", 3, 9), entry("a", 2, 8), entry("b", 2, 7)];
         let groups = DeadLetters { entries }.groups();
         let groups: Vec<_> = groups
             .iter()
-            .map(|it| (it.detail.as_str(), it.count, it.version, it.since.0))
+            .map(|group| (group.detail.as_str(), group.count, group.version, group.since.0))
             .collect();
         assert_eq!(groups, [("b", 2, 2, 7), ("a", 1, 2, 8)]);
     }

@@ -15,9 +15,9 @@ use logmill_model::{
 use logmill_wire::ops;
 use serde::Deserialize;
 
-use super::deployment;
+use super::describe;
 use super::found::{Entry, mark};
-use crate::broker::{Broker, ReadRecord, Refusal};
+use crate::broker::{Broker, ErrorResponse, ReadRecord};
 use crate::frame::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
@@ -38,7 +38,7 @@ pub(super) fn routes() -> Router {
 #[template(path = "dead_letter.html")]
 struct Show {
     frame: Frame,
-    it: DeploymentDescription,
+    deployment: DeploymentDescription,
     partition: u32,
     offset: Offset,
     cause: DeadLetter,
@@ -66,40 +66,42 @@ async fn show(
     Extension(broker): Extension<Arc<dyn Broker>>,
     Path((name, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
-    let (it, offset) = (deployment(&*broker, &name).await?, Offset(offset));
-    let (read, cause) = read(&*broker, &it, partition, offset).await?;
+    let (deployment, offset) = (describe(&*broker, &name).await?, Offset(offset));
+    let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
     let ReadRecord { record, append_ts, .. } = read;
     let value = value::text(record.value.as_deref());
-    let good = last_good(&*broker, &it, &cause.source, &record).await?;
+    let good = last_good(&*broker, &deployment, &cause.source, &record).await?;
     let good = good.map(|(offset, good)| Good {
         offset,
         lines: value::difference(&value::text(good.value.as_deref()), &value),
     });
     let (key, editable) =
-        (value::start(record.key.as_deref()), value::editable(record.value.as_deref()));
+        (value::preview(record.key.as_deref()), value::editable(record.value.as_deref()));
     let request = ops::DlqLs {
-        name: it.name.clone(),
+        name: deployment.name.clone(),
         partition,
         from: offset,
         to: Some(offset.next()),
         max: 1,
     };
     let page = broker.call(request).await?;
-    let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |it| it.status);
+    let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |summary| summary.status);
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
     let earlier = earlier_failures(&cause);
     let cause = cause.latest();
     let outcome = match status {
-        DeadLetterStatus::Redriven => outcome(&*broker, &it, &cause.source, append_ts).await,
+        DeadLetterStatus::Redriven => {
+            outcome(&*broker, &deployment, &cause.source, append_ts).await
+        }
         _ => None,
     };
     let replaced_by = match status {
-        DeadLetterStatus::Purged => replacement(&*broker, &it, partition, offset).await?,
+        DeadLetterStatus::Purged => replacement(&*broker, &deployment, partition, offset).await?,
         _ => None,
     };
     render(&Show {
         frame,
-        it,
+        deployment,
         partition,
         offset,
         cause,
@@ -120,8 +122,9 @@ fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
     let text = |at: &Timestamp, version: u32, reason: &str, detail: &str| {
         format!("{} version {version}: {reason}: {detail}", text::time(at))
     };
-    let later = later.iter().rev().filter_map(|it| LaterFailure::read(it));
-    let later = later.map(|it| text(&it.failed_ts, it.version, &it.reason, &it.detail));
+    let later = later.iter().rev().filter_map(|entry| LaterFailure::parse(entry));
+    let later = later
+        .map(|failure| text(&failure.failed_ts, failure.version, &failure.reason, &failure.detail));
     later
         .chain([text(&cause.last_failed_ts, cause.version, &cause.reason, &cause.detail)])
         .collect()
@@ -131,7 +134,7 @@ fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
 /// unavailable.
 async fn outcome(
     broker: &dyn Broker,
-    it: &DeploymentDescription,
+    deployment: &DeploymentDescription,
     source: &RecordSource,
     after: Timestamp,
 ) -> Option<TracedAttempt> {
@@ -139,57 +142,66 @@ async fn outcome(
     let trace = broker.call(ops::Trace { topic, partition, offset }).await;
     let Ok(trace) = trace else { return None };
     let attempts = trace.attempts.into_iter();
-    attempts.filter(|at| at.deployment == it.name && at.ts > after).last()
+    attempts.filter(|attempt| attempt.deployment == deployment.name && attempt.ts > after).last()
 }
 
 /// The edited dead letter that replaces one, if it is among the next ones.
 async fn replacement(
     broker: &dyn Broker,
-    it: &DeploymentDescription,
+    deployment: &DeploymentDescription,
     partition: u32,
     offset: Offset,
-) -> Result<Option<Offset>, Refusal> {
+) -> Result<Option<Offset>, ErrorResponse> {
     let from = StartPosition::Offset(offset.next());
-    let read = broker.read(&it.settings.dlq, partition, from, REPLACEMENTS_SEARCHED).await?;
-    let is_it = |dead_letter: &DeadLetter| dead_letter.edited_from == Some(offset);
+    let read =
+        broker.read(&deployment.settings.dlq, partition, from, REPLACEMENTS_SEARCHED).await?;
+    let is_replacement = |dead_letter: &DeadLetter| dead_letter.edited_from == Some(offset);
     let mut all = read.records.iter();
-    Ok(all.find(|it| DeadLetter::of(&it.record).is_some_and(|it| is_it(&it))).map(|it| it.offset))
+    Ok(all
+        .find(|stored| {
+            DeadLetter::from_record(&stored.record).is_some_and(|cause| is_replacement(&cause))
+        })
+        .map(|stored| stored.offset))
 }
 
 async fn read(
     broker: &dyn Broker,
-    it: &DeploymentDescription,
+    deployment: &DeploymentDescription,
     partition: u32,
     offset: Offset,
-) -> Result<(ReadRecord, DeadLetter), Refusal> {
-    let read = read_one(broker, &it.settings.dlq, partition, offset).await?;
-    let cause = DeadLetter::of(&read.record);
-    let cause = cause.ok_or_else(|| Refusal::bad("this record is no dead letter"))?;
+) -> Result<(ReadRecord, DeadLetter), ErrorResponse> {
+    let read = read_one(broker, &deployment.settings.dlq, partition, offset).await?;
+    let cause = DeadLetter::from_record(&read.record);
+    let cause = cause.ok_or_else(|| ErrorResponse::bad("this record is not a dead letter"))?;
     Ok((read, cause))
 }
 
 /// Returns the last earlier record with the same key that the deployment processed successfully.
 async fn last_good(
     broker: &dyn Broker,
-    it: &DeploymentDescription,
+    deployment: &DeploymentDescription,
     source: &RecordSource,
     failed: &Record,
-) -> Result<Option<(Offset, Record)>, Refusal> {
-    // The topic may be deleted, or nobody may read it: then there is nothing to compare with.
+) -> Result<Option<(Offset, Record)>, ErrorResponse> {
+    // If the topic was deleted or access is denied, there is nothing to compare with.
     let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
     let described = broker.call(ops::TopicDescribe { topic }).await;
     let Ok(topic) = described else { return Ok(None) };
-    let Some(place) = topic.partitions.iter().find(|it| it.partition == source.partition) else {
+    let Some(description) =
+        topic.partitions.iter().find(|description| description.partition == source.partition)
+    else {
         return Ok(None);
     };
     let (before, key) = (source.offset, failed.key.as_ref());
-    let found = earlier_of_key(broker, &topic.name, place, before, key).await;
+    let found = earlier_of_key(broker, &topic.name, description, before, key).await;
     let Ok(offsets) = found else { return Ok(None) };
     let (topic, partition) = (topic.name, source.partition);
     for offset in offsets.into_iter().take(TRACED_MAX) {
         let request = ops::Trace { topic: topic.clone(), partition, offset };
         let mut attempts = broker.call(request).await?.attempts.into_iter();
-        if attempts.any(|at| at.deployment == it.name && at.verdict == TracedVerdict::Done) {
+        if attempts.any(|attempt| {
+            attempt.deployment == deployment.name && attempt.verdict == TracedVerdict::Done
+        }) {
             let good = read_one(broker, &topic, partition, offset).await?;
             return Ok(Some((offset, good.record)));
         }
@@ -208,19 +220,19 @@ async fn change(
     Path((name, partition, offset, action)): Path<(String, u32, u64, String)>,
     Form(change): Form<Change>,
 ) -> Page {
-    let (it, mut offset) = (deployment(&*broker, &name).await?, Offset(offset));
+    let (deployment, mut offset) = (describe(&*broker, &name).await?, Offset(offset));
     if action == "edit" {
-        let (old, _) = read(&*broker, &it, partition, offset).await?;
+        let (old, _) = read(&*broker, &deployment, partition, offset).await?;
         let value = value::edited(&change.value, old.record.value.as_deref()).into();
-        let edit = DeadLetterEdit { name: it.name.clone(), partition, offset };
+        let edit = DeadLetterEdit { name: deployment.name.clone(), partition, offset };
         offset = broker.edit(edit, value).await?;
     }
-    let (dead_letter, _) = read(&*broker, &it, partition, offset).await?;
-    let entry = Entry::of(partition, offset, &dead_letter.record);
-    let entry = entry.ok_or_else(|| Refusal::bad("this record is no dead letter"))?;
-    // An edited value is to be handled.
+    let (dead_letter, _) = read(&*broker, &deployment, partition, offset).await?;
+    let entry = Entry::from_record(partition, offset, &dead_letter.record);
+    let entry = entry.ok_or_else(|| ErrorResponse::bad("this record is not a dead letter"))?;
+    // Editing implies a redrive.
     let action = if action == "edit" { "redrive" } else { &action };
-    let text = mark(&*broker, &it.name, action, &[&entry]).await?;
+    let text = mark(&*broker, &deployment.name, action, &[&entry]).await?;
     // The outcome of a redrive appears on its page.
     let to = match action {
         "redrive" => format!("/dead-letters/{name}/{partition}/{offset}"),

@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use serde::Deserialize;
 
-use crate::broker::{Broker, ReadRecord, Refusal};
+use crate::broker::{Broker, ErrorResponse, ReadRecord};
 use crate::{form, text, value};
 
 const RECORDS_SHOWN: usize = 50;
@@ -28,7 +28,7 @@ const SEARCHED_BYTES_AT_ONCE: u64 = 1 << 20;
 
 /// Which records to show.
 #[derive(Deserialize, Default)]
-pub(super) struct Wanted {
+pub(super) struct RecordQuery {
     #[serde(default)]
     pub(super) partition: String,
     #[serde(default)]
@@ -66,19 +66,19 @@ pub(super) struct Row {
 }
 
 impl Row {
-    fn of(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
+    fn new(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
         let (key, value) =
-            (value::start(record.key.as_deref()), value::start(record.value.as_deref()));
+            (value::preview(record.key.as_deref()), value::preview(record.value.as_deref()));
         Self { partition, offset: *offset, append_ts: *append_ts, key, value }
     }
 }
 
-impl Wanted {
+impl RecordQuery {
     pub(super) async fn find(
         &self,
         broker: &dyn Broker,
         topic: &TopicDescription,
-    ) -> Result<RecordList, Refusal> {
+    ) -> Result<RecordList, ErrorResponse> {
         let mut chosen = form::parse::<u32>("partition", &self.partition)?;
         // A key may begin or end with spaces.
         let key = Some(&*self.key).filter(|key| !key.is_empty());
@@ -87,36 +87,40 @@ impl Wanted {
             chosen = chosen.or_else(|| Some(partition_of_key(key.as_bytes(), count)));
         }
         let all = topic.partitions.iter();
-        let places: Vec<_> =
-            all.filter(|it| chosen.is_none_or(|one| one == it.partition)).collect();
-        if let (Some(chosen), true) = (chosen, places.is_empty()) {
-            return Err(Refusal::bad(format!("there is no partition {chosen}")));
+        let partitions: Vec<_> = all
+            .filter(|description| chosen.is_none_or(|one| one == description.partition))
+            .collect();
+        if let (Some(chosen), true) = (chosen, partitions.is_empty()) {
+            return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
         let before = form::parse::<u64>("offset", &self.before)?.map(Offset);
-        match (key, &places[..], form::position(&self.from)?) {
-            (Some(key), [place], _) => of_key(broker, &topic.name, place, before, key).await,
-            (_, _, Some(from)) => from_position(broker, &topic.name, &places, from).await,
-            _ => newest_of(broker, &topic.name, &places, before).await,
+        match (key, &partitions[..], form::position(&self.from)?) {
+            (Some(key), [description], _) => {
+                find_by_key(broker, &topic.name, description, before, key).await
+            }
+            (_, _, Some(from)) => from_position(broker, &topic.name, &partitions, from).await,
+            _ => find_newest(broker, &topic.name, &partitions, before).await,
         }
     }
 }
 
-async fn of_key(
+async fn find_by_key(
     broker: &dyn Broker,
     topic: &TopicName,
-    place: &PartitionDescription,
+    description: &PartitionDescription,
     before: Option<Offset>,
     key: &str,
-) -> Result<RecordList, Refusal> {
-    let end = before.unwrap_or(place.end).min(place.end);
-    let (partition, encoded) = (place.partition, text::encoded(key));
-    let row = |it: &ReadRecord| {
-        let is_it = it.record.key.as_deref() == Some(key.as_bytes());
-        is_it.then(|| Row::of(partition, it))
+) -> Result<RecordList, ErrorResponse> {
+    let end = before.unwrap_or(description.end).min(description.end);
+    let (partition, encoded) = (description.partition, text::encoded(key));
+    let row = |stored: &ReadRecord| {
+        let has_key = stored.record.key.as_deref() == Some(key.as_bytes());
+        has_key.then(|| Row::new(partition, stored))
     };
-    let (rows, from) = newest(broker, topic, place, end, SEARCHED_BYTES_MAX, row).await?;
+    let (rows, from) = newest(broker, topic, description, end, SEARCHED_BYTES_MAX, row).await?;
     let query = format!("key={encoded}&partition={partition}&before={from}");
-    let earlier = (from > place.start).then(|| Link { query, text: "Search earlier ones".into() });
+    let earlier =
+        (from > description.start).then(|| Link { query, text: "Search earlier records".into() });
     let searched = text::counted(&from.distance_to(end), "record");
     let title = match before {
         Some(before) => {
@@ -124,71 +128,72 @@ async fn of_key(
         }
         None => format!("Key {key}, in the last {searched} of partition {partition}"),
     };
-    let hint = "There are none. The whole key is needed, as it is; if its records were sent to another partition, choose that.";
+    let hint = "No records. The key must match exactly; if its records were sent to another partition, select that partition.";
     Ok(RecordList { title, rows, hint, more: earlier.into_iter().collect() })
 }
 
 async fn from_position(
     broker: &dyn Broker,
     topic: &TopicName,
-    places: &[&PartitionDescription],
+    partitions: &[&PartitionDescription],
     from: StartPosition,
-) -> Result<RecordList, Refusal> {
+) -> Result<RecordList, ErrorResponse> {
     let (mut rows, mut reads) = (Vec::new(), Vec::new());
-    for place in places.iter().take(PARTITIONS_READ) {
-        let partition = place.partition;
+    for description in partitions.iter().take(PARTITIONS_READ) {
+        let partition = description.partition;
         let read = match broker.read(topic, partition, from, RECORDS_SHOWN).await {
             // Other partitions may have this offset.
-            Err(refusal)
-                if refusal.status == StatusCode::RANGE_NOT_SATISFIABLE && places.len() > 1 =>
+            Err(rejection)
+                if rejection.status == StatusCode::RANGE_NOT_SATISFIABLE
+                    && partitions.len() > 1 =>
             {
                 continue;
             }
             read => read?,
         };
-        rows.extend(read.records.iter().map(|it| Row::of(partition, it)));
+        rows.extend(read.records.iter().map(|stored| Row::new(partition, stored)));
         reads.push((partition, read.next, read.end));
     }
     rows.sort_by_key(|row| (row.append_ts, row.partition, row.offset));
     let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
     let next = reads.into_iter().filter_map(|(partition, next, end)| {
-        let left_out = left_out.iter().find(|it| it.partition == partition);
-        let next = left_out.map_or(next, |it| it.offset);
+        let left_out = left_out.iter().find(|row| row.partition == partition);
+        let next = left_out.map_or(next, |row| row.offset);
         (next < end).then(|| (partition, format!("from={next}")))
     });
-    let more = links(next.collect(), places.len(), "The next ones");
-    Ok(RecordList { title: format!("From {from}"), rows, hint: "There are none.", more })
+    let more = links(next.collect(), partitions.len(), "Next records");
+    Ok(RecordList { title: format!("From {from}"), rows, hint: "No records.", more })
 }
 
-async fn newest_of(
+async fn find_newest(
     broker: &dyn Broker,
     topic: &TopicName,
-    places: &[&PartitionDescription],
+    partitions: &[&PartitionDescription],
     before: Option<Offset>,
-) -> Result<RecordList, Refusal> {
-    // An offset is one of a partition.
-    let before = before.filter(|_| places.len() == 1);
+) -> Result<RecordList, ErrorResponse> {
+    // Offsets are per partition.
+    let before = before.filter(|_| partitions.len() == 1);
     let (mut rows, mut reads) = (Vec::new(), Vec::new());
-    for place in places.iter().take(PARTITIONS_READ) {
-        let end = before.unwrap_or(place.end).min(place.end);
-        let row = |it: &ReadRecord| Some(Row::of(place.partition, it));
-        let (found, from) = newest(broker, topic, place, end, LISTED_BYTES_MAX, row).await?;
+    for description in partitions.iter().take(PARTITIONS_READ) {
+        let end = before.unwrap_or(description.end).min(description.end);
+        let row = |stored: &ReadRecord| Some(Row::new(description.partition, stored));
+        let (found, from) = newest(broker, topic, description, end, LISTED_BYTES_MAX, row).await?;
         rows.extend(found);
-        reads.push((place, from));
+        reads.push((description, from));
     }
     rows.sort_by_key(|row| Reverse((row.append_ts, row.partition, row.offset)));
     let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
-    let earlier = reads.into_iter().filter_map(|(place, from)| {
-        let left_out = left_out.iter().find(|it| it.partition == place.partition);
-        let before = left_out.map_or(from, |it| it.offset.next());
-        (before > place.start).then(|| (place.partition, format!("before={before}")))
+    let earlier = reads.into_iter().filter_map(|(description, from)| {
+        let left_out = left_out.iter().find(|row| row.partition == description.partition);
+        let before = left_out.map_or(from, |row| row.offset.next());
+        (before > description.start).then(|| (description.partition, format!("before={before}")))
     });
-    let more = links(earlier.collect(), places.len(), "Earlier ones");
+    let more = links(earlier.collect(), partitions.len(), "Earlier records");
     let title = match before {
         Some(before) => format!("Before {before}"),
-        None => "The newest records".to_owned(),
+        None => "Newest records".to_owned(),
     };
-    Ok(RecordList { title, rows, hint: "There are none.", more })
+    Ok(RecordList { title, rows, hint: "No records.", more })
 }
 
 /// Builds one pagination link per partition, because only partitions are ordered.
@@ -208,12 +213,12 @@ fn links(queries: Vec<(u32, String)>, partitions: usize, only: &str) -> Vec<Link
 pub(crate) async fn earlier_of_key(
     broker: &dyn Broker,
     topic: &TopicName,
-    place: &PartitionDescription,
+    description: &PartitionDescription,
     before: Offset,
     key: Option<&Bytes>,
-) -> Result<Vec<Offset>, Refusal> {
-    let same = |it: &ReadRecord| (it.record.key.as_ref() == key).then_some(it.offset);
-    Ok(newest(broker, topic, place, before, SEARCHED_BYTES_MAX, same).await?.0)
+) -> Result<Vec<Offset>, ErrorResponse> {
+    let same = |stored: &ReadRecord| (stored.record.key.as_ref() == key).then_some(stored.offset);
+    Ok(newest(broker, topic, description, before, SEARCHED_BYTES_MAX, same).await?.0)
 }
 
 /// Scans backward from `before`, collecting the results of `take`. Also returns the offset before
@@ -221,22 +226,23 @@ pub(crate) async fn earlier_of_key(
 async fn newest<T>(
     broker: &dyn Broker,
     topic: &TopicName,
-    place: &PartitionDescription,
+    description: &PartitionDescription,
     before: Offset,
     bytes_max: u64,
     take: impl Fn(&ReadRecord) -> Option<T>,
-) -> Result<(Vec<T>, Offset), Refusal> {
-    let (mut rows, mut end, mut seen) = (Vec::new(), before, Seen::of(place));
-    while rows.len() < RECORDS_SHOWN && end > place.start && !seen.is_enough(bytes_max) {
-        let from = Offset(end.0.saturating_sub(seen.next())).max(place.start);
+) -> Result<(Vec<T>, Offset), ErrorResponse> {
+    let (mut rows, mut end, mut seen) = (Vec::new(), before, ScanProgress::new(description));
+    while rows.len() < RECORDS_SHOWN && end > description.start && !seen.is_enough(bytes_max) {
+        let from = Offset(end.0.saturating_sub(seen.next())).max(description.start);
         let (mut at, mut found) = (from, Vec::new());
         // A response may be short if its records are large.
         while at < end {
             let max = usize::try_from(at.distance_to(end)).unwrap_or(usize::MAX);
-            let read = broker.read(topic, place.partition, StartPosition::Offset(at), max).await?;
-            for record in read.records.iter().take_while(|it| it.offset < end) {
+            let read =
+                broker.read(topic, description.partition, StartPosition::Offset(at), max).await?;
+            for record in read.records.iter().take_while(|stored| stored.offset < end) {
                 seen.add(&record.record);
-                found.extend(take(record).map(|it| (record.offset, it)));
+                found.extend(take(record).map(|item| (record.offset, item)));
             }
             if read.next <= at {
                 break;
@@ -253,18 +259,18 @@ async fn newest<T>(
     Ok((rows.into_iter().map(|(_, row)| row).collect(), end))
 }
 
-/// What a search has looked at.
-struct Seen {
-    /// Also those whose records compaction has removed.
+/// The progress of a scan.
+struct ScanProgress {
+    /// Scanned offsets, including those removed by compaction.
     offsets: u64,
     bytes: u64,
     /// Average stored size of a record, in bytes.
     stored: u64,
 }
 
-impl Seen {
-    fn of(place: &PartitionDescription) -> Self {
-        Self { offsets: 0, bytes: 0, stored: place.bytes / place.records().max(1) }
+impl ScanProgress {
+    fn new(description: &PartitionDescription) -> Self {
+        Self { offsets: 0, bytes: 0, stored: description.bytes / description.records().max(1) }
     }
 
     fn add(&mut self, record: &Record) {
@@ -291,8 +297,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_takes_few_large_records_at_once_and_ends_after_some_megabytes() {
-        let mut seen = Seen { offsets: 0, bytes: 0, stored: 1 << 20 };
+    fn scan_adapts_read_size_and_stops_at_byte_limit() {
+        let mut seen = ScanProgress { offsets: 0, bytes: 0, stored: 1 << 20 };
         assert_eq!(seen.next(), 1);
         seen.stored = 100;
         assert_eq!(seen.next(), SEARCHED_FIRST);
@@ -310,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn a_search_ends_among_offsets_without_records() {
-        let seen = Seen { offsets: SEARCHED_MAX, bytes: 0, stored: 100 };
+    fn scan_stops_in_compacted_range() {
+        let seen = ScanProgress { offsets: SEARCHED_MAX, bytes: 0, stored: 100 };
         assert!(seen.is_enough(SEARCHED_BYTES_MAX));
         assert_eq!(seen.next(), SEARCHED_AT_ONCE, "it passes them in large steps");
     }

@@ -17,20 +17,20 @@ const DAY: u64 = 24 * 60 * MINUTE;
 struct Machine {
     storage: FaultyStorage,
     directory: TempDir,
-    hands: Hands,
+    mock_clock: MockClock,
 }
 
 impl Machine {
     fn new() -> Self {
         let (storage, directory) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
-        Self { storage, directory, hands: Hands::new() }
+        Self { storage, directory, mock_clock: MockClock::new() }
     }
 
     async fn start(&self) -> Engine {
         let settings = Settings { journal_file_bytes: 64 << 10, ..Settings::default() };
         let engine = Engine::open(Options {
             create_topics: false,
-            clock: Clock::of(Box::new(self.hands.clone())),
+            clock: Clock::new(Box::new(self.mock_clock.clone())),
             retention_interval: Duration::from_secs(3600),
             ..Options::new(
                 Arc::new(JournalStore::new(Arc::new(self.storage.clone()), settings)),
@@ -52,13 +52,13 @@ async fn create(engine: &Engine, policy: TopicPolicy) {
 async fn send(engine: &Engine, key: &str) -> Ack {
     let headers = vec![Header::new("idempotency-key", key.to_owned())];
     let record = Record { value: Some("x".into()), headers, ..Record::default() };
-    let batch = RecordBatch::of([&record]).unwrap();
+    let batch = RecordBatch::from_records([&record]).unwrap();
     engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap()
 }
 
 /// Runs retention and returns how many records are left.
 async fn left(engine: &Engine) -> u64 {
-    Retention::default().pass(&engine.shared_parts()).await.unwrap();
+    Retention::default().pass(&engine.shared_services()).await.unwrap();
     let partition = &engine.topic(&topic()).unwrap().partitions[0];
     partition.start.distance_to(partition.end)
 }
@@ -69,75 +69,75 @@ fn reported(status: &BrokerStatus) -> (bool, bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_is_days_ahead_at_a_start_removes_no_young_records() {
+async fn clock_days_ahead_at_startup_does_not_expire_recent_records() {
     for is_reboot in [false, true] {
         let machine = Machine::new();
-        let hands = &machine.hands;
+        let mock_clock = &machine.mock_clock;
         let engine = machine.start().await;
         let policy = TopicPolicy { retention_time_ms: Some(DAY), ..TopicPolicy::default() };
         create(&engine, policy).await;
         send(&engine, "a").await;
         engine.shutdown().await.unwrap();
 
-        hands.pass(MINUTE);
+        mock_clock.pass(MINUTE);
         if is_reboot {
-            hands.reboot();
+            mock_clock.reboot();
         }
-        hands.set_ahead(3 * DAY);
+        mock_clock.set_ahead(3 * DAY);
         let engine = machine.start().await;
         send(&engine, "b").await;
         assert_eq!(left(&engine).await, 2);
         assert_eq!(reported(&engine.status().await), (!is_reboot, is_reboot));
 
-        hands.pass(5000);
-        hands.set_ahead(0);
+        mock_clock.pass(5000);
+        mock_clock.set_ahead(0);
         assert_eq!(left(&engine).await, 2);
         assert_eq!(reported(&engine.status().await), (is_reboot, is_reboot));
-        hands.pass(20 * MINUTE);
+        mock_clock.pass(20 * MINUTE);
         assert_eq!(left(&engine).await, 2, "the clock is still unconfirmed");
 
         engine.accept_clock().await.unwrap();
         assert_eq!(reported(&engine.status().await), (false, false));
         assert_eq!(left(&engine).await, 2);
-        assert_eq!(send(&engine, "c").await.append_ts, hands.now());
-        hands.pass(DAY - MINUTE);
+        assert_eq!(send(&engine, "c").await.append_ts, mock_clock.now());
+        mock_clock.pass(DAY - MINUTE);
         assert_eq!(left(&engine).await, if is_reboot { 2 } else { 1 }, "b counts as accepted");
-        hands.pass(2 * MINUTE);
+        mock_clock.pass(2 * MINUTE);
         assert_eq!(left(&engine).await, 0);
         engine.shutdown().await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn time_continues_from_entries_in_the_future_and_dedupe_windows_still_end() {
+async fn time_continues_from_entries_in_the_future_and_dedupe_windows_still_expire() {
     let machine = Machine::new();
-    let hands = &machine.hands;
-    hands.set_ahead(30 * DAY);
+    let mock_clock = &machine.mock_clock;
+    mock_clock.set_ahead(30 * DAY);
     let engine = machine.start().await;
     let policy = TopicPolicy { dedupe_window_ms: Some(2000), ..TopicPolicy::default() };
     create(&engine, policy).await;
     let ahead = send(&engine, "a").await.append_ts;
     engine.shutdown().await.unwrap();
 
-    hands.reboot();
-    hands.set_ahead(0);
+    mock_clock.reboot();
+    mock_clock.set_ahead(0);
     let engine = machine.start().await;
     assert_eq!(reported(&engine.status().await), (true, true));
     assert_eq!(send(&engine, "a").await.duplicates.len(), 1);
-    hands.pass(5000);
+    mock_clock.pass(5000);
     let later = send(&engine, "a").await;
     assert_eq!((later.duplicates.len(), later.append_ts), (0, ahead.plus_ms(5000)));
 
     // Entries in the future count as written when the clock is accepted, also for the next start.
     engine.accept_clock().await.unwrap();
-    hands.pass(1999);
+    mock_clock.pass(1999);
     assert_eq!(send(&engine, "a").await.duplicates.len(), 1);
     engine.shutdown().await.unwrap();
     let engine = machine.start().await;
     assert_eq!(reported(&engine.status().await), (false, false));
     assert_eq!(send(&engine, "a").await.duplicates.len(), 1);
-    hands.pass(1);
+    mock_clock.pass(1);
     let new = send(&engine, "a").await;
-    assert_eq!((new.duplicates.len(), new.append_ts), (0, hands.now()));
+    assert_eq!((new.duplicates.len(), new.append_ts), (0, mock_clock.now()));
     engine.shutdown().await.unwrap();
 }

@@ -23,7 +23,7 @@ pub(super) struct BootTime {
     path: PathBuf,
     /// If it is unknown, nothing is saved.
     boot: Option<BootId>,
-    kept: Option<Timestamp>,
+    saved: Option<Timestamp>,
 }
 
 impl BootTime {
@@ -31,23 +31,23 @@ impl BootTime {
     pub(super) fn open(data_dir: &Path, boot: Option<BootId>) -> Self {
         let path = data_dir.join(FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let kept = boot.and_then(|boot| read(&text, boot));
-        Self { path, boot, kept }
+        let saved = boot.and_then(|boot| read(&text, boot));
+        Self { path, boot, saved }
     }
 
     /// The time of this boot that an earlier start saved.
-    pub(super) fn kept(&self) -> Option<Timestamp> {
-        self.kept
+    pub(super) fn saved(&self) -> Option<Timestamp> {
+        self.saved
     }
 
     /// Saves the time of this boot.
-    pub(super) fn keep(&mut self, time: Timestamp) {
-        let is_kept = self.kept.is_some_and(|kept| kept.0.abs_diff(time.0) < CHANGE_MS_MIN);
-        let Some(boot) = self.boot.filter(|_| !is_kept) else { return };
-        // Try once for each change: if it fails, the next start counts as one after a reboot.
-        self.kept = Some(time);
+    pub(super) fn save(&mut self, time: Timestamp) {
+        let is_saved = self.saved.is_some_and(|saved| saved.0.abs_diff(time.0) < CHANGE_MS_MIN);
+        let Some(boot) = self.boot.filter(|_| !is_saved) else { return };
+        // Try once per change: on failure, the next start is treated as following a reboot.
+        self.saved = Some(time);
         if let Err(error) = self.write(&line(boot, time)) {
-            tracing::warn!(path = %self.path.display(), %error, "can't save the time of the boot");
+            tracing::warn!(path = %self.path.display(), %error, "failed to save the boot time");
         }
     }
 
@@ -66,8 +66,8 @@ fn line(boot: BootId, time: Timestamp) -> String {
 
 fn read(text: &str, boot: BootId) -> Option<Timestamp> {
     let (id, time) = text.trim_end().split_once(' ')?;
-    let is_of_boot = u128::from_str_radix(id, 16).ok()? == u128::from_le_bytes(boot);
-    time.parse().ok().filter(|_| is_of_boot).map(Timestamp)
+    let is_same_boot = u128::from_str_radix(id, 16).ok()? == u128::from_le_bytes(boot);
+    time.parse().ok().filter(|_| is_same_boot).map(Timestamp)
 }
 
 #[cfg(test)]
@@ -79,15 +79,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (boot, other) = (Some([1; 16]), Some([2; 16]));
         let mut first = BootTime::open(directory.path(), boot);
-        assert_eq!(first.kept(), None);
-        first.keep(Timestamp(1_000_000));
-        first.keep(Timestamp(1_000_001));
-        assert_eq!(BootTime::open(directory.path(), boot).kept(), Some(Timestamp(1_000_000)));
-        assert_eq!(BootTime::open(directory.path(), other).kept(), None);
-        assert_eq!(BootTime::open(directory.path(), None).kept(), None);
-        first.keep(Timestamp(5));
-        assert_eq!(BootTime::open(directory.path(), boot).kept(), Some(Timestamp(5)));
+        assert_eq!(first.saved(), None);
+        first.save(Timestamp(1_000_000));
+        first.save(Timestamp(1_000_001));
+        assert_eq!(BootTime::open(directory.path(), boot).saved(), Some(Timestamp(1_000_000)));
+        assert_eq!(BootTime::open(directory.path(), other).saved(), None);
+        assert_eq!(BootTime::open(directory.path(), None).saved(), None);
+        first.save(Timestamp(5));
+        assert_eq!(BootTime::open(directory.path(), boot).saved(), Some(Timestamp(5)));
         std::fs::write(directory.path().join(FILE), "x").unwrap();
-        assert_eq!(BootTime::open(directory.path(), boot).kept(), None);
+        assert_eq!(BootTime::open(directory.path(), boot).saved(), None);
     }
 }

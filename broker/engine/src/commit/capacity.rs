@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_log::{Log, NewEntry};
-use logmill_model::{Commit, PartitionId, Refusal};
+use logmill_model::{Commit, PartitionId, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::views::catalog::Catalog;
@@ -52,12 +52,12 @@ impl Drop for Load {
 }
 
 impl Capacity {
-    pub(super) fn of(log: Arc<dyn Log>) -> Self {
+    pub(super) fn new(log: Arc<dyn Log>) -> Self {
         Self { log, in_flight: Arc::default() }
     }
 
-    /// Refuses a commit that appends to a full partition.
-    pub(super) fn check(&self, catalog: &Catalog, commit: &Commit) -> Result<(), Refusal> {
+    /// Rejects a commit that appends to a full partition.
+    pub(super) fn check(&self, catalog: &Catalog, commit: &Commit) -> Result<(), Rejection> {
         for append in &commit.appends {
             let partition = append.partition;
             let Some(max) = catalog.full_at_bytes(partition.topic) else { continue };
@@ -66,7 +66,7 @@ impl Capacity {
             let pending = self.in_flight.lock().get(&partition).copied().unwrap_or(0);
             let bytes = self.log.partition_bytes(partition).saturating_add(pending);
             if bytes >= max {
-                return Err(Refusal::Full { partition, bytes, max });
+                return Err(Rejection::Full { partition, bytes, max });
             }
         }
         Ok(())

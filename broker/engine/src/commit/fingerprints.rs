@@ -4,8 +4,8 @@ use logmill_model::{BatchKeys, Error, Idempotency, PlainBatch};
 use sha2::{Digest as _, Sha256};
 
 /// Adds the fingerprints of its records' idempotency keys to a batch.
-pub(crate) fn of_batch(records: PlainBatch) -> BatchKeys {
-    let keys = keys(&records).map(|(index, key)| (index, of_key(key))).collect();
+pub(crate) fn from_batch(records: PlainBatch) -> BatchKeys {
+    let keys = keys(&records).map(|(index, key)| (index, from_key(key))).collect();
     BatchKeys { records, keys }
 }
 
@@ -24,8 +24,8 @@ fn keys(records: &PlainBatch) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 /// The first 128 bits of the key's SHA-256, which identify the key.
-pub(crate) fn of_key(key: &[u8]) -> u128 {
+pub(crate) fn from_key(key: &[u8]) -> u128 {
     let digest: [u8; 32] = Sha256::digest(key).into();
     let (half, _) = digest.split_at(16);
-    u128::from_le_bytes(half.try_into().expect("16 bytes are 16 bytes"))
+    u128::from_le_bytes(half.try_into().expect("the slice has 16 bytes"))
 }

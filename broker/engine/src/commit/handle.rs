@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 /// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
 #[derive(Debug)]
-#[must_use = "the commit may be refused"]
+#[must_use = "the commit may be rejected"]
 pub(crate) struct CommitHandle(oneshot::Receiver<Outcome>);
 
 /// The sending end of a [`CommitHandle`].
@@ -17,8 +17,8 @@ pub(crate) type OutcomeSender = oneshot::Sender<Outcome>;
 
 impl CommitHandle {
     pub(crate) fn new() -> (OutcomeSender, Self) {
-        let (answer, outcome) = oneshot::channel();
-        (answer, Self(outcome))
+        let (sender, outcome) = oneshot::channel();
+        (sender, Self(outcome))
     }
 }
 
@@ -27,6 +27,6 @@ impl Future for CommitHandle {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         // The sender was dropped: the broker stopped with the commit in flight.
-        Pin::new(&mut self.0).poll(context).map(|answer| answer.unwrap_or(Outcome::Unknown))
+        Pin::new(&mut self.0).poll(context).map(|result| result.unwrap_or(Outcome::Unknown))
     }
 }

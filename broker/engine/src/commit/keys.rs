@@ -19,15 +19,14 @@ pub(crate) struct Keys {
 
 #[derive(Debug, Default)]
 struct TopicKeys {
-    places: HashMap<u128, Place>,
-    /// In the order of time. A key that was stored again after its window is listed twice for a
-    /// while.
+    locations: HashMap<u128, Location>,
+    /// Ordered by time. A key stored again after its window is temporarily listed twice.
     order: VecDeque<(Timestamp, u128)>,
 }
 
 /// The location of the record with a key.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct Location {
     time: Timestamp,
     partition: u32,
     offset: Offset,
@@ -35,7 +34,7 @@ struct Place {
 
 /// The keys of a batch, separated into duplicates and new ones.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sorted {
+pub(crate) struct Classified {
     /// The records that must not be stored.
     pub(crate) duplicates: Vec<DuplicateRecord>,
     /// The keys of the other records, with their offsets.
@@ -55,8 +54,8 @@ impl Keys {
             known.order.pop_front_if(|(since, _)| since.ms_until(time) >= window_ms)
         {
             self.count -= 1;
-            if known.places.get(&key).is_some_and(|place| place.time == since) {
-                known.places.remove(&key);
+            if known.locations.get(&key).is_some_and(|location| location.time == since) {
+                known.locations.remove(&key);
             }
         }
     }
@@ -65,7 +64,10 @@ impl Keys {
     pub(crate) fn correct_time(&mut self, now: Timestamp) {
         for known in self.topics.values_mut() {
             known.order.iter_mut().for_each(|(time, _)| *time = now.min(*time));
-            known.places.values_mut().for_each(|place| place.time = now.min(place.time));
+            known
+                .locations
+                .values_mut()
+                .for_each(|location| location.time = now.min(location.time));
         }
     }
 
@@ -74,31 +76,33 @@ impl Keys {
         self.count + more <= KEYS_MAX
     }
 
-    /// Separates the keys of a batch that would begin at `base` at this time.
-    pub(crate) fn sort(
+    /// Classifies the keys of a batch that would be appended at `base` and `time`.
+    pub(crate) fn classify(
         &self,
-        (partition, base): (PartitionId, Offset),
-        (window_ms, time): (u64, Timestamp),
+        partition: PartitionId,
+        base: Offset,
+        window_ms: u64,
+        time: Timestamp,
         keys: &[(u32, u128)],
-    ) -> Sorted {
+    ) -> Classified {
         let known = self.topics.get(&partition.topic);
-        let (mut sorted, mut in_batch) = (Sorted::default(), HashMap::new());
+        let (mut classified, mut in_batch) = (Classified::default(), HashMap::new());
         for (index, key) in keys {
-            let before = known.and_then(|known| known.places.get(key));
-            let before = before.filter(|place| place.time.ms_until(time) < window_ms);
-            let before = before.map(|place| (place.partition, place.offset));
+            let before = known.and_then(|known| known.locations.get(key));
+            let before = before.filter(|location| location.time.ms_until(time) < window_ms);
+            let before = before.map(|location| (location.partition, location.offset));
             let first =
                 before.or_else(|| in_batch.get(key).map(|offset| (partition.index, *offset)));
             if let Some((partition, offset)) = first {
-                sorted.duplicates.push(DuplicateRecord { index: *index, partition, offset });
+                classified.duplicates.push(DuplicateRecord { index: *index, partition, offset });
                 continue;
             }
-            let skipped = sorted.duplicates.len() as u64;
+            let skipped = classified.duplicates.len() as u64;
             let offset = Offset(base.0 + u64::from(*index) - skipped);
             in_batch.insert(*key, offset);
-            sorted.new.push((*key, offset));
+            classified.new.push((*key, offset));
         }
-        sorted
+        classified
     }
 
     /// Adds keys that were stored at this time, which is not before that of earlier ones.
@@ -110,7 +114,7 @@ impl Keys {
     ) {
         let known = self.topics.entry(partition.topic).or_default();
         for (key, offset) in keys {
-            known.places.insert(key, Place { time, partition: partition.index, offset });
+            known.locations.insert(key, Location { time, partition: partition.index, offset });
             known.order.push_back((time, key));
             self.count += 1;
         }
@@ -133,21 +137,21 @@ mod tests {
     fn a_key_is_a_duplicate_until_the_last_millisecond_of_its_window() {
         let mut keys = Keys::default();
         keys.insert(partition(1), Timestamp(1000), [(7, Offset(5))]);
-        let sort = |keys: &Keys, time| {
-            keys.sort((partition(0), Offset(40)), (100, Timestamp(time)), &[(0, 8), (2, 7), (3, 8)])
+        let classify = |keys: &Keys, time| {
+            keys.classify(partition(0), Offset(40), 100, Timestamp(time), &[(0, 8), (2, 7), (3, 8)])
         };
-        let inside = sort(&keys, 1099);
+        let inside = classify(&keys, 1099);
         let duplicate = |index, partition, offset| DuplicateRecord { index, partition, offset };
         let twice = duplicate(3, 0, Offset(40));
         assert_eq!(inside.duplicates, [duplicate(2, 1, Offset(5)), twice]);
         assert_eq!(inside.new, [(8, Offset(40))]);
-        let outside = sort(&keys, 1100);
+        let outside = classify(&keys, 1100);
         assert_eq!(outside.duplicates, [twice]);
         assert_eq!(outside.new, [(8, Offset(40)), (7, Offset(42))]);
         keys.expire(TopicId(16), Some(100), Timestamp(1099));
         assert_eq!(keys.count, 1);
         keys.expire(TopicId(16), Some(100), Timestamp(1100));
-        assert_eq!((keys.count, keys.topics[&TopicId(16)].places.len()), (0, 0));
+        assert_eq!((keys.count, keys.topics[&TopicId(16)].locations.len()), (0, 0));
     }
 
     proptest! {
@@ -165,12 +169,12 @@ mod tests {
             for (ms, to, records) in batches {
                 time = time.plus_ms(ms);
                 keys.expire(TopicId(16), Some(WINDOW_MS), time);
-                let of_batch: Vec<(u32, u128)> = (0..).zip(&records)
+                let batch_keys: Vec<(u32, u128)> = (0..).zip(&records)
                     .filter_map(|(index, key)| Some((index, (*key)?)))
                     .collect();
                 let base = ends[to as usize];
-                let place = (partition(to), Offset(base));
-                let sorted = keys.sort(place, (WINDOW_MS, time), &of_batch);
+                let classified =
+                    keys.classify(partition(to), Offset(base), WINDOW_MS, time, &batch_keys);
                 let mut duplicates = Vec::new();
                 for (index, key) in (0..).zip(&records) {
                     let known = key.and_then(|key| stored.get(&key).copied());
@@ -187,8 +191,8 @@ mod tests {
                         }
                     }
                 }
-                prop_assert_eq!(&sorted.duplicates, &duplicates);
-                keys.insert(partition(to), time, sorted.new);
+                prop_assert_eq!(&classified.duplicates, &duplicates);
+                keys.insert(partition(to), time, classified.new);
                 prop_assert_eq!(keys.count, keys.topics[&TopicId(16)].order.len());
             }
         }

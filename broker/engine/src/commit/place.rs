@@ -3,11 +3,11 @@
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::internal::ProducersRecord;
 use logmill_model::{
-    Append, BatchKeys, Commit, Csn, DuplicateRecord, Envelope, Offset, PartitionId, Refusal,
+    Append, BatchKeys, Commit, Csn, DuplicateRecord, Envelope, Offset, PartitionId, Rejection,
     SequencedBatch, Timestamp,
 };
 
-use super::keys::Sorted;
+use super::keys::Classified;
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
 use crate::limits::KEPT_DUPLICATES_MAX;
@@ -37,15 +37,15 @@ impl CommitValidator {
         let (csn, time) = (self.last_csn().next(), self.time(now));
         let mut placed = Placed::default();
         for append in appends {
-            self.place(append, (csn, time), &mut placed);
+            self.place(append, csn, time, &mut placed);
         }
         let sequences = placed.producers.iter().map(|(id, at)| self.producers.sequences(*id, *at));
         let unproven: Vec<_> = placed.adopted.drain(..).chain(sequences).collect();
         if !unproven.is_empty() {
             let append =
-                register::append(&unproven).expect("a record of each is far below a batch");
+                register::append(&unproven).expect("one record per producer fits in a batch");
             let bases = placed.bases.len();
-            self.place(append, (csn, time), &mut placed);
+            self.place(append, csn, time, &mut placed);
             placed.bases.truncate(bases);
         }
         let mut placed_internal = Vec::with_capacity(internal.len());
@@ -66,7 +66,7 @@ impl CommitValidator {
 
     /// Rejects a commit whose idempotency keys exceed the limit, or whose records are all
     /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
-    pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Refusal> {
+    pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
         let (mut ends, mut duplicates, mut stored) = (Vec::new(), Vec::new(), 0);
         for (number, append) in commit.appends.iter().enumerate() {
@@ -77,44 +77,45 @@ impl CommitValidator {
             if let Some(keys) = keys {
                 self.keys.expire(partition.topic, window, time);
                 if !self.keys.has_room(keys.keys.len()) {
-                    return Err(Refusal::TooManyKeys(partition));
+                    return Err(Rejection::TooManyKeys(partition));
                 }
             }
-            let sorted = self.sorted(append, end, time);
+            let classified = self.classify(append, end, time);
             // Outputs are stored if their sources are.
             let records = if append.sources.is_none() { append.batch.record_count() } else { 0 };
-            stored += records as usize - sorted.duplicates.len();
+            stored += records as usize - classified.duplicates.len();
             stored += usize::from(append.producer.is_some());
-            duplicates.extend(sorted.duplicates.into_iter().map(|it| (number, it)));
+            duplicates
+                .extend(classified.duplicates.into_iter().map(|duplicate| (number, duplicate)));
             ends.push(end);
         }
         if stored == 0 && !duplicates.is_empty() {
-            return Err(Refusal::DuplicateKeys { csn: self.last_csn(), time, ends, duplicates });
+            return Err(Rejection::DuplicateKeys { csn: self.last_csn(), time, ends, duplicates });
         }
         Ok(())
     }
 
     /// Separates the keys of an append into duplicates and new ones, if it begins at `end`.
-    fn sorted(&self, append: &Append, end: Offset, time: Timestamp) -> Sorted {
+    fn classify(&self, append: &Append, end: Offset, time: Timestamp) -> Classified {
         let window = self.catalog().dedupe_window_ms(append.partition.topic);
         match append.keys.as_ref().zip(window) {
             Some((BatchKeys { keys, .. }, window)) => {
-                self.keys.sort((append.partition, end), (window, time), keys)
+                self.keys.classify(append.partition, end, window, time, keys)
             }
-            None => Sorted::default(),
+            None => Classified::default(),
         }
     }
 
-    fn place(&mut self, append: Append, (csn, append_ts): (Csn, Timestamp), placed: &mut Placed) {
+    fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
         let end = *self.end(append.partition).expect("check_appends found it");
         let base_offset = append.copied_from.unwrap_or(end);
-        let Sorted { duplicates, new } = self.sorted(&append, base_offset, append_ts);
+        let Classified { duplicates, new } = self.classify(&append, base_offset, append_ts);
         let Append { partition, batch, producer, hops, keys, sources, copied_from } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();
         let batch = match (keys, sources) {
             (Some(keys), _) if rewritten => {
-                keys.records.without(duplicates.iter().map(|it| it.index))
+                keys.records.without(duplicates.iter().map(|duplicate| duplicate.index))
             }
             (_, Some(sources)) if !placed.duplicates.is_empty() => {
                 sources.without(&placed.duplicates)
@@ -126,7 +127,7 @@ impl CommitValidator {
         }
         let number = placed.bases.len();
         placed.bases.push(base_offset);
-        placed.duplicates.extend(duplicates.iter().map(|it| (number, *it)));
+        placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
         if let Some(stamp) = producer {
             if copied_from.is_some() {
                 placed.adopted.extend(self.producers.adopt(stamp, append_ts));

@@ -1,6 +1,6 @@
 //! A proposed commit. Its internal records are decoded before it is queued, not by the sequencer.
 
-use logmill_model::{Commit, Refusal, Revision, RevisionKey};
+use logmill_model::{Commit, Rejection, Revision, RevisionKey};
 
 use crate::views::table::InternalRecords;
 
@@ -15,8 +15,8 @@ pub(crate) struct Proposal {
 
 impl Proposal {
     /// # Errors
-    /// [`Refusal::Invalid`] if an internal record can't be decoded.
-    pub(crate) fn new(commit: Commit) -> Result<Self, Refusal> {
+    /// [`Rejection::Invalid`] if an internal record cannot be decoded.
+    pub(crate) fn new(commit: Commit) -> Result<Self, Rejection> {
         let (mut internal, mut revisions) = (Vec::new(), Vec::new());
         for (index, append) in commit.appends.iter().enumerate() {
             if let Some(records) = InternalRecords::decode(append)? {

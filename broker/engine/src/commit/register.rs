@@ -4,7 +4,7 @@ use logmill_model::internal::{CheckpointRecord, ProducerRecord, ProducersRecord}
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{
     Append, Commit, Error, PartitionId, ProducerIdentity, ProducerName, Record, RecordBatch,
-    Refusal, Timestamp,
+    Rejection, Timestamp,
 };
 
 use super::validator::{CommitValidator, Sequenced};
@@ -39,7 +39,7 @@ impl CommitValidator {
         &mut self,
         registrant: Registrant,
         now: Timestamp,
-    ) -> Result<(Sequenced, ProducerIdentity), Refusal> {
+    ) -> Result<(Sequenced, ProducerIdentity), Rejection> {
         let (end, time) = (self.producers_end(), self.time(now));
         // Neither term decreases and each registration advances the offset, so ids are unique. The time
         // skips the ids that a restore has forgotten.
@@ -51,7 +51,7 @@ impl CommitValidator {
             Registrant::Forgotten(id) if (1..=issued).contains(&(id & ((1 << LOCAL_BITS) - 1))) => {
                 (None, id)
             }
-            Registrant::Forgotten(id) => return Err(Refusal::UnknownProducer(id)),
+            Registrant::Forgotten(id) => return Err(Rejection::UnknownProducer(id)),
         };
         let identity = self.producers.register(name.clone(), id, time);
         let producer = ProducerRecord { epoch: identity.epoch, name, registered_ts: time };
@@ -68,7 +68,7 @@ impl CommitValidator {
     }
 
     /// The next part of a checkpoint of the producers, and whether it completes the checkpoint.
-    pub(crate) fn checkpoint(&mut self, now: Timestamp) -> Result<(Sequenced, bool), Refusal> {
+    pub(crate) fn checkpoint(&mut self, now: Timestamp) -> Result<(Sequenced, bool), Rejection> {
         let (csn, time) = (self.last_csn(), self.time(now));
         let Chunk { records, is_last } = self.producers.next_chunk(csn, time);
         let checkpoint = records.last().filter(|_| is_last).map(|record| (0, record.clone()));
@@ -82,7 +82,7 @@ impl CommitValidator {
         records: &[ProducersRecord],
         checkpoint: Vec<(u32, ProducersRecord)>,
         now: Timestamp,
-    ) -> Result<Sequenced, Refusal> {
+    ) -> Result<Sequenced, Rejection> {
         let internal = vec![(0, InternalRecords::Producers(checkpoint))];
         Ok(self.sequence(vec![append(records).map_err(invalid)?], internal, now))
     }
@@ -90,9 +90,9 @@ impl CommitValidator {
 
 pub(super) fn append(records: &[ProducersRecord]) -> Result<Append, Error> {
     let records: Vec<Record> = records.iter().map(ProducersRecord::encode).collect();
-    Ok(Append::new(PartitionId::PRODUCERS, RecordBatch::of(&records)?))
+    Ok(Append::new(PartitionId::PRODUCERS, RecordBatch::from_records(&records)?))
 }
 
-fn invalid(error: Error) -> Refusal {
-    Refusal::Invalid { partition: PartitionId::PRODUCERS, what: error.to_string() }
+fn invalid(error: Error) -> Rejection {
+    Rejection::Invalid { partition: PartitionId::PRODUCERS, what: error.to_string() }
 }

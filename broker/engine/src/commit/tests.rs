@@ -25,7 +25,7 @@ fn first_topic(id: u64) -> Commit {
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let (partition, end) = (PartitionId::CATALOG, Offset(0));
     Commit {
-        appends: vec![Append::new(partition, RecordBatch::of([&record]).unwrap())],
+        appends: vec![Append::new(partition, RecordBatch::from_records([&record]).unwrap())],
         preconditions: vec![Precondition::EndOffset { partition, end }],
         ..Commit::default()
     }
@@ -41,7 +41,7 @@ async fn is_pending(handle: &mut CommitHandle) -> bool {
 }
 
 #[tokio::test]
-async fn an_ack_and_a_refusal_that_depends_on_it_wait_until_it_is_durable() {
+async fn an_ack_and_a_rejection_that_depends_on_it_wait_until_it_is_durable() {
     let storage = MemoryStore::default();
     let opened = storage.open_log().unwrap();
     let started =
@@ -50,11 +50,11 @@ async fn an_ack_and_a_refusal_that_depends_on_it_wait_until_it_is_durable() {
 
     storage.log.hold();
     let mut accepted = services.sequencer.propose(first_topic(16)).await.unwrap();
-    let mut refused = services.sequencer.propose(first_topic(17)).await.unwrap();
+    let mut rejected = services.sequencer.propose(first_topic(17)).await.unwrap();
     let waits = storage.clone();
     tokio::task::spawn_blocking(move || waits.log.wait_for_held()).await.unwrap();
     assert!(is_pending(&mut accepted).await);
-    assert!(is_pending(&mut refused).await);
+    assert!(is_pending(&mut rejected).await);
     assert_eq!(services.log.end_offset(PartitionId::CATALOG), Offset(0));
 
     storage.log.release();
@@ -62,19 +62,19 @@ async fn an_ack_and_a_refusal_that_depends_on_it_wait_until_it_is_durable() {
     let accepted = tokio::time::timeout(soon, accepted).await.unwrap();
     assert!(matches!(accepted, Outcome::Committed(_)), "{accepted:?}");
     assert_eq!(services.log.end_offset(PartitionId::CATALOG), Offset(1));
-    let end_moved = Refusal::EndMoved { partition: PartitionId::CATALOG, end: Offset(1) };
-    let refused = tokio::time::timeout(soon, refused).await.unwrap();
-    assert_eq!(refused, Outcome::Refused(end_moved));
+    let end_moved = Rejection::EndMoved { partition: PartitionId::CATALOG, end: Offset(1) };
+    let rejected = tokio::time::timeout(soon, rejected).await.unwrap();
+    assert_eq!(rejected, Outcome::Rejected(end_moved));
     services.pool.close();
     services.sequencer.close().await.unwrap();
 }
 
 /// A producer's first batch. It goes to `_catalog`, because any partition will do.
-fn first_batch(it: ProducerIdentity) -> Commit {
+fn first_batch(producer: ProducerIdentity) -> Commit {
     let mut commit = first_topic(16);
     commit.preconditions.clear();
     commit.appends[0].producer =
-        Some(ProducerStamp { id: it.id, epoch: it.epoch, first_sequence: 0 });
+        Some(ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 });
     commit
 }
 
@@ -101,7 +101,7 @@ async fn a_duplicate_gets_the_offset_of_its_original_once_that_is_durable() {
     let original = tokio::time::timeout(soon, original).await.unwrap();
     let Outcome::Committed(committed) = original else { panic!("{original:?}") };
     let duplicate = tokio::time::timeout(soon, duplicate).await.unwrap();
-    let Outcome::Refused(Refusal::Duplicate(known)) = duplicate else { panic!("{duplicate:?}") };
+    let Outcome::Rejected(Rejection::Duplicate(known)) = duplicate else { panic!("{duplicate:?}") };
     assert_eq!((known[0].base_offset, known[0].csn), (committed.base_offsets[0], committed.csn));
     assert_eq!(services.log.end_offset(PartitionId::CATALOG), Offset(1));
     services.pool.close();

@@ -15,7 +15,8 @@ impl CommitValidator {
         self.keys.correct_time(now);
         self.resume_after(before, now);
         let record = SegmentsRecord::Time(before.next(), Some(TimeRecord { time: now }));
-        let batch = RecordBatch::of([&record.encode()]).expect("one small record fits a batch");
+        let batch =
+            RecordBatch::from_records([&record.encode()]).expect("one small record fits a batch");
         let internal = vec![(0, InternalRecords::Segments(vec![(0, record)]))];
         self.sequence(vec![Append::new(PartitionId::SEGMENTS, batch)], internal, now)
     }

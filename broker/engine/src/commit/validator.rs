@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use logmill_log::NewEntry;
 use logmill_model::internal::{CatalogRecord, SegmentsRecord};
 use logmill_model::{
-    Append, Commit, Csn, DuplicateRecord, Offset, PartitionId, Precondition, Refusal, Revision,
+    Append, Commit, Csn, DuplicateRecord, Offset, PartitionId, Precondition, Rejection, Revision,
     RevisionKey, ShardId, Timestamp, limits,
 };
 
@@ -50,9 +50,10 @@ pub(crate) struct Sequenced {
 #[cfg(test)]
 impl Default for CommitValidator {
     fn default() -> Self {
-        let ends = PartitionId::INTERNAL.iter().map(|it| (*it, Offset::ZERO)).collect();
-        let (catalog, revisions, producers, last) = Default::default();
-        Self::recovered(catalog, ends, revisions, producers, last)
+        let ends =
+            PartitionId::INTERNAL.iter().map(|partition| (*partition, Offset::ZERO)).collect();
+        let (catalog, revisions, producers) = Default::default();
+        Self::recovered(catalog, ends, revisions, producers, Csn::default(), Timestamp::default())
     }
 }
 
@@ -63,7 +64,8 @@ impl CommitValidator {
         ends: HashMap<PartitionId, Offset>,
         revisions: HashMap<RevisionKey, Revision>,
         producers: Producers,
-        (last_csn, last_time): (Csn, Timestamp),
+        last_csn: Csn,
+        last_time: Timestamp,
     ) -> Self {
         let keys = Keys::default();
         let shard = ShardId::default();
@@ -116,12 +118,12 @@ impl CommitValidator {
         &mut self,
         proposal: Proposal,
         now: Timestamp,
-    ) -> Result<Sequenced, Refusal> {
+    ) -> Result<Sequenced, Rejection> {
         let Proposal { commit, internal, revisions } = proposal;
         self.check_size(&commit)?;
         // First, because a duplicate remains one, whatever has changed since.
         self.check_producers(&commit, now)?;
-        commit.preconditions.iter().try_for_each(|it| self.check(it))?;
+        commit.preconditions.iter().try_for_each(|precondition| self.check(precondition))?;
         self.check_appends(&commit)?;
         self.check_starts(&internal)?;
         self.check_keys(&commit, now)?;
@@ -137,7 +139,11 @@ impl CommitValidator {
 
     /// As [`validate`](Self::validate), for a commit that is not decoded yet.
     #[cfg(test)]
-    pub(crate) fn propose(&mut self, commit: Commit, now: Timestamp) -> Result<Sequenced, Refusal> {
+    pub(crate) fn propose(
+        &mut self,
+        commit: Commit,
+        now: Timestamp,
+    ) -> Result<Sequenced, Rejection> {
         self.validate(Proposal::new(commit)?, now)
     }
 
@@ -147,12 +153,12 @@ impl CommitValidator {
     }
 
     /// Checks that each batch is the next one of its producer.
-    pub(crate) fn check_producers(&self, commit: &Commit, now: Timestamp) -> Result<(), Refusal> {
+    pub(crate) fn check_producers(&self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
         let (mut known, mut ends) = (Vec::new(), HashMap::new());
-        // What was copied has been checked where it came from.
-        let new = commit.appends.iter().filter(|it| it.copied_from.is_none());
-        let stamped = new.filter_map(|it| Some((it, it.producer?)));
+        // Copied batches were already checked in their source shard.
+        let new = commit.appends.iter().filter(|append| append.copied_from.is_none());
+        let stamped = new.filter_map(|append| Some((append, append.producer?)));
         for (Append { partition, batch, .. }, stamp) in stamped.clone() {
             self.end(*partition)?;
             let count = batch.last_delta().saturating_add(1);
@@ -163,7 +169,7 @@ impl CommitValidator {
             {
                 continue;
             }
-            match self.producers.standing(stamp, count, *partition, time)? {
+            match self.producers.check_sequence(stamp, count, *partition, time)? {
                 SequenceCheck::Next => {}
                 SequenceCheck::Known(batch) => known.push((*partition, batch)),
             }
@@ -172,65 +178,69 @@ impl CommitValidator {
             None => Ok(()),
             Some((partition, _)) if known.len() < stamped.count() => {
                 let what = "only part of its commit was already appended";
-                Err(Refusal::Invalid { partition: *partition, what: what.to_owned() })
+                Err(Rejection::Invalid { partition: *partition, what: what.to_owned() })
             }
-            Some(_) => {
-                Err(Refusal::Duplicate(known.into_iter().map(|(_, it)| it.clone()).collect()))
-            }
+            Some(_) => Err(Rejection::Duplicate(
+                known.into_iter().map(|(_, batch)| batch.clone()).collect(),
+            )),
         }
     }
 
-    fn check_size(&self, commit: &Commit) -> Result<(), Refusal> {
+    fn check_size(&self, commit: &Commit) -> Result<(), Rejection> {
         let appends = commit.appends.len();
         if appends > limits::APPENDS_MAX {
-            return Err(Refusal::TooManyAppends { appends, max: limits::APPENDS_MAX });
+            return Err(Rejection::TooManyAppends { appends, max: limits::APPENDS_MAX });
         }
         let bytes = logmill_log::entry_bytes(appends, commit.batch_bytes());
         if bytes > limits::COMMIT_BYTES_MAX {
-            return Err(Refusal::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
+            return Err(Rejection::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
         }
         Ok(())
     }
 
-    fn check(&self, precondition: &Precondition) -> Result<(), Refusal> {
+    fn check(&self, precondition: &Precondition) -> Result<(), Rejection> {
         match precondition {
             Precondition::EndOffset { partition, end } => {
                 let actual = *self.end(*partition)?;
                 if actual == *end {
                     Ok(())
                 } else {
-                    Err(Refusal::EndMoved { partition: *partition, end: actual })
+                    Err(Rejection::EndMoved { partition: *partition, end: actual })
                 }
             }
             Precondition::Revision { key, revision } => {
                 let actual = self.revisions.get(key).copied().unwrap_or_default();
-                if actual == *revision { Ok(()) } else { Err(Refusal::StaleRevision(key.clone())) }
+                if actual == *revision {
+                    Ok(())
+                } else {
+                    Err(Rejection::StaleRevision(key.clone()))
+                }
             }
         }
     }
 
-    pub(super) fn end(&self, partition: PartitionId) -> Result<&Offset, Refusal> {
-        self.ends.get(&partition).ok_or(Refusal::NoSuchPartition(partition))
+    pub(super) fn end(&self, partition: PartitionId) -> Result<&Offset, Rejection> {
+        self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
     }
 
     /// Checks that each append is possible. A commit cannot write to a topic that it creates: the
     /// topic's partitions exist from the next commit on.
-    fn check_appends(&self, commit: &Commit) -> Result<(), Refusal> {
+    fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
         for Append { partition, batch, copied_from, .. } in &commit.appends {
             let end = self.end(*partition)?;
             let end = match copied_from {
                 Some(offset) if offset < end => {
-                    return Err(Refusal::EndMoved { partition: *partition, end: *end });
+                    return Err(Rejection::EndMoved { partition: *partition, end: *end });
                 }
                 None if self.catalog.is_sealed(partition.topic) => {
-                    return Err(Refusal::Moving(*partition));
+                    return Err(Rejection::Moving(*partition));
                 }
                 copied_from => copied_from.as_ref().unwrap_or(end),
             };
             let invalid =
-                |what: &str| Refusal::Invalid { partition: *partition, what: what.to_owned() };
+                |what: &str| Rejection::Invalid { partition: *partition, what: what.to_owned() };
             if end.checked_add(batch.span()).is_none() {
-                return Err(invalid("its offsets have run out"));
+                return Err(invalid("its offsets are exhausted"));
             }
             if *partition == PartitionId::PRODUCERS {
                 return Err(invalid("only the sequencer appends to it"));
@@ -240,15 +250,15 @@ impl CommitValidator {
     }
 
     /// Checks that partitions whose start moves exist, and that no start is after the end.
-    fn check_starts(&self, internal: &[(usize, InternalRecords)]) -> Result<(), Refusal> {
+    fn check_starts(&self, internal: &[(usize, InternalRecords)]) -> Result<(), Rejection> {
         for (_, records) in internal {
             let InternalRecords::Segments(records) = records else { continue };
             for (_, record) in records {
                 let SegmentsRecord::Start(partition, Some(start)) = record else { continue };
                 let (start, end) = (start.offset, *self.end(*partition)?);
                 if start > end {
-                    let what = format!("{partition} ends at {end} and can't start at {start}");
-                    return Err(Refusal::Invalid { partition: PartitionId::SEGMENTS, what });
+                    let what = format!("{partition} ends at {end} and cannot start at {start}");
+                    return Err(Rejection::Invalid { partition: PartitionId::SEGMENTS, what });
                 }
             }
         }

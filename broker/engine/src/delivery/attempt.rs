@@ -93,24 +93,26 @@ impl DeliveryPolicy {
         result: AttemptResult,
     ) -> Option<(FailedAttempts, bool)> {
         let AttemptResult::Failed { reason, at, after_ms } = result else { return None };
-        let before = record.and_then(|it| it.failed.as_deref()).filter(|it| it.attempts > 0);
-        let crashes = record.filter(|_| reason == FailureReason::Crash).map_or(0, |it| it.crashes);
+        let before =
+            record.and_then(|record| record.failed.as_deref()).filter(|failed| failed.attempts > 0);
+        let crashes =
+            record.filter(|_| reason == FailureReason::Crash).map_or(0, |record| record.crashes);
         // An expired record is not handled again.
         let this = u32::from(reason != FailureReason::Expired);
         let attempts =
-            before.map_or(0, |it| it.attempts).saturating_add(crashes).saturating_add(this);
+            before.map_or(0, |failed| failed.attempts).saturating_add(crashes).saturating_add(this);
         let wait_ms = || self.backoff.wait_ms(attempts, mix(self.seed, offset.0, attempts));
         let failed = FailedAttempts {
             attempts,
-            first_failed_ts: before.map_or(at, |it| it.first_failed_ts),
+            first_failed_ts: before.map_or(at, |failed| failed.first_failed_ts),
             last_failed_ts: at,
             retry_at: at.plus_ms(after_ms.unwrap_or_else(wait_ms)),
         };
-        let is_hopeless = matches!(
+        let is_permanent = matches!(
             reason,
             FailureReason::Rejected | FailureReason::Crash | FailureReason::Expired
         );
-        Some((failed, is_hopeless || attempts >= self.max_attempts))
+        Some((failed, is_permanent || attempts >= self.max_attempts))
     }
 }
 

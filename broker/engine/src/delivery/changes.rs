@@ -4,7 +4,7 @@ use logmill_model::internal::{CursorRecord, CursorsRecord, Lease, ParkedRecord};
 use logmill_model::{LaneId, Offset, Precondition};
 
 use super::{Change, Delivery};
-use crate::views::cursors::stands_at;
+use crate::views::cursors::revision_precondition;
 
 #[derive(Debug)]
 pub(crate) struct DeliveryChanges {
@@ -20,15 +20,16 @@ pub(crate) struct DeliveryChanges {
 impl DeliveryChanges {
     pub(crate) fn records(&self, lane: LaneId) -> impl Iterator<Item = CursorsRecord> + '_ {
         let parked = self.parked.iter();
-        let parked = parked.map(move |(at, it)| CursorsRecord::Parked(lane, *at, it.clone()));
+        let parked =
+            parked.map(move |(at, record)| CursorsRecord::Parked(lane, *at, record.clone()));
         let leases = self.leases.iter();
-        let leases = leases.map(move |(id, it)| CursorsRecord::Leased(lane, *id, it.clone()));
+        let leases = leases.map(move |(id, lease)| CursorsRecord::Leased(lane, *id, lease.clone()));
         let cursor = CursorsRecord::Cursor(lane, Some(self.after.clone()));
         [cursor].into_iter().chain(parked).chain(leases)
     }
 
     pub(crate) fn precondition(&self, lane: LaneId) -> Precondition {
-        stands_at(lane, Some(&self.before))
+        revision_precondition(lane, Some(&self.before))
     }
 }
 

@@ -14,7 +14,7 @@ pub(crate) struct ExpiryPolicy {
 }
 
 impl ExpiryPolicy {
-    pub(crate) fn of(topic: &TopicRecord) -> Self {
+    pub(crate) fn new(topic: &TopicRecord) -> Self {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
     }
 

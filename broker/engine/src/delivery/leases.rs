@@ -19,14 +19,14 @@ const TIME_SHIFT: u32 = 21;
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     by_id: BTreeMap<u64, Lease>,
-    /// When the first record of each lease is due back.
-    ends: BTreeSet<(Timestamp, u64)>,
+    /// The earliest expiry of each lease.
+    expiries: BTreeSet<(Timestamp, u64)>,
 }
 
 impl Leases {
     pub(super) fn new(durable: &BTreeMap<u64, Lease>) -> Self {
-        let ends = durable.iter().filter_map(|(id, lease)| Some((first_end(lease)?, *id)));
-        Self { by_id: durable.clone(), ends: ends.collect() }
+        let expiries = durable.iter().filter_map(|(id, lease)| Some((first_expiry(lease)?, *id)));
+        Self { by_id: durable.clone(), expiries: expiries.collect() }
     }
 
     /// A copy for the log.
@@ -39,11 +39,11 @@ impl Leases {
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, &LeasedRecord)> + '_ {
-        self.by_id.iter().flat_map(|(id, lease)| lease.0.iter().map(|it| (*id, it)))
+        self.by_id.iter().flat_map(|(id, lease)| lease.0.iter().map(|leased| (*id, leased)))
     }
 
     fn record(&self, id: u64, offset: Offset) -> Option<&LeasedRecord> {
-        self.by_id.get(&id)?.0.iter().find(|it| it.offset == offset)
+        self.by_id.get(&id)?.0.iter().find(|leased| leased.offset == offset)
     }
 
     fn insert(&mut self, id: u64, record: LeasedRecord) {
@@ -51,28 +51,28 @@ impl Leases {
     }
 
     fn remove(&mut self, id: u64, offset: Offset) -> Option<LeasedRecord> {
-        let at = self.by_id.get(&id)?.0.iter().position(|it| it.offset == offset)?;
+        let at = self.by_id.get(&id)?.0.iter().position(|leased| leased.offset == offset)?;
         Some(self.update(id, |lease| lease.0.swap_remove(at)))
     }
 
     fn update<T>(&mut self, id: u64, update: impl FnOnce(&mut Lease) -> T) -> T {
         let lease = self.by_id.entry(id).or_default();
-        let before = first_end(lease);
+        let before = first_expiry(lease);
         let updated = update(lease);
-        let after = first_end(lease);
+        let after = first_expiry(lease);
         if after.is_none() {
             self.by_id.remove(&id);
         }
         if before != after {
-            before.map(|end| self.ends.remove(&(end, id)));
-            after.map(|end| self.ends.insert((end, id)));
+            before.map(|end| self.expiries.remove(&(end, id)));
+            after.map(|end| self.expiries.insert((end, id)));
         }
         updated
     }
 }
 
-fn first_end(lease: &Lease) -> Option<Timestamp> {
-    lease.0.iter().map(|it| it.until).min()
+fn first_expiry(lease: &Lease) -> Option<Timestamp> {
+    lease.0.iter().map(|leased| leased.until).min()
 }
 
 impl Delivery {
@@ -105,7 +105,8 @@ impl Delivery {
 
     /// Releases all leased records because their workers are gone. Does not count as an attempt.
     pub(crate) fn release_all(&mut self) {
-        let leased: Vec<_> = self.leases.records().map(|(id, it)| (id, it.offset)).collect();
+        let leased: Vec<_> =
+            self.leases.records().map(|(id, leased)| (id, leased.offset)).collect();
         for (id, offset) in leased {
             self.settle_leased(id, offset, AttemptResult::Released);
         }
@@ -113,7 +114,7 @@ impl Delivery {
 
     /// Returns the record if this lease still covers it.
     pub(crate) fn leased_record(&self, id: u64, offset: Offset) -> Option<&ParkedRecord> {
-        self.leases.record(id, offset).map(|it| &it.record)
+        self.leases.record(id, offset).map(|leased| &leased.record)
     }
 
     /// Settles a leased record; `None` if its lease is lost.
@@ -144,18 +145,21 @@ impl Delivery {
         true
     }
 
-    /// Leased records whose time is over, at most `max`.
-    pub(crate) fn ended_leases(&self, now: Timestamp, max: usize) -> Vec<(u64, Offset)> {
-        let ended = self.leases.ends.iter().take_while(|(end, _)| *end <= now);
-        let records = ended.filter_map(|(_, id)| Some((*id, self.leases.by_id.get(id)?)));
-        let records = records.flat_map(|(id, lease)| lease.0.iter().map(move |it| (id, it)));
-        let ended = records.filter(|(_, it)| it.until <= now).map(|(id, it)| (id, it.offset));
-        ended.take(max).collect()
+    /// Returns up to `max` records whose leases have expired.
+    pub(crate) fn expired_leases(&self, now: Timestamp, max: usize) -> Vec<(u64, Offset)> {
+        let expired = self.leases.expiries.iter().take_while(|(end, _)| *end <= now);
+        let records = expired.filter_map(|(_, id)| Some((*id, self.leases.by_id.get(id)?)));
+        let records =
+            records.flat_map(|(id, lease)| lease.0.iter().map(move |leased| (id, leased)));
+        let expired = records
+            .filter(|(_, leased)| leased.until <= now)
+            .map(|(id, leased)| (id, leased.offset));
+        expired.take(max).collect()
     }
 
-    /// When the next lease ends.
-    pub(crate) fn next_lease_end(&self) -> Option<Timestamp> {
-        self.leases.ends.first().map(|(end, _)| *end)
+    /// When the next lease expires.
+    pub(crate) fn next_lease_expiry(&self) -> Option<Timestamp> {
+        self.leases.expiries.first().map(|(end, _)| *end)
     }
 
     fn put_leased(&mut self, id: u64, leased: LeasedRecord) {

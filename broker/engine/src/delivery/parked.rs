@@ -136,7 +136,7 @@ impl ParkedQueue {
             due.insert(*first);
             if is_untried(first) {
                 let key = self.key_of(*first, &self.records[first]);
-                let later = self.of_key(key, first.next()).take_while(is_untried);
+                let later = self.offsets_with_key(key, first.next()).take_while(is_untried);
                 due.extend(later.take(room - 1));
             }
         }
@@ -149,7 +149,7 @@ impl ParkedQueue {
     }
 
     fn has_key(&self, key: u64) -> bool {
-        self.leased_keys.contains(&key) || self.of_key(key, Offset::ZERO).next().is_some()
+        self.leased_keys.contains(&key) || self.offsets_with_key(key, Offset::ZERO).next().is_some()
     }
 
     fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
@@ -160,7 +160,7 @@ impl ParkedQueue {
         }
     }
 
-    fn of_key(&self, key: u64, from: Offset) -> impl Iterator<Item = Offset> + '_ {
+    fn offsets_with_key(&self, key: u64, from: Offset) -> impl Iterator<Item = Offset> + '_ {
         self.keys.range((key, from)..=(key, Offset(u64::MAX))).map(|(_, offset)| *offset)
     }
 
@@ -169,7 +169,7 @@ impl ParkedQueue {
         if self.leased_keys.contains(&key) {
             return None;
         }
-        let first = self.of_key(key, Offset::ZERO).next()?;
+        let first = self.offsets_with_key(key, Offset::ZERO).next()?;
         Some((due_at(&self.records[&first]), first))
     }
 

@@ -48,8 +48,8 @@ impl Delivery {
             if self.parked.get(source).is_some() {
                 return RedriveOutcome::Busy("its lane is handling its record");
             }
-            if self.leases.records().any(|(_, it)| it.offset == source) {
-                return RedriveOutcome::Busy("a worker has its record");
+            if self.leases.records().any(|(_, leased)| leased.offset == source) {
+                return RedriveOutcome::Busy("its record is leased to a worker");
             }
             is_full |= !self.parked.has_room_for(bytes, self.policy.limits);
             if is_full {

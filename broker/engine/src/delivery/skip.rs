@@ -19,10 +19,10 @@ impl Delivery {
         let parked = self.parked.range(lost.from..lost.to);
         let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
         let parked: Vec<Offset> = parked.collect();
-        let leased = self.leases.records().filter(|(_, it)| {
-            it.record.place.is_none() && (lost.from..lost.to).contains(&it.offset)
+        let leased = self.leases.records().filter(|(_, leased)| {
+            leased.record.place.is_none() && (lost.from..lost.to).contains(&leased.offset)
         });
-        let leased: Vec<(u64, Offset)> = leased.map(|(id, it)| (id, it.offset)).collect();
+        let leased: Vec<(u64, Offset)> = leased.map(|(id, leased)| (id, leased.offset)).collect();
         let new = self.cursor.next.max(lost.from).distance_to(lost.to);
         self.cursor.counts.lost += new + (parked.len() + leased.len()) as u64;
         self.skip_to(lost.to);
@@ -37,7 +37,7 @@ impl Delivery {
     /// Continues at `next`, before or after the cursor, and drops all parked records and leases.
     pub(crate) fn reset_to(&mut self, next: Offset) {
         let parked = self.parked.range(Offset::ZERO..Offset(u64::MAX));
-        self.changed.extend(parked.map(|it| Change::Parked(it.0)));
+        self.changed.extend(parked.map(|(offset, _)| Change::Parked(offset)));
         self.changed.extend(self.leases.ids().map(Change::Lease));
         (self.parked, self.leases) = (ParkedQueue::new(self.policy.order), Leases::default());
         self.cursor.next = next;

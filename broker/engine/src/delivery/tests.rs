@@ -9,7 +9,7 @@ use logmill_model::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::views::cursors::{Cursors, stands_at};
+use crate::views::cursors::{Cursors, revision_precondition};
 
 const LANE: LaneId =
     LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), 0) };
@@ -52,13 +52,13 @@ fn a_failure_that_is_ahead_of_the_clock_waits_no_longer_than_its_backoff() {
     let mut cursors = new_cursors(0);
     let mut delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     delivery.settle(Offset(0), failed(failed_at), info);
-    delivery.commit().records(LANE).for_each(|it| cursors.apply(&it));
+    delivery.commit().records(LANE).for_each(|record| cursors.apply(&record));
     let delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     assert_eq!(delivery.next_due(), Some(now.plus_ms(BACKOFF_MS)));
 }
 
 #[test]
-fn the_failed_attempts_in_a_cursor_of_an_old_broker_become_a_parked_record() {
+fn failed_attempts_in_a_legacy_cursor_become_a_parked_record() {
     let at = Timestamp(50);
     let attempts =
         FailedAttempts { attempts: 2, first_failed_ts: at, last_failed_ts: at, retry_at: at };
@@ -66,7 +66,7 @@ fn the_failed_attempts_in_a_cursor_of_an_old_broker_become_a_parked_record() {
     cursor.record.failed = Some(attempts.clone());
     let mut delivery = Delivery::load(policy(Order::Key, 9), &cursor, LATER);
     assert_eq!((delivery.low_watermark(), delivery.next_due()), (Offset(10), Some(at)));
-    assert_eq!(delivery.turn(Offset(11), info), Turn::Later, "its key is unknown");
+    assert_eq!(delivery.admit(Offset(11), info), Admission::Later, "its key is unknown");
     let changes = delivery.commit();
     assert_eq!((changes.after.next, &changes.after.failed), (Offset(12), &None));
     let CursorsRecord::Parked(_, offset, Some(parked)) = changes.records(LANE).nth(1).unwrap()
@@ -85,9 +85,10 @@ fn lost_records_are_counted_once_and_the_others_stay_parked() {
             cursors.apply(&record);
         }
         let lost_offsets = LostOffsets { from: Offset(3), to: Offset(to) };
-        let changes =
-            Delivery::move_cursor(&cursors.by_lane[&LANE], |it| it.skip_lost(lost_offsets));
-        changes.records(LANE).for_each(|it| cursors.apply(&it));
+        let changes = Delivery::move_cursor(&cursors.by_lane[&LANE], |delivery| {
+            delivery.skip_lost(lost_offsets)
+        });
+        changes.records(LANE).for_each(|record| cursors.apply(&record));
         let after = &cursors.by_lane[&LANE];
         let found = (after.record.counts.lost, after.record.next.0, after.parked_records.len());
         assert_eq!(found, (lost, next, parked), "lost up to {to}");
@@ -103,7 +104,10 @@ fn no_dead_letter_overtakes_one_that_has_no_room() {
     let outcomes =
         delivery.redrive(&[candidate(1, 60), candidate(2, 60), candidate(3, 10)], |_| true);
     assert_eq!(outcomes[0], RedriveOutcome::Accepted);
-    assert!(outcomes[1..].iter().all(|it| matches!(it, RedriveOutcome::NoRoom(_))), "{outcomes:?}");
+    assert!(
+        outcomes[1..].iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
+        "{outcomes:?}"
+    );
 }
 
 #[test]
@@ -111,9 +115,9 @@ fn a_redriven_record_comes_before_all_later_ones_of_its_key() {
     let mut delivery = Delivery::load(policy(Order::Key, 9), &LaneCursor::new(1, Offset(9)), LATER);
     delivery.settle(Offset(9), failed(0), info);
     assert_eq!(delivery.redrive(&[candidate(5, 10)], |_| true), [RedriveOutcome::Accepted]);
-    assert_eq!(delivery.turn(Offset(10), info), Turn::Later);
+    assert_eq!(delivery.admit(Offset(10), info), Admission::Later);
     for offset in [5, 9, 10] {
-        let due = [5, 9, 10].map(|it| delivery.is_due(Offset(it), LATER));
+        let due = [5, 9, 10].map(|at| delivery.is_due(Offset(at), LATER));
         assert_eq!(due, [offset == 5, offset == 9, offset == 10]);
         delivery.settle(Offset(offset), AttemptResult::Dropped, info);
     }
@@ -164,19 +168,19 @@ impl Model {
         }
     }
 
-    fn turn(&self, at: usize) -> Turn {
+    fn admit(&self, at: usize) -> Admission {
         let max = if self.order == Order::Partition { 1 } else { self.max };
         match self.open().count() {
-            open if open >= max => Turn::Full,
-            _ if self.open().any(|it| self.is_same_key(it, at)) => Turn::Later,
-            _ => Turn::Now,
+            open if open >= max => Admission::Full,
+            _ if self.open().any(|other| self.is_same_key(other, at)) => Admission::Later,
+            _ => Admission::Now,
         }
     }
 
     fn is_due(&self, at: usize, now: u64) -> bool {
-        let is_first = !self.open().any(|it| {
-            let is_leased = matches!(self.records[it].state, State::Leased(..));
-            (it < at || is_leased) && self.is_same_key(it, at)
+        let is_first = !self.open().any(|other| {
+            let is_leased = matches!(self.records[other].state, State::Leased(..));
+            (other < at || is_leased) && self.is_same_key(other, at)
         });
         let record = &self.records[at];
         record.state == State::Parked && is_first && record.retry_at <= now
@@ -204,8 +208,8 @@ enum Op {
     Run(Vec<u8>),
     /// A worker leases this many records for this duration.
     Receive(usize, u64),
-    /// How a worker's attempt at one of the records ends that were ever leased.
-    Answer(usize, u8),
+    /// A worker settles one of the records that were ever leased.
+    Ack(usize, u8),
     Extend(usize, u64),
     Wait(u64),
     Redrive(usize),
@@ -222,7 +226,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         6 => prop::collection::vec(0..8_u8, 1..6).prop_map(Op::Run),
         4 => (1..5_usize, 1..200_u64).prop_map(|(max, ms)| Op::Receive(max, ms)),
-        6 => (0..64_usize, 0..8_u8).prop_map(|(lease, code)| Op::Answer(lease, code)),
+        6 => (0..64_usize, 0..8_u8).prop_map(|(lease, code)| Op::Ack(lease, code)),
         1 => (0..64_usize, 1..300_u64).prop_map(|(lease, ms)| Op::Extend(lease, ms)),
         3 => (0..120_u64).prop_map(Op::Wait),
         2 => (0..64_usize).prop_map(Op::Redrive),
@@ -276,7 +280,7 @@ impl World {
     fn run(&mut self, codes: &[u8]) {
         let mut codes = codes.iter();
         let due = self.delivery.due_records(Timestamp(self.now), codes.len());
-        for at in due.into_iter().map(|it| it.0 as usize) {
+        for at in due.into_iter().map(|offset| offset.0 as usize) {
             let is_due = self.delivery.is_due(Offset(at as u64), Timestamp(self.now));
             assert_eq!(is_due, self.model.is_due(at, self.now), "{at}");
             if is_due {
@@ -286,13 +290,13 @@ impl World {
         for code in codes {
             let (at, info) = (self.model.next, self.model.records.get(self.model.next));
             let Some(info) = info.map(|_| self.info(at)) else { return };
-            let (turn, expected) =
-                (self.delivery.turn(Offset(at as u64), || info), self.model.turn(at));
-            assert_eq!(turn, expected, "{at}");
-            match turn {
-                Turn::Now => self.settle(at, result(*code, self.now)),
-                Turn::Later => self.model.settle(at, AttemptResult::Released),
-                Turn::Full => return,
+            let (admission, expected) =
+                (self.delivery.admit(Offset(at as u64), || info), self.model.admit(at));
+            assert_eq!(admission, expected, "{at}");
+            match admission {
+                Admission::Now => self.settle(at, result(*code, self.now)),
+                Admission::Later => self.model.settle(at, AttemptResult::Released),
+                Admission::Full => return,
             }
         }
     }
@@ -301,10 +305,10 @@ impl World {
     fn receive(&mut self, max: usize, ms: u64) {
         let (id, until) = (self.delivery.new_lease(Timestamp(self.now)).unwrap(), self.now + ms);
         let due = self.delivery.due_records(Timestamp(self.now), max);
-        let mut turns: Vec<usize> = due.into_iter().map(|it| it.0 as usize).collect();
-        turns.retain(|at| self.delivery.is_due(Offset(*at as u64), Timestamp(self.now)));
+        let mut deliverable: Vec<usize> = due.into_iter().map(|offset| offset.0 as usize).collect();
+        deliverable.retain(|at| self.delivery.is_due(Offset(*at as u64), Timestamp(self.now)));
         let mut wanted = max;
-        for at in turns {
+        for at in deliverable {
             // The one before it may have its key.
             if self.delivery.is_due(Offset(at as u64), Timestamp(self.now)) {
                 wanted -= 1;
@@ -313,12 +317,12 @@ impl World {
         }
         while wanted > 0 && self.model.next < self.model.records.len() {
             let (at, info) = (self.model.next, self.info(self.model.next));
-            let turn = self.delivery.turn(Offset(at as u64), || info);
-            assert_eq!(turn, self.model.turn(at), "{at}");
-            match turn {
-                Turn::Now => self.lease(id, at, until),
-                Turn::Later => self.model.settle(at, AttemptResult::Released),
-                Turn::Full => return,
+            let admission = self.delivery.admit(Offset(at as u64), || info);
+            assert_eq!(admission, self.model.admit(at), "{at}");
+            match admission {
+                Admission::Now => self.lease(id, at, until),
+                Admission::Later => self.model.settle(at, AttemptResult::Released),
+                Admission::Full => return,
             }
             wanted -= 1;
         }
@@ -333,13 +337,14 @@ impl World {
         self.leases.push((id, at));
     }
 
-    fn answer(&mut self, (id, at): (u64, usize), result: AttemptResult) {
+    fn ack(&mut self, id: u64, at: usize, result: AttemptResult) {
         let offset = Offset(at as u64);
-        let is_leased = matches!(self.model.records[at].state, State::Leased(it, _) if it == id);
+        let is_leased =
+            matches!(self.model.records[at].state, State::Leased(lease, _) if lease == id);
         assert_eq!(self.delivery.leased_record(id, offset).is_some(), is_leased);
         let is_last = self.delivery.is_last_leased(id, offset, result);
         let settlement = self.delivery.settle_leased(id, offset, result);
-        assert_eq!(settlement.is_some(), is_leased, "only who has a record can settle it");
+        assert_eq!(settlement.is_some(), is_leased, "only the lease holder can settle a record");
         if is_leased {
             self.model.settle(at, result);
             let is_dead_letter = self.model.records[at].state == State::DeadLetter;
@@ -350,11 +355,11 @@ impl World {
 
     /// Fails expired leases, as a driver does.
     fn expire(&mut self) {
-        let ended = self.delivery.ended_leases(Timestamp(self.now), usize::MAX);
-        let is_over = |it: &usize| matches!(self.model.records[*it].state, State::Leased(_, until) if until <= self.now);
-        assert_eq!(ended.len(), self.model.open().filter(is_over).count());
-        for (id, offset) in ended {
-            self.answer((id, offset.0 as usize), failed(self.now));
+        let expired = self.delivery.expired_leases(Timestamp(self.now), usize::MAX);
+        let is_expired = |at: &usize| matches!(self.model.records[*at].state, State::Leased(_, until) if until <= self.now);
+        assert_eq!(expired.len(), self.model.open().filter(is_expired).count());
+        for (id, offset) in expired {
+            self.ack(id, offset.0 as usize, failed(self.now));
         }
     }
 
@@ -398,10 +403,10 @@ impl World {
     /// An operator moves the cursor.
     fn reset(&mut self, to: usize) {
         let (cursors, model) = &mut self.durable;
-        let changes = Delivery::move_cursor(&cursors.by_lane[&LANE], |it| {
-            it.reset_to(Offset(to as u64));
+        let changes = Delivery::move_cursor(&cursors.by_lane[&LANE], |delivery| {
+            delivery.reset_to(Offset(to as u64));
         });
-        changes.records(LANE).for_each(|it| cursors.apply(&it));
+        changes.records(LANE).for_each(|record| cursors.apply(&record));
         model.next = to;
         for (at, record) in model.records.iter_mut().enumerate() {
             record.state = if at >= to { State::New } else { State::Final };
@@ -415,13 +420,13 @@ impl World {
 
     /// The precondition that the next commit must have.
     fn required(&self) -> Precondition {
-        stands_at(LANE, Some(&self.durable.0.by_lane[&LANE].record))
+        revision_precondition(LANE, Some(&self.durable.0.by_lane[&LANE].record))
     }
 
     fn durable(&mut self) {
         let Some((changes, model)) = self.in_flight.pop_front() else { return };
         assert_eq!(changes.precondition(LANE), self.required());
-        changes.records(LANE).for_each(|it| self.durable.0.apply(&it));
+        changes.records(LANE).for_each(|record| self.durable.0.apply(&record));
         self.durable.1 = model;
     }
 
@@ -436,9 +441,9 @@ impl World {
         match op {
             Op::Run(codes) => self.run(&codes),
             Op::Receive(max, ms) => self.receive(max, ms),
-            Op::Answer(lease, code) => {
-                if let Some(lease) = self.leases.iter().rev().nth(lease).copied() {
-                    self.answer(lease, result(code, self.now));
+            Op::Ack(lease, code) => {
+                if let Some((id, at)) = self.leases.iter().rev().nth(lease).copied() {
+                    self.ack(id, at, result(code, self.now));
                 }
             }
             Op::Extend(lease, ms) => {
@@ -446,7 +451,7 @@ impl World {
                 let until = self.now + ms;
                 let is_extended = self.delivery.extend(id, Offset(at as u64), Timestamp(until));
                 let state = &mut self.model.records[at].state;
-                let is_leased = matches!(state, State::Leased(it, _) if *it == id);
+                let is_leased = matches!(state, State::Leased(lease, _) if *lease == id);
                 assert_eq!(is_extended, is_leased);
                 if is_leased {
                     *state = State::Leased(id, until);
@@ -474,12 +479,12 @@ impl World {
             let offset = Offset(at as u64);
             let parked = delivery.parked_record(offset);
             assert_eq!(parked.is_some(), record.state == State::Parked, "{at}");
-            let failed = parked.and_then(|it| it.failed.as_ref());
+            let failed = parked.and_then(|record| record.failed.as_ref());
             let attempts = if parked.is_some() { record.attempts } else { 0 };
-            assert_eq!(failed.map_or(0, |it| it.attempts), attempts, "{at}");
+            assert_eq!(failed.map_or(0, |failed| failed.attempts), attempts, "{at}");
             assert!(!model.is_due(at, self.now) || due.contains(&offset), "{at} is never read");
         }
-        let next = delivery.next_due().or_else(|| delivery.next_lease_end());
+        let next = delivery.next_due().or_else(|| delivery.next_lease_expiry());
         assert_eq!(next.is_some(), model.open().count() > 0, "it would wait forever");
         let first = model.open().find(|at| !model.records[*at].is_redriven);
         assert_eq!(delivery.low_watermark().0 as usize, first.unwrap_or(model.next));
@@ -490,7 +495,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 5_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn records_are_delivered_as_the_model_says_whatever_is_refused(
+    fn delivery_matches_the_model_despite_rejected_commits(
         ops in prop::collection::vec(op(), 0..80),
         keys in prop::collection::vec(1..5_u64, 30),
         order in prop::sample::select(&Order::ALL[..]),

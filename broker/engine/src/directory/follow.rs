@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use logmill_log::Contents;
 use logmill_model::internal::{
-    CatalogRecord, Moving, PlaceRecord, PlacedName, ShardContents, TokensRecord,
+    CatalogRecord, Moving, PlacedName, PlacementRecord, ShardContents, TokensRecord,
 };
 use logmill_model::{
     Append, Commit, CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy,
@@ -21,44 +21,47 @@ use crate::services::{CatalogChange, Services};
 use crate::views::catalog::CatalogCopy;
 
 /// How long to wait after a failure.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Adds the placement changes that result from the contents that `shard` has published.
 fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, known: &Contents) {
-    let told = &known[&shard];
-    let has = |shard: &ShardId, name: &PlacedName| known.get(shard).is_some_and(|it| it.has(name));
+    let published = &known[&shard];
+    let has = |shard: &ShardId, name: &PlacedName| {
+        known.get(shard).is_some_and(|contents| contents.has(name))
+    };
     let is_sealed = |shard: &ShardId, name: &PlacedName| {
         let PlacedName::Topic(name) = name else { return false };
         let topic = known.get(shard).and_then(|contents| contents.topics.get(name));
         topic.is_some_and(|topic| matches!(topic.moving, Some(Moving::Sealed(_))))
     };
-    let topics = told.topics.iter();
-    let topics = topics.map(|(name, it)| (PlacedName::Topic(name.clone()), it.partitions));
-    let deployments = told.deployments.iter().map(|it| (PlacedName::Deployment(it.clone()), 0));
+    let topics = published.topics.iter();
+    let topics = topics.map(|(name, topic)| (PlacedName::Topic(name.clone()), topic.partitions));
+    let deployments =
+        published.deployments.iter().map(|name| (PlacedName::Deployment(name.clone()), 0));
     let existing = topics.chain(deployments).map(|(name, partitions)| (name, None, partitions));
-    let claims = told.claims.iter().filter(|(name, _)| !told.has(name));
-    let claims = claims.map(|(name, it)| (name.clone(), Some(it.claim), it.partitions));
+    let claims = published.claims.iter().filter(|(name, _)| !published.has(name));
+    let claims = claims.map(|(name, claim)| (name.clone(), Some(claim.claim), claim.partitions));
     for (name, claim, partitions) in existing.chain(claims) {
         let place = catalog.place(&name);
         // A moving topic is in both shards for a while. It belongs to the one that has not sealed it.
-        let is_elsewhere = |place: &PlaceRecord| {
+        let is_elsewhere = |place: &PlacementRecord| {
             let is_live_there = has(&place.shard, &name) && !is_sealed(&place.shard, &name);
             place.shard != shard && (claim.is_some() || is_live_there || is_sealed(&shard, &name))
         };
         if catalog.has(&name) || place.is_some_and(is_elsewhere) {
             continue;
         }
-        let id = TopicId(TopicId::FIRST_USER + change.next_place(catalog));
-        let new = PlaceRecord { id, shard, claim: claim.unwrap_or_default(), partitions };
-        let same = place.filter(|it| claim.is_none_or(|claim| claim == it.claim));
-        let next = same.map_or(new, |it| PlaceRecord { shard, partitions, ..*it });
+        let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
+        let new = PlacementRecord { id, shard, claim: claim.unwrap_or_default(), partitions };
+        let same = place.filter(|place| claim.is_none_or(|claim| claim == place.claim));
+        let next = same.map_or(new, |place| PlacementRecord { shard, partitions, ..*place });
         if place != Some(&next) {
             change.catalog.push(CatalogRecord::Place(name, Some(next)));
         }
     }
-    let gone = |(name, place): &(&PlacedName, &PlaceRecord)| {
-        let is_used = told.has(name) || told.claims.contains_key(name);
-        place.shard == shard && !is_used && !known.keys().any(|it| has(it, name))
+    let gone = |(name, place): &(&PlacedName, &PlacementRecord)| {
+        let is_used = published.has(name) || published.claims.contains_key(name);
+        place.shard == shard && !is_used && !known.keys().any(|other| has(other, name))
     };
     let gone = catalog.places().iter().filter(gone);
     change.catalog.extend(gone.map(|(name, _)| CatalogRecord::Place(name.clone(), None)));
@@ -68,43 +71,43 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
 pub(crate) async fn run(services: Arc<Services>, mut stop: watch::Receiver<bool>) {
     let Directory { shard, epoch, cluster, claims, missing, .. } = &services.directory;
     let Some(cluster) = cluster else { return };
-    let (mut told, mut others) = (None, cluster.contents());
-    let (mut claims, mut asked) = (claims.subscribe(), missing.subscribe());
+    let (mut published, mut others) = (None, cluster.contents());
+    let (mut claims, mut requested) = (claims.subscribe(), missing.subscribe());
     let mut catalog = services.views.watch(PartitionId::CATALOG);
     let mut tokens = services.views.watch(PartitionId::TOKENS);
     loop {
         claims.mark_unchanged();
-        asked.mark_unchanged();
+        requested.mark_unchanged();
         catalog.mark_unchanged();
         tokens.mark_unchanged();
         let contents = services.contents();
-        if told.as_ref() != Some(&contents) {
+        if published.as_ref() != Some(&contents) {
             // After a restore, the others may not exist: then their names are free.
             contents.places.values().for_each(|place| cluster.add_shard(place.shard));
             cluster.publish(*shard, *epoch, contents.clone());
-            told = Some(contents);
+            published = Some(contents);
         }
         let known = Arc::clone(&others.borrow_and_update());
         missing.send_if_modified(|all| {
             let before = all.len();
-            all.retain(|name| !known.values().any(|it| it.topics.contains_key(name)));
+            all.retain(|name| !known.values().any(|contents| contents.topics.contains_key(name)));
             all.len() < before
         });
         let followed = match *shard {
-            ShardId::FIRST => services.give_names(&known).await,
+            ShardId::FIRST => services.grant_names(&known).await,
             _ => services.copy_tokens(&known).await,
         };
         if let Err(error) = &followed {
-            tracing::warn!(%error, "can't follow the other shards; trying again");
+            tracing::warn!(%error, "failed to sync with the other shards; retrying");
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
             Ok(()) = claims.changed() => {}
-            Ok(()) = asked.changed() => {}
+            Ok(()) = requested.changed() => {}
             Ok(()) = catalog.changed() => {}
             Ok(()) = tokens.changed() => {}
             Ok(()) = others.changed() => {}
-            () = sleep(AGAIN_AFTER), if followed.is_err() => {}
+            () = sleep(RETRY_DELAY), if followed.is_err() => {}
         }
     }
 }
@@ -122,26 +125,28 @@ impl Services {
             claims: self.directory.claims.borrow().clone(),
             missing: self.directory.missing.borrow().clone(),
             places: catalog.places().clone(),
-            tokens: tokens.map(|(name, it)| (name.clone(), (**it).clone())).collect(),
+            tokens: tokens.map(|(name, token)| (name.clone(), (**token).clone())).collect(),
         }
     }
 
-    /// Notes the places of what other shards have, and gives them the names that they claim.
-    async fn give_names(&self, known: &Contents) -> Result<(), Error> {
+    /// Records the placement of other shards' names, and grants their claims.
+    async fn grant_names(&self, known: &Contents) -> Result<(), Error> {
         let others = || known.iter().filter(|(shard, _)| **shard != ShardId::FIRST);
         let catalog = self.views.catalog();
         for (name, place) in catalog.places() {
             let PlacedName::Topic(topic) = name else { continue };
-            let topic = known.get(&place.shard).and_then(|it| it.topics.get(topic));
-            if let Some(topic) = topic.filter(|it| it.partitions > place.partitions) {
-                self.expect_groups(place.id, place.partitions..topic.partitions).await?;
+            let topic = known.get(&place.shard).and_then(|contents| contents.topics.get(topic));
+            if let Some(topic) = topic.filter(|topic| topic.partitions > place.partitions) {
+                self.init_group_offsets(place.id, place.partitions..topic.partitions).await?;
             }
         }
         let plan = |catalog: &CatalogCopy| {
             let class = CommitClass::Housekeeping;
             let mut change = CatalogChange { class, ..CatalogChange::default() };
             others().for_each(|(shard, _)| follow(&mut change, catalog, *shard, known));
-            for topic in others().flat_map(|(_, it)| &it.missing).collect::<BTreeSet<_>>() {
+            for topic in
+                others().flat_map(|(_, contents)| &contents.missing).collect::<BTreeSet<_>>()
+            {
                 if catalog.group_topic(topic).is_none() {
                     change.create_topic(catalog, topic, 1, TopicPolicy::default());
                 }
@@ -155,17 +160,18 @@ impl Services {
     async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
         let Some(first) = known.get(&ShardId::FIRST) else { return Ok(()) };
         let own = self.views.tokens();
-        let is_new =
-            |(name, token): &(&_, &_)| own.by_name.get(name).is_none_or(|it| **it != **token);
+        let is_new = |(name, token): &(&_, &_)| {
+            own.by_name.get(name).is_none_or(|current| **current != **token)
+        };
         let new = first.tokens.iter().filter(is_new);
         let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
         let revoked = own.by_name.keys().filter(|name| !first.tokens.contains_key(name));
         let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
-        let records: Vec<_> = new.chain(revoked).map(|it| it.encode()).collect();
+        let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
         if records.is_empty() {
             return Ok(());
         }
-        let append = Append::new(PartitionId::TOKENS, RecordBatch::of(&records)?);
+        let append = Append::new(PartitionId::TOKENS, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
         self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await.map(drop)
     }
@@ -199,7 +205,7 @@ mod tests {
         let claim =
             |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });
         ShardContents {
-            topics: topics.iter().map(|it| (it.parse().unwrap(), record.clone())).collect(),
+            topics: topics.iter().map(|name| (name.parse().unwrap(), record.clone())).collect(),
             claims: claims.iter().map(claim).collect(),
             ..ShardContents::default()
         }
@@ -216,14 +222,14 @@ mod tests {
                 catalog.view_mut().fold(at, record);
             }
         }
-        let shown = |(name, it): (&PlacedName, &PlaceRecord)| {
-            format!("{name}: {} for {}", it.shard, it.claim)
+        let shown = |(name, place): (&PlacedName, &PlacementRecord)| {
+            format!("{name}: {} for {}", place.shard, place.claim)
         };
         catalog.places().iter().map(shown).collect()
     }
 
     #[test]
-    fn a_name_is_given_to_the_first_shard_that_claims_it_and_free_when_nobody_uses_it() {
+    fn name_is_granted_to_the_first_claimant_and_freed_when_unused() {
         let mut catalog = CatalogCopy::default();
         let nothing = || shard(&[], &[]);
         let both = (shard(&[], &[("a", 7)]), shard(&[], &[("a", 8), ("b", 9)]));

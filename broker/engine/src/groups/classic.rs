@@ -58,12 +58,12 @@ struct Member {
     protocols: Vec<(String, Bytes)>,
     session: Duration,
     rebalance: Duration,
-    seen: Instant,
+    last_seen: Instant,
     /// Whether it waits for the next generation.
     is_joining: bool,
     assignment: Bytes,
-    /// The memory of its metadata.
-    _room: Option<Reservation>,
+    /// The memory reserved for its metadata.
+    _memory: Option<Reservation>,
 }
 
 impl Classic {
@@ -76,7 +76,7 @@ impl Classic {
         &mut self,
         now: Instant,
         join: Join,
-        room: Option<Reservation>,
+        memory: Option<Reservation>,
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<String, MemberError> {
         self.advance(now);
@@ -87,9 +87,11 @@ impl Classic {
         let topics = join.topics();
         self.evict_unauthorized(now, &topics);
         let id = self.identify(now, &join, new_id)?;
-        let others = || self.members.iter().filter(|(it, _)| **it != id).map(|(_, member)| member);
-        let is_known =
-            |name: &str| others().all(|it| it.protocols.iter().any(|(it, _)| it == name));
+        let others =
+            || self.members.iter().filter(|(other, _)| **other != id).map(|(_, member)| member);
+        let is_known = |name: &str| {
+            others().all(|member| member.protocols.iter().any(|(protocol, _)| protocol == name))
+        };
         if others().next().is_some() && join.protocol_type != self.protocol_type
             || !join.protocols.iter().any(|(name, _)| is_known(name))
         {
@@ -100,7 +102,7 @@ impl Classic {
         }
         self.protocol_type = join.protocol_type;
         let before = self.members.remove(&id);
-        let is_unchanged = before.as_ref().is_some_and(|it| it.protocols == join.protocols);
+        let is_unchanged = before.as_ref().is_some_and(|member| member.protocols == join.protocols);
         let member = Member {
             principal: join.principal,
             topics,
@@ -109,10 +111,10 @@ impl Classic {
             protocols: join.protocols,
             session: join.session,
             rebalance: join.rebalance,
-            seen: now,
+            last_seen: now,
             is_joining: true,
-            _room: room,
-            assignment: before.map(|it| it.assignment).unwrap_or_default(),
+            _memory: memory,
+            assignment: before.map(|member| member.assignment).unwrap_or_default(),
         };
         let is_static = member.instance.is_some();
         self.members.insert(id.clone(), member);
@@ -161,8 +163,8 @@ impl Classic {
         join: &Join,
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<String, MemberError> {
-        let of_instance = |(_, it): &(&String, &Member)| it.instance == join.instance;
-        let before = join.instance.as_ref().and_then(|_| self.members.iter().find(of_instance));
+        let has_instance = |(_, member): &(&String, &Member)| member.instance == join.instance;
+        let before = join.instance.as_ref().and_then(|_| self.members.iter().find(has_instance));
         let before = before.map(|(id, _)| id.clone());
         match before {
             Some(before) if join.member.is_empty() => {
@@ -178,7 +180,7 @@ impl Classic {
             Some(before) if join.member != before => Err(MemberError::Fenced),
             _ if join.member.is_empty() => {
                 let id = new_id(&join.client);
-                if join.asks_for_id && join.instance.is_none() {
+                if join.requires_member_id && join.instance.is_none() {
                     if self.offered.len() >= GROUP_MEMBERS_MAX {
                         return Err(MemberError::Full);
                     }
@@ -198,7 +200,7 @@ impl Classic {
 
     /// The generation that a member has joined; `None` while it is still forming.
     pub(crate) fn joined(&mut self, now: Instant, id: &str) -> Result<Option<Joined>, MemberError> {
-        self.see(now, id)?;
+        self.touch(now, id)?;
         if self.member(id)?.is_joining {
             return Ok(None);
         }
@@ -210,7 +212,7 @@ impl Classic {
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
             members: members
-                .map(|(id, it)| (id.clone(), it.instance.clone(), self.metadata(it)))
+                .map(|(id, member)| (id.clone(), member.instance.clone(), self.metadata(member)))
                 .collect(),
         }))
     }
@@ -219,7 +221,8 @@ impl Classic {
     pub(crate) fn sync(
         &mut self,
         now: Instant,
-        (id, generation): (&str, i32),
+        id: &str,
+        generation: i32,
         assignments: Vec<(String, Bytes)>,
     ) -> Result<(), MemberError> {
         self.heartbeat(now, id, generation)?;
@@ -243,7 +246,9 @@ impl Classic {
     ) -> Result<Option<Bytes>, MemberError> {
         self.heartbeat(now, id, generation)?;
         let is_stable = self.phase == Phase::Stable;
-        Ok(is_stable.then(|| self.members.get(id).map(|it| it.assignment.clone())).flatten())
+        Ok(is_stable
+            .then(|| self.members.get(id).map(|member| member.assignment.clone()))
+            .flatten())
     }
 
     /// Records a heartbeat.
@@ -253,7 +258,7 @@ impl Classic {
         id: &str,
         generation: i32,
     ) -> Result<(), MemberError> {
-        self.see(now, id)?;
+        self.touch(now, id)?;
         match self.phase {
             Phase::Joining { .. } => Err(MemberError::Rebalancing),
             _ if generation != self.generation => Err(MemberError::OldGeneration),
@@ -269,11 +274,11 @@ impl Classic {
         instance: Option<&str>,
     ) -> Result<(), MemberError> {
         self.advance(now);
-        let is_it = |(known, it): &(&String, &Member)| match instance {
-            Some(_) => it.instance.as_deref() == instance,
+        let is_target = |(known, member): &(&String, &Member)| match instance {
+            Some(_) => member.instance.as_deref() == instance,
             None => *known == id,
         };
-        let found = self.members.iter().find(is_it).map(|(id, _)| id.clone());
+        let found = self.members.iter().find(is_target).map(|(id, _)| id.clone());
         let found = found.ok_or(MemberError::Unknown)?;
         if !id.is_empty() && found != id {
             return Err(MemberError::Fenced);
@@ -300,7 +305,7 @@ impl Classic {
 
     /// The next deadline at which the group changes without a request.
     pub(crate) fn next_change(&self) -> Option<Instant> {
-        let expiry = self.members.values().map(|it| it.seen + it.session).min();
+        let expiry = self.members.values().map(|member| member.last_seen + member.session).min();
         match self.phase {
             Phase::Joining { until, .. } => Some(expiry.map_or(until, |expiry| expiry.min(until))),
             _ => expiry,
@@ -311,8 +316,8 @@ impl Classic {
         self.members.get_mut(id).ok_or(MemberError::Unknown)
     }
 
-    fn see(&mut self, now: Instant, id: &str) -> Result<(), MemberError> {
-        self.member(id)?.seen = now;
+    fn touch(&mut self, now: Instant, id: &str) -> Result<(), MemberError> {
+        self.member(id)?.last_seen = now;
         self.advance(now);
         Ok(())
     }
@@ -320,12 +325,13 @@ impl Classic {
     /// Expires sessions, and completes the join phase if it is due.
     pub(crate) fn advance(&mut self, now: Instant) {
         self.offered.retain(|_, until| *until > now);
-        let is_silent = |it: &Member| now.saturating_duration_since(it.seen) > it.session;
-        let silent = self.members.iter().filter(|(_, it)| is_silent(it));
-        let silent: Vec<String> = silent.map(|(id, _)| id.clone()).collect();
-        self.remove(now, &silent);
+        let is_expired =
+            |member: &Member| now.saturating_duration_since(member.last_seen) > member.session;
+        let expired = self.members.iter().filter(|(_, member)| is_expired(member));
+        let expired: Vec<String> = expired.map(|(id, _)| id.clone()).collect();
+        self.remove(now, &expired);
         if let Phase::Joining { until, is_first } = self.phase
-            && (now >= until || !is_first && self.members.values().all(|it| it.is_joining))
+            && (now >= until || !is_first && self.members.values().all(|member| member.is_joining))
         {
             self.form_generation();
         }
@@ -348,20 +354,20 @@ impl Classic {
 
     /// Requires all members to rejoin.
     fn rebalance(&mut self, now: Instant) {
-        let wait = self.members.values().map(|it| it.rebalance).max().unwrap_or_default();
+        let wait = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
         self.phase = Phase::Joining { until: now + wait, is_first: false };
     }
 
     fn form_generation(&mut self) {
-        // Static members keep their place until their session ends.
-        self.members.retain(|_, it| it.is_joining || it.instance.is_some());
+        // Static members remain until their session expires.
+        self.members.retain(|_, member| member.is_joining || member.instance.is_some());
         self.generation = self.generation.wrapping_add(1).max(1);
         if self.members.is_empty() {
             self.phase = Phase::Empty;
             return;
         }
-        if !self.members.get(&self.leader).is_some_and(|it| it.is_joining) {
-            let first = self.members.iter().find(|(_, it)| it.is_joining);
+        if !self.members.get(&self.leader).is_some_and(|member| member.is_joining) {
+            let first = self.members.iter().find(|(_, member)| member.is_joining);
             self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         self.protocol = self.choose_protocol();
@@ -373,16 +379,18 @@ impl Classic {
 
     /// The protocol that most members prefer, among those that all support.
     fn choose_protocol(&self) -> String {
-        let names = |it: &Member| it.protocols.iter().map(|(name, _)| name.clone()).collect();
+        let names =
+            |member: &Member| member.protocols.iter().map(|(name, _)| name.clone()).collect();
         let mut common: Option<BTreeSet<String>> = None;
         for member in self.members.values() {
             let names: BTreeSet<String> = names(member);
-            common = Some(common.map_or_else(|| names.clone(), |it| &it & &names));
+            common = Some(common.map_or_else(|| names.clone(), |common| &common & &names));
         }
         let common = common.unwrap_or_default();
         let mut votes = BTreeMap::<&str, usize>::new();
         for member in self.members.values() {
-            if let Some((name, _)) = member.protocols.iter().find(|(it, _)| common.contains(it)) {
+            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| common.contains(name))
+            {
                 *votes.entry(name).or_default() += 1;
             }
         }
@@ -408,12 +416,12 @@ impl Classic {
 
     /// Each member: its id, instance, client, metadata and assignment.
     pub(crate) fn members(&self) -> impl Iterator<Item = ClassicMember> + '_ {
-        self.members.iter().map(|(id, it)| ClassicMember {
+        self.members.iter().map(|(id, member)| ClassicMember {
             id: id.clone(),
-            instance: it.instance.clone(),
-            client: it.client.clone(),
-            metadata: self.metadata(it),
-            assignment: it.assignment.clone(),
+            instance: member.instance.clone(),
+            client: member.client.clone(),
+            metadata: self.metadata(member),
+            assignment: member.assignment.clone(),
         })
     }
 

@@ -31,7 +31,7 @@ impl Group {
     /// Calls `poll` until it returns a result. Each call counts as a heartbeat.
     async fn wait<T>(
         &self,
-        ask: impl Fn(&mut Classic, Instant) -> Result<Option<T>, MemberError>,
+        poll: impl Fn(&mut Classic, Instant) -> Result<Option<T>, MemberError>,
     ) -> Result<T, Error> {
         let mut changes = self.changed.subscribe();
         loop {
@@ -40,12 +40,12 @@ impl Group {
                 let (mut members, now) = (self.members(), Instant::now());
                 let classic = members.classic()?;
                 let before = classic.state();
-                let answer = ask(classic, now);
+                let result = poll(classic, now);
                 if classic.state() != before {
                     self.changed.send_replace(());
                 }
-                match answer? {
-                    Some(answer) => return Ok(answer),
+                match result? {
+                    Some(result) => return Ok(result),
                     None => classic.next_change().unwrap_or(now + SESSION),
                 }
             };
@@ -75,16 +75,17 @@ impl Engine {
         // The topics are also kept in parsed form.
         let entries = join.protocols.len() + join.topics().len();
         let names = join.protocol_type.len() + join.instance.as_ref().map_or(0, String::len);
-        let bytes: usize = join.protocols.iter().map(|(name, it)| name.len() + it.len()).sum();
-        let room = Some(
+        let bytes: usize =
+            join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
+        let memory = Some(
             self.groups().memory.reserve(&join.principal, bytes + names + entries * ENTRY_BYTES)?,
         );
         // Copied, because they would keep the whole request in memory.
-        let copied = |(name, it): (String, Bytes)| (name, Bytes::copy_from_slice(&it));
+        let copied = |(name, metadata): (String, Bytes)| (name, Bytes::copy_from_slice(&metadata));
         let protocols = join.protocols.into_iter().map(copied).collect();
         let join = Join { protocols, ..join };
         let new_id = |client: &str| format!("{client}-{}", self.new_member_id());
-        let id = group.change(|classic, now| classic.join(now, join, room, new_id))?;
+        let id = group.change(|classic, now| classic.join(now, join, memory, new_id))?;
         group.wait(|classic, now| classic.joined(now, &id)).await
     }
 
@@ -106,7 +107,7 @@ impl Engine {
         };
         let assignments =
             assignments.into_iter().map(copied).collect::<Result<_, MemberError>>()?;
-        group.change(|classic, now| classic.sync(now, (member, generation), assignments))?;
+        group.change(|classic, now| classic.sync(now, member, generation, assignments))?;
         group.wait(|classic, now| classic.synced(now, member, generation)).await
     }
 

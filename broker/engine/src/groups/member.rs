@@ -14,25 +14,25 @@ pub enum MemberError {
     /// The member is not in the group and must rejoin as a new member.
     #[error("unknown member")]
     Unknown,
-    /// It has to join again with this id.
-    #[error("join again as {0}")]
+    /// The member must rejoin with this ID.
+    #[error("member ID required; rejoin as {0}")]
     IdRequired(String),
-    /// The group has had a newer generation.
-    #[error("its generation has ended")]
+    /// The member's generation is stale.
+    #[error("the member's generation is stale")]
     OldGeneration,
     /// The group is rebalancing: the member must rejoin.
     #[error("the group is rebalancing")]
     Rebalancing,
     /// The other members use another protocol, or the group belongs to clients of the other kind.
     #[error(
-        "the group has members of another kind: Kafka's clients and Logmill's can't share one; stop them first, or use another group"
+        "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
     )]
     OtherProtocol,
-    /// Another client has taken the place of this static member.
-    #[error("another client has its instance id")]
+    /// Another client has replaced this static member.
+    #[error("fenced by another client with the same instance ID")]
     Fenced,
     /// The session timeout is too short or too long.
-    #[error("its session timeout is out of range")]
+    #[error("session timeout must be between 500ms and 30m")]
     Session,
     /// The group has too many members.
     #[error("the group is full")]
@@ -58,8 +58,8 @@ pub struct Join {
     pub session: Duration,
     /// The rebalance timeout: how long the group waits for this member to rejoin.
     pub rebalance: Duration,
-    /// Whether a new member gets its id first, and then joins.
-    pub asks_for_id: bool,
+    /// Whether a new member must first obtain an ID and then rejoin with it.
+    pub requires_member_id: bool,
 }
 
 impl Join {

@@ -16,9 +16,9 @@ use crate::limits::GROUP_MEMBERS_MAX;
 pub(crate) const SESSION: Duration = Duration::from_secs(6);
 /// The session timeout in a cluster, which must outlast a broker failover.
 pub(crate) const CLUSTER_SESSION: Duration = Duration::from_secs(12);
-/// Members ask at least this often.
-const SILENCE: Duration = Duration::from_millis(2500);
-/// How long the first member of a group waits for others, so that partitions don't move as soon as they come.
+/// Members poll at least this often.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(2500);
+/// How long a new group waits for more members, to avoid an immediate rebalance.
 const FORMING_WAIT: Duration = Duration::from_millis(200);
 /// How long members have to reclaim their partitions after a broker restart.
 const CLAIMS_WAIT: Duration = Duration::from_secs(1);
@@ -27,8 +27,8 @@ const PASSES_MAX: usize = 16;
 
 /// The members of a group and their partitions.
 #[derive(Debug)]
-pub(crate) struct Shares {
-    /// How long a member may be silent.
+pub(crate) struct Native {
+    /// The session timeout.
     session: Duration,
     members: BTreeMap<String, Member>,
     owners: BTreeMap<PartitionId, String>,
@@ -52,18 +52,18 @@ struct Member {
     readable: Topics,
     /// The partitions that it should have.
     target: BTreeSet<PartitionId>,
-    seen: Instant,
+    last_seen: Instant,
 }
 
-impl Default for Shares {
+impl Default for Native {
     fn default() -> Self {
         let (members, owners, left) = Default::default();
         Self { session: SESSION, members, owners, left, claims_until: None }
     }
 }
 
-impl Shares {
-    /// Changes how long members may be silent.
+impl Native {
+    /// Sets the session timeout.
     pub(crate) fn set_session(&mut self, session: Duration) {
         self.session = session;
     }
@@ -76,7 +76,8 @@ impl Shares {
     pub(crate) fn poll(
         &mut self,
         now: Instant,
-        (id, client): (&str, &str),
+        id: &str,
+        client: &str,
         readable: Topics,
         owned: &BTreeSet<PartitionId>,
     ) -> Result<bool, MemberError> {
@@ -92,22 +93,24 @@ impl Shares {
                 let wait = if owned.is_empty() { FORMING_WAIT } else { CLAIMS_WAIT };
                 self.claims_until = Some(now + wait);
             }
-            for partition in owned.iter().filter(|it| can_read(&readable, **it)) {
+            for partition in owned.iter().filter(|partition| can_read(&readable, **partition)) {
                 self.owners.entry(*partition).or_insert_with(|| id.to_owned());
             }
             let (client, target) = (client.to_owned(), BTreeSet::new());
-            let member = Member { client, readable: Topics::new(), target, seen: now };
+            let member = Member { client, readable: Topics::new(), target, last_seen: now };
             self.members.insert(id.to_owned(), member);
         }
         let Some(member) = self.members.get_mut(id) else { return Err(MemberError::Unknown) };
-        member.seen = now;
+        member.last_seen = now;
         if member.readable != readable {
             member.readable = readable;
             has_changed = true;
         }
         let target = &member.target;
         let before = self.owners.len();
-        self.owners.retain(|it, owner| owner != id || owned.contains(it) || target.contains(it));
+        self.owners.retain(|partition, owner| {
+            owner != id || owned.contains(partition) || target.contains(partition)
+        });
         has_changed |= before != self.owners.len();
         if has_changed && (self.claims_until.is_none() || !owned.is_empty()) {
             self.assign();
@@ -123,7 +126,8 @@ impl Shares {
     /// The partitions that a member may read now.
     pub(crate) fn owned(&self, id: &str) -> BTreeSet<PartitionId> {
         let Some(member) = self.members.get(id) else { return BTreeSet::new() };
-        let is_owner = |it: &&PartitionId| self.owners.get(it).is_some_and(|owner| owner == id);
+        let is_owner =
+            |partition: &&PartitionId| self.owners.get(partition).is_some_and(|owner| owner == id);
         member.target.iter().filter(is_owner).copied().collect()
     }
 
@@ -138,7 +142,8 @@ impl Shares {
     /// Removes members whose sessions have expired. Returns whether there were any.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         let before = self.members.len();
-        self.members.retain(|_, it| now.saturating_duration_since(it.seen) <= self.session);
+        self.members
+            .retain(|_, member| now.saturating_duration_since(member.last_seen) <= self.session);
         self.left.retain(|_, at| now.saturating_duration_since(*at) <= self.session);
         let may_move = self.claims_until.take_if(|until| now >= *until).is_some();
         let has_changed = before != self.members.len() || may_move;
@@ -160,7 +165,7 @@ impl Shares {
         if !self.members.contains_key(id) {
             return Err(MemberError::Unknown);
         }
-        let is_owner = |it| self.owners.get(&it).is_some_and(|owner| owner == id);
+        let is_owner = |partition| self.owners.get(&partition).is_some_and(|owner| owner == id);
         if partitions.into_iter().all(is_owner) { Ok(()) } else { Err(MemberError::OldGeneration) }
     }
 
@@ -169,20 +174,23 @@ impl Shares {
         let Self { members, owners, .. } = self;
         owners.retain(|_, owner| members.contains_key(owner));
         let ids: Vec<String> = members.keys().cloned().collect();
-        let readable: Vec<Topics> = members.values().map(|it| it.readable.clone()).collect();
-        let mut shares = Even { readable, load: vec![0; ids.len()], readers: BTreeMap::new() };
+        let readable: Vec<Topics> =
+            members.values().map(|member| member.readable.clone()).collect();
+        let mut balancer =
+            Balancer { readable, load: vec![0; ids.len()], readers: BTreeMap::new() };
         for (reader, (id, member)) in members.iter().enumerate() {
-            let owned = owners.iter().filter(|(_, owner)| *owner == id).map(|(it, _)| it);
-            // Those that it should have come first: what it owns may already be on its way to another.
+            let owned =
+                owners.iter().filter(|(_, owner)| *owner == id).map(|(partition, _)| partition);
+            // Targets come first: an owned partition may already be moving to another member.
             for partition in member.target.iter().chain(owned) {
-                shares.keep(*partition, reader);
+                balancer.keep(*partition, reader);
             }
         }
         if self.claims_until.is_none() {
-            shares.even_out();
+            balancer.balance();
         }
-        members.values_mut().for_each(|it| it.target.clear());
-        for (partition, reader) in shares.readers {
+        members.values_mut().for_each(|member| member.target.clear());
+        for (partition, reader) in balancer.readers {
             let id = &ids[reader];
             owners.entry(partition).or_insert_with(|| id.clone());
             if let Some(member) = members.get_mut(id) {
@@ -193,13 +201,14 @@ impl Shares {
 
     /// Whether partitions are being revoked, or members have missed a poll and may lose theirs.
     pub(crate) fn is_settling(&self, now: Instant) -> bool {
-        let is_silent = |it: &Member| now.saturating_duration_since(it.seen) > SILENCE;
-        self.state() != GroupState::Stable || self.members.values().any(is_silent)
+        let is_overdue =
+            |member: &Member| now.saturating_duration_since(member.last_seen) > POLL_INTERVAL_MAX;
+        self.state() != GroupState::Stable || self.members.values().any(is_overdue)
     }
 
     pub(crate) fn state(&self) -> GroupState {
-        let is_settled = |(id, it): (&String, &Member)| {
-            it.target.iter().all(|partition| self.owners.get(partition) == Some(id))
+        let is_settled = |(id, member): (&String, &Member)| {
+            member.target.iter().all(|partition| self.owners.get(partition) == Some(id))
         };
         match self.members.iter().all(is_settled) {
             _ if self.is_empty() => GroupState::Empty,
@@ -215,18 +224,18 @@ impl Shares {
 
     /// Each member: its id and client.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.members.iter().map(|(id, it)| (id, &it.client))
+        self.members.iter().map(|(id, member)| (id, &member.client))
     }
 }
 
-/// Who should read which partition. Readers are numbered.
-struct Even {
+/// Computes the target assignment. Readers are identified by index.
+struct Balancer {
     readable: Vec<Topics>,
     load: Vec<usize>,
     readers: BTreeMap<PartitionId, usize>,
 }
 
-impl Even {
+impl Balancer {
     fn keep(&mut self, partition: PartitionId, reader: usize) {
         if can_read(&self.readable[reader], partition) && !self.readers.contains_key(&partition) {
             self.readers.insert(partition, reader);
@@ -234,23 +243,23 @@ impl Even {
         }
     }
 
-    /// Moves partitions from those that have more to those that have less.
-    fn even_out(&mut self) {
+    /// Moves partitions from more loaded to less loaded readers.
+    fn balance(&mut self) {
         let topics = self.readable.iter().flatten();
         let all: BTreeSet<PartitionId> = topics
             .map(|(topic, count)| (*topic, *count))
             .collect::<BTreeSet<_>>()
             .into_iter()
-            .flat_map(|(topic, count)| (0..count).map(move |it| PartitionId::new(topic, it)))
+            .flat_map(|(topic, count)| (0..count).map(move |index| PartitionId::new(topic, index)))
             .collect();
         // Move only from the most loaded readers while that makes progress.
         let mut only_from_most = true;
         for _ in 0..PASSES_MAX {
             let mut has_moved = false;
             for partition in &all {
-                let readers =
-                    (0..self.load.len()).filter(|it| can_read(&self.readable[*it], *partition));
-                let Some(least) = readers.min_by_key(|it| self.load[*it]) else { continue };
+                let readers = (0..self.load.len())
+                    .filter(|reader| can_read(&self.readable[*reader], *partition));
+                let Some(least) = readers.min_by_key(|reader| self.load[*reader]) else { continue };
                 let most = self.load.iter().max().copied().unwrap_or_default();
                 let has_too_many = |from: usize| {
                     let load = self.load[from];
@@ -286,14 +295,14 @@ mod tests {
     }
 
     /// Polls until nothing changes, as clients do: each stops what it may no longer read.
-    fn settle(shares: &mut Shares, mut now: Instant, ids: &[&str], count: u32) -> Instant {
+    fn settle(group: &mut Native, mut now: Instant, ids: &[&str], count: u32) -> Instant {
         let mut owned: BTreeMap<&str, BTreeSet<PartitionId>> =
-            ids.iter().map(|id| (*id, shares.owned(id))).collect();
+            ids.iter().map(|id| (*id, group.owned(id))).collect();
         for _ in 0..10 {
             now += CLAIMS_WAIT / 5;
             for id in ids {
-                shares.poll(now, (id, "c"), topics(count), &owned[id]).unwrap();
-                owned.insert(id, shares.owned(id));
+                group.poll(now, id, "c", topics(count), &owned[id]).unwrap();
+                owned.insert(id, group.owned(id));
             }
         }
         now
@@ -301,43 +310,43 @@ mod tests {
 
     #[test]
     fn a_partition_moves_only_after_its_owner_has_stopped_and_others_are_not_interrupted() {
-        let (mut shares, now) = (Shares::default(), Instant::now());
-        settle(&mut shares, now, &["a", "b"], 8);
-        let before = [shares.owned("a"), shares.owned("b")];
+        let (mut group, now) = (Native::default(), Instant::now());
+        settle(&mut group, now, &["a", "b"], 8);
+        let before = [group.owned("a"), group.owned("b")];
         assert_eq!(before.each_ref().map(BTreeSet::len), [4, 4]);
-        shares.poll(now, ("c", "c"), topics(8), &BTreeSet::new()).unwrap();
-        assert!(shares.owned("c").is_empty(), "the others have not stopped yet");
-        assert_eq!(shares.state(), GroupState::Rebalancing);
-        let gone: Vec<PartitionId> = (&before[0] - &shares.owned("a")).into_iter().collect();
+        group.poll(now, "c", "c", topics(8), &BTreeSet::new()).unwrap();
+        assert!(group.owned("c").is_empty(), "the others have not stopped yet");
+        assert_eq!(group.state(), GroupState::Rebalancing);
+        let gone: Vec<PartitionId> = (&before[0] - &group.owned("a")).into_iter().collect();
         assert_eq!(
-            shares.check_commit(Some("a"), gone.clone()),
+            group.check_commit(Some("a"), gone.clone()),
             Ok(()),
             "it commits what it has done"
         );
-        shares.poll(now, ("a", "c"), topics(8), &shares.owned("a")).unwrap();
-        assert_eq!(shares.check_commit(Some("a"), gone.clone()), Err(MemberError::OldGeneration));
-        assert_eq!(shares.check_commit(Some("c"), gone), Ok(()));
-        settle(&mut shares, now, &["a", "b", "c"], 8);
-        assert!(shares.owned("a").is_subset(&before[0]) && shares.owned("b").is_subset(&before[1]));
-        assert_eq!(shares.state(), GroupState::Stable);
+        group.poll(now, "a", "c", topics(8), &group.owned("a")).unwrap();
+        assert_eq!(group.check_commit(Some("a"), gone.clone()), Err(MemberError::OldGeneration));
+        assert_eq!(group.check_commit(Some("c"), gone), Ok(()));
+        settle(&mut group, now, &["a", "b", "c"], 8);
+        assert!(group.owned("a").is_subset(&before[0]) && group.owned("b").is_subset(&before[1]));
+        assert_eq!(group.state(), GroupState::Stable);
     }
 
     #[test]
-    fn a_silent_member_loses_its_partitions_and_a_restarted_broker_takes_none_away() {
-        let mut shares = Shares::default();
-        let now = settle(&mut shares, Instant::now(), &["a", "b"], 4);
-        let owned = shares.owned("b");
-        let mut restarted = Shares::default();
-        restarted.poll(now, ("b", "c"), topics(4), &owned).unwrap();
+    fn an_expired_member_loses_its_partitions_and_a_restarted_broker_takes_none_away() {
+        let mut group = Native::default();
+        let now = settle(&mut group, Instant::now(), &["a", "b"], 4);
+        let owned = group.owned("b");
+        let mut restarted = Native::default();
+        restarted.poll(now, "b", "c", topics(4), &owned).unwrap();
         assert_eq!(restarted.owned("b"), owned);
         settle(&mut restarted, now, &["b"], 4);
         assert_eq!(restarted.owned("b"), partitions(4));
-        shares.poll(now + SESSION, ("b", "c"), topics(4), &owned).unwrap();
-        assert_eq!(shares.owned("b"), owned);
+        group.poll(now + SESSION, "b", "c", topics(4), &owned).unwrap();
+        assert_eq!(group.owned("b"), owned);
         let later = now + SESSION + Duration::from_millis(1);
-        shares.poll(later, ("b", "c"), topics(4), &owned).unwrap();
-        assert_eq!(shares.owned("b"), partitions(4));
-        assert_eq!(shares.check_commit(Some("a"), []), Err(MemberError::Unknown));
+        group.poll(later, "b", "c", topics(4), &owned).unwrap();
+        assert_eq!(group.owned("b"), partitions(4));
+        assert_eq!(group.check_commit(Some("a"), []), Err(MemberError::Unknown));
     }
 
     proptest! {
@@ -345,26 +354,26 @@ mod tests {
         #[test]
         fn each_partition_has_one_owner(steps in prop::collection::vec((0..5_usize, 0..4_u8), 1..60)) {
             const IDS: [&str; 5] = ["a", "b", "c", "d", "e"];
-            let (mut shares, mut now) = (Shares::default(), Instant::now());
+            let (mut group, mut now) = (Native::default(), Instant::now());
             for (number, what) in steps {
                 let id = IDS[number];
                 now += Duration::from_millis(700);
                 match what {
-                    0 => drop(shares.leave(now, id)),
+                    0 => drop(group.leave(now, id)),
                     _ => {
-                        let owned = shares.owned(id);
-                        let polled = shares.poll(now, (id, "c"), topics(7), &owned);
-                        prop_assert_eq!(polled.is_err(), shares.left.contains_key(id));
+                        let owned = group.owned(id);
+                        let polled = group.poll(now, id, "c", topics(7), &owned);
+                        prop_assert_eq!(polled.is_err(), group.left.contains_key(id));
                     }
                 }
-                let all: Vec<PartitionId> = IDS.iter().flat_map(|id| shares.owned(id)).collect();
+                let all: Vec<PartitionId> = IDS.iter().flat_map(|id| group.owned(id)).collect();
                 let distinct: BTreeSet<PartitionId> = all.iter().copied().collect();
                 prop_assert_eq!(all.len(), distinct.len());
             }
-            settle(&mut shares, now + SESSION + SESSION, &IDS, 7);
-            let sizes: Vec<usize> = IDS.iter().map(|id| shares.owned(id).len()).collect();
+            settle(&mut group, now + SESSION + SESSION, &IDS, 7);
+            let sizes: Vec<usize> = IDS.iter().map(|id| group.owned(id).len()).collect();
             prop_assert_eq!(sizes.iter().sum::<usize>(), 7);
-            prop_assert!(sizes.iter().all(|it| (1..=2).contains(it)), "{:?}", sizes);
+            prop_assert!(sizes.iter().all(|size| (1..=2).contains(size)), "{:?}", sizes);
         }
     }
 }

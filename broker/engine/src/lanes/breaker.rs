@@ -107,21 +107,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_verdict_ends_a_streak_and_only_a_module_that_breaks_extends_it() {
+    fn verdicts_reset_a_streak_and_only_module_faults_extend_it() {
         use Decision::{DeadLettered, Done, Dropped, Duplicate, Retried, TooManyHops};
         use FailureReason::{Deadline, Error, Memory, Rejected, Retry, Trap};
         for (case, before, decisions, after) in [
             ("nothing", 3, vec![], 3),
-            ("each way of breaking", 3, [Trap, Deadline, Memory].map(DeadLettered).to_vec(), 6),
+            ("each kind of fault", 3, [Trap, Deadline, Memory].map(DeadLettered).to_vec(), 6),
             ("an attempt that failed", 3, vec![Retried(Trap), DeadLettered(Trap)], 4),
-            ("errors that it returned", 3, [Error, Retry, Trap].map(DeadLettered).to_vec(), 4),
+            (
+                "errors returned by the module",
+                3,
+                [Error, Retry, Trap].map(DeadLettered).to_vec(),
+                4,
+            ),
             ("records without a call", 3, vec![Duplicate, TooManyHops, DeadLettered(Trap)], 4),
             ("a record that is done", 3, vec![DeadLettered(Trap), Done], 0),
             ("a record that is dropped", 3, vec![Dropped, DeadLettered(Trap)], 1),
             ("a record that is rejected", 3, [Trap, Rejected, Trap].map(DeadLettered).to_vec(), 1),
         ] {
             let mut streak = FailureStreak::default();
-            decisions.into_iter().for_each(|it| streak.count(it));
+            decisions.into_iter().for_each(|decision| streak.count(decision));
             assert_eq!(streak.after(before), after, "{case}");
         }
     }

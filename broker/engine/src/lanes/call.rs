@@ -94,12 +94,13 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// The same for a redriven dead letter: the module gets the original record.
-    pub(crate) fn of_dead_letter(mut self) -> Self {
+    /// Converts a call on a redriven dead letter so that the module gets the original record.
+    pub(crate) fn into_redriven(mut self) -> Self {
         let original = DeadLetter::original(&self.message.record);
         let dead_letter = std::mem::replace(&mut self.message.record, original);
-        // Dead letters of old brokers do not say when their record was appended.
-        self.message.append_ts = DeadLetter::of(&dead_letter).and_then(|it| it.source_append_ts);
+        // Dead letters written by older brokers lack the source append time.
+        self.message.append_ts =
+            DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
         Self { dead_letter: Some(dead_letter), ..self }
     }
 
@@ -135,7 +136,7 @@ pub(crate) enum CallOutcome {
 }
 
 impl CallOutcome {
-    /// Its meaning for the record's delivery. A failure counts as one of this time.
+    /// Converts to an [`AttemptResult`], timestamping a failure with `now`.
     pub(crate) fn result(&self, now: impl FnOnce() -> Timestamp) -> AttemptResult {
         match self {
             Self::Done(outputs) => AttemptResult::Done { outputs: outputs.len() as u64 },
@@ -154,8 +155,10 @@ impl Consumer {
     /// Creates the context for a deployment version on a partition.
     pub(crate) fn new(
         name: &DeploymentName,
-        (number, version): (u32, &VersionRecord),
-        (topic, partition): (&TopicName, u32),
+        number: u32,
+        version: &VersionRecord,
+        topic: &TopicName,
+        partition: u32,
         guest: &Guest,
     ) -> Self {
         let settings = &version.settings;
@@ -167,7 +170,7 @@ impl Consumer {
             topic: topic.clone(),
             partition,
             policy: DeliveryPolicy::new(settings, seed(name, topic, partition)),
-            grants: Grants::of(settings),
+            grants: Grants::from_settings(settings),
             dlq: settings.dlq.clone(),
             handlers: Arc::new(guest.clone()),
             log: Arc::clone(&guest.log),
@@ -184,7 +187,9 @@ impl Consumer {
     /// Builds the call for the first attempt at a record.
     pub(crate) fn first_attempt<'a>(
         &self,
-        (offset, envelope, record): (Offset, &'a Envelope, Record),
+        offset: Offset,
+        envelope: &'a Envelope,
+        record: Record,
         now: Timestamp,
     ) -> Call<'a> {
         let message = Message {
@@ -211,7 +216,7 @@ impl Consumer {
         store.begin(call.offset, call.now);
         if call.hops() > HOPS_MAX {
             let text = format!(
-                "dropped: {}: it has come through more than {HOPS_MAX} modules; is it a loop?",
+                "dropped: {}: record passed through more than {HOPS_MAX} modules; check for a loop",
                 FailureReason::Hops
             );
             self.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
@@ -226,10 +231,10 @@ impl Consumer {
                 ClaimCheck::Duplicate => return Ok(CallOutcome::Duplicate),
                 ClaimCheck::Waits(wait) => return Err(Blocker::Claim(wait)),
             },
-            Err(no_key) => Err(without_key(&no_key)),
+            Err(no_key) => Err(key_failure(&no_key)),
         };
         if let Ok(Verdict::Retry(retry)) = &result {
-            let text = format!("asked for another attempt: {}", retry.reason);
+            let text = format!("retry requested: {}", retry.reason);
             self.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
         }
         if let Ok(Verdict::DeadLetter(reason)) = &result {
@@ -318,8 +323,10 @@ impl Consumer {
                 match self.grants.writes(outputs, call.hops().saturating_add(1), call.now) {
                     Ok(mut writes) => {
                         let key = call.message.record.key.as_ref();
-                        let requests = writes.iter_mut().filter(|it| it.is_request());
-                        requests.for_each(|it| it.record.key = key_of(it.record.key.take(), key));
+                        let requests = writes.iter_mut().filter(|write| write.is_request());
+                        requests.for_each(|write| {
+                            write.record.key = key_of(write.record.key.take(), key)
+                        });
                         CallOutcome::Done(writes)
                     }
                     Err(failure) => CallOutcome::Failed(failure, None),
@@ -328,7 +335,7 @@ impl Consumer {
             Ok(Verdict::Drop(why)) => CallOutcome::Dropped(why),
             Ok(Verdict::DeadLetter(detail)) => failed(FailureReason::Rejected, detail, None),
             Ok(Verdict::Retry(RetryRequest { after_ms: Some(ms), .. })) if ms > Backoff::MS_MAX => {
-                let detail = format!("asked for a retry after {ms} ms, at most 7 days are allowed");
+                let detail = format!("retry delay must be at most 7 days, got {ms} ms");
                 failed(FailureReason::InvalidOutput, detail, None)
             }
             Ok(Verdict::Retry(RetryRequest { after_ms, reason })) => {
@@ -367,7 +374,7 @@ impl LaneContext {
     /// Returns the module's output and dead-letter topics that do not exist.
     pub(crate) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
         let topics = self.grants.topics().chain([&self.dlq]);
-        topics.filter(|it| catalog.topic(it).is_none()).cloned().collect()
+        topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
     }
 
     /// Logs that a redriven record was lost because its dead letter was deleted.
@@ -378,12 +385,12 @@ impl LaneContext {
         );
         self.log.write(now, LogLevel::Error, None, &text);
         let (deployment, topic, partition) = (&self.deployment, &self.topic, self.partition);
-        tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "a redriven record is lost: its dead letter was removed before it was handled");
+        tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
     }
 }
 
-/// The failure of a record without an idempotency key, or with one that is too long.
-fn without_key(no_key: &NoIdempotencyKey) -> Failure {
+/// Builds the failure for a missing or oversized idempotency key.
+fn key_failure(no_key: &NoIdempotencyKey) -> Failure {
     let reason = match no_key {
         NoIdempotencyKey::Missing(_) => FailureReason::MissingKey,
         NoIdempotencyKey::TooLong { .. } => FailureReason::InvalidRecord,

@@ -23,10 +23,10 @@ impl Lane {
                     _ = self.stop.wait_for(|stop| *stop) => return,
                 };
                 let Err(error) = read else { return };
-                format!("reading who claimed a key failed: {error}")
+                format!("failed to read the claim of a key: {error}")
             }
             ClaimWait::Room => format!(
-                "claims are at their limit: {CLAIMS_MAX} keys within the idempotency-window; the lane continues when some expire, or with a shorter window"
+                "claim limit reached: {CLAIMS_MAX} keys within the idempotency-window; wait for claims to expire, or shorten the window"
             ),
         };
         self.report(0, Some(why));

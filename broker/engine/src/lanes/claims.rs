@@ -32,7 +32,7 @@ pub(crate) struct Claims {
     deployment: DeploymentId,
     window_ms: u64,
     /// The maximum number of claims.
-    room: usize,
+    capacity: usize,
     is_read: OnceCell<()>,
     /// Locked only for a lookup, for a durable claim, or to expire a limited number of claims.
     known: Mutex<ClaimIndex>,
@@ -48,15 +48,15 @@ struct ClaimIndex {
 
 impl ClaimIndex {
     fn holder(&self, key: Fingerprint) -> Option<Holder> {
-        self.held.find(key.hash(), |it| it.0 == key).map(|it| it.1)
+        self.held.find(key.hash(), |entry| entry.0 == key).map(|entry| entry.1)
     }
 
     fn hold(&mut self, key: Fingerprint, by: Holder) {
-        self.held.insert_unique(key.hash(), (key, by), |it| it.0.hash());
+        self.held.insert_unique(key.hash(), (key, by), |entry| entry.0.hash());
     }
 
     fn release(&mut self, key: Fingerprint) {
-        if let Ok(held) = self.held.find_entry(key.hash(), |it| it.0 == key) {
+        if let Ok(held) = self.held.find_entry(key.hash(), |entry| entry.0 == key) {
             held.remove();
         }
     }
@@ -77,7 +77,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    fn is_of_same_run(&self, other: &Self) -> bool {
+    fn is_same_run(&self, other: &Self) -> bool {
         (self.source, self.is_replayed) == (other.source, other.is_replayed)
     }
 }
@@ -100,18 +100,17 @@ pub(crate) enum ClaimLookup {
 }
 
 impl Claims {
-    /// The claims of a deployment with this window; empty until they are
-    /// [recovered](Self::recover).
-    pub(crate) fn of(deployment: DeploymentId, window_ms: u64) -> Self {
-        Self::with_room(deployment, window_ms, CLAIMS_MAX)
+    /// Creates an empty set of claims, to be filled by [`recover`](Self::recover).
+    pub(crate) fn new(deployment: DeploymentId, window_ms: u64) -> Self {
+        Self::with_capacity(deployment, window_ms, CLAIMS_MAX)
     }
 
-    /// As [`of`](Self::of), with at most `room` claims.
-    pub(crate) fn with_room(deployment: DeploymentId, window_ms: u64, room: usize) -> Self {
+    /// Like [`new`](Self::new), but holds at most `capacity` claims.
+    pub(crate) fn with_capacity(deployment: DeploymentId, window_ms: u64, capacity: usize) -> Self {
         let durable = Table::new(window_ms, Timestamp::ZERO, Offset::ZERO);
         let known = Mutex::new(ClaimIndex { durable, held: HashTable::new() });
         let (is_read, settled) = (OnceCell::new(), watch::Sender::new(()));
-        Self { deployment, window_ms, room, is_read, known, settled }
+        Self { deployment, window_ms, capacity, is_read, known, settled }
     }
 
     pub(crate) fn window_ms(&self) -> u64 {
@@ -137,21 +136,21 @@ impl Claims {
     /// main memory. Here the lookups of a run overlap, and the claims that follow hit the CPU's
     /// caches.
     pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
-        let keys: Vec<Fingerprint> = keys.map(Fingerprint::of).collect();
-        for few in keys.chunks(LOOK_AHEAD_MAX) {
+        let keys: Vec<Fingerprint> = keys.map(Fingerprint::from_key).collect();
+        for chunk in keys.chunks(LOOK_AHEAD_MAX) {
             let known = self.known.lock();
-            for key in few {
+            for key in chunk {
                 black_box(known.durable.get(*key, now));
             }
         }
     }
 
     /// Claims a key for a record, if the key is free.
-    pub(crate) fn ask(&self, key: Fingerprint, by: Holder, now: Timestamp) -> ClaimLookup {
+    pub(crate) fn try_claim(&self, key: Fingerprint, by: Holder, now: Timestamp) -> ClaimLookup {
         let mut known = self.known.lock();
         match known.holder(key) {
             Some(holder) if holder == by => return ClaimLookup::Own,
-            Some(holder) if holder.is_of_same_run(&by) => {
+            Some(holder) if holder.is_same_run(&by) => {
                 return ClaimLookup::Earlier(holder.offset);
             }
             Some(_) => return ClaimLookup::Held,
@@ -160,9 +159,9 @@ impl Claims {
         if let Some(position) = known.durable.get(key, now) {
             return ClaimLookup::Seen(position);
         }
-        if known.len() >= self.room {
+        if known.len() >= self.capacity {
             known.durable.expire(now, EXPIRE_MAX);
-            if known.len() >= self.room {
+            if known.len() >= self.capacity {
                 return ClaimLookup::Full;
             }
         }
@@ -233,8 +232,8 @@ impl HeldKeys {
         Self { claims, source, is_replayed: false, keys: Vec::new(), kept: 0, call_bytes: 0 }
     }
 
-    /// The same for a live replay.
-    pub(crate) fn of_replay(claims: Arc<Claims>, source: PartitionId) -> Self {
+    /// Creates an empty set for a live replay.
+    pub(crate) fn for_replay(claims: Arc<Claims>, source: PartitionId) -> Self {
         let mut held = Self::none(claims, source);
         held.is_replayed = true;
         held
@@ -250,20 +249,20 @@ impl HeldKeys {
     }
 
     /// Claims a key for the record at this offset.
-    pub(crate) fn ask(
+    pub(crate) fn try_claim(
         &mut self,
         key: Bytes,
         offset: Offset,
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
-        let fingerprint = Fingerprint::of(&key);
+        let fingerprint = Fingerprint::from_key(&key);
         let by = Holder { source: self.source, offset, is_replayed: self.is_replayed };
-        let answer = self.claims.ask(fingerprint, by, now);
-        if answer == ClaimLookup::First {
+        let lookup = self.claims.try_claim(fingerprint, by, now);
+        if lookup == ClaimLookup::First {
             self.call_bytes += HELD_OVERHEAD_BYTES + key.len();
             self.keys.push(Held { key, fingerprint, offset });
         }
-        (fingerprint, answer)
+        (fingerprint, lookup)
     }
 
     /// Moves the call's keys to the run; returns their size, in bytes.

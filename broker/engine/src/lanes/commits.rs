@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use logmill_model::internal::StateRecord;
 use logmill_model::{
-    Append, Commit, CommitClass, Committed, FailureReason, LaneId, PartitionId, Record, Refusal,
+    Append, Commit, CommitClass, Committed, FailureReason, LaneId, PartitionId, Record, Rejection,
     TopicId,
 };
 use logmill_wasm::Failure;
@@ -84,7 +84,7 @@ impl Lane {
             self.next_outcome().await?;
         }
         let commit = self.build(&mut result);
-        let is_claims = |it: &Append| it.partition.topic == TopicId::CLAIMS;
+        let is_claims = |append: &Append| append.partition.topic == TopicId::CLAIMS;
         let claims_at = commit.appends.iter().position(is_claims);
         let decisions = result.decisions.take();
         let payload = InFlightCommit {
@@ -147,10 +147,10 @@ impl Lane {
             None => Ok(Next::Continue),
             Some(Completion::Committed(first, committed)) => Ok(self.complete(first, &committed)),
             Some(Completion::Stopped) => Err(Next::End),
-            Some(Completion::Rejected { refusal, first, .. }) => {
+            Some(Completion::Rejected { rejection, first, .. }) => {
                 self.commits.unsent = None;
                 self.load();
-                Err(self.handle_refusal(refusal, &first))
+                Err(self.handle_rejection(rejection, &first))
             }
         }
     }
@@ -180,21 +180,21 @@ impl Lane {
         }
     }
 
-    fn handle_refusal(&mut self, refusal: Refusal, commit: &InFlightCommit) -> Next {
-        match refusal {
-            Refusal::DiskFull => Next::WaitForSpace(commit.class),
-            Refusal::TooLarge { .. } | Refusal::TooManyAppends { .. } => {
+    fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Next {
+        match rejection {
+            Rejection::DiskFull => Next::WaitForSpace(commit.class),
+            Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => {
                 if commit.result.records > 1 {
                     // Halve the run until the record with too many outputs is isolated.
                     self.records_max = commit.result.records / 2;
                 } else {
-                    let (reason, detail) = (FailureReason::OutputLimit, refusal.to_string());
+                    let (reason, detail) = (FailureReason::OutputLimit, rejection.to_string());
                     let failure = Failure { reason, detail, instance_lost: false };
                     self.failed = commit.result.last.map(|offset| (offset, failure));
                 }
                 Next::Continue
             }
-            refusal => Next::Wait(self.services.views.named(refusal).to_string()),
+            rejection => Next::Wait(self.services.views.to_error(rejection).to_string()),
         }
     }
 }

@@ -54,7 +54,7 @@ impl Control {
         self.changes.write().await
     }
 
-    /// The same without waiting; None while a change is in progress.
+    /// Like [`lock_all`](Self::lock_all), but returns `None` while a change is in progress.
     pub(crate) fn try_lock_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.changes.try_write().ok()
     }

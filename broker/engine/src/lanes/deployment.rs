@@ -36,7 +36,7 @@ pub(crate) struct Deployment {
     pub(crate) name: DeploymentName,
     pub(crate) log: Arc<ModuleLog>,
     pub(crate) expression_failures: Arc<FailureCounter>,
-    condition: Mutex<ModuleStatus>,
+    module_status: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
     /// The state of its lanes; None before its first use, and after a lane has panicked.
     deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
@@ -64,19 +64,19 @@ impl Deployment {
             expression_failures: Arc::new(FailureCounter::new(&name)),
             name,
             log: Arc::new(ModuleLog::starting_at(now)),
-            condition: Mutex::new(ModuleStatus::Compiling),
+            module_status: Mutex::new(ModuleStatus::Compiling),
             lanes: Mutex::default(),
             deployment_store: Mutex::default(),
             slots: Arc::new(Semaphore::new(RUNS_MAX)),
         }
     }
 
-    pub(crate) fn condition(&self) -> ModuleStatus {
-        self.condition.lock().clone()
+    pub(crate) fn module_status(&self) -> ModuleStatus {
+        self.module_status.lock().clone()
     }
 
-    pub(super) fn set_condition(&self, condition: ModuleStatus) {
-        *self.condition.lock() = condition;
+    pub(super) fn set_module_status(&self, module_status: ModuleStatus) {
+        *self.module_status.lock() = module_status;
     }
 
     pub(crate) fn set_lanes(&self, lanes: Lanes) {
@@ -93,8 +93,8 @@ impl Deployment {
     pub(crate) fn deployment_store(&self, id: DeploymentId) -> Arc<DeploymentStore> {
         let mut deployment_store = self.deployment_store.lock();
         match &*deployment_store {
-            Some(it) if it.deployment() == id => Arc::clone(it),
-            _ => Arc::clone(deployment_store.insert(Arc::new(DeploymentStore::of(id)))),
+            Some(store) if store.deployment() == id => Arc::clone(store),
+            _ => Arc::clone(deployment_store.insert(Arc::new(DeploymentStore::new(id)))),
         }
     }
 
@@ -111,7 +111,7 @@ impl Deployment {
 
     /// Whether this is a queue that no worker has polled recently.
     pub(crate) fn is_abandoned(&self, now: Timestamp) -> bool {
-        self.queue().is_some_and(|it| it.is_abandoned(now))
+        self.queue().is_some_and(|queue| queue.is_abandoned(now))
     }
 
     /// Makes the lanes reload their claims on restart, after the durable claims have changed.
@@ -125,11 +125,11 @@ impl Deployment {
     /// Stops the lanes after each commits the records it has handled. A running call is canceled;
     /// it does not count as an attempt, and its record is reprocessed.
     pub(crate) async fn stop_lanes(&self) {
-        let mut ended_well = true;
+        let mut is_clean = true;
         for mut task in self.begin_stop() {
-            ended_well &= self.report(&mut task).await;
+            is_clean &= self.join_lane(&mut task).await;
         }
-        if !ended_well {
+        if !is_clean {
             // The store may lack the last commit of a lane that panicked.
             *self.deployment_store.lock() = None;
         }
@@ -150,12 +150,12 @@ impl Deployment {
         stopped.tasks
     }
 
-    /// Waits for a lane to end; returns false if it panicked.
-    pub(super) async fn report(&self, task: &mut JoinHandle<()>) -> bool {
-        let ended = task.await;
-        if let Err(error) = &ended {
-            tracing::error!(deployment = %self.name, %error, "a lane has panicked");
+    /// Waits for a lane to exit. Returns `false` if it panicked.
+    pub(super) async fn join_lane(&self, task: &mut JoinHandle<()>) -> bool {
+        let result = task.await;
+        if let Err(error) = &result {
+            tracing::error!(deployment = %self.name, %error, "lane panicked");
         }
-        ended.is_ok()
+        result.is_ok()
     }
 }

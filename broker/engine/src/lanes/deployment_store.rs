@@ -26,8 +26,8 @@ pub(crate) struct DeploymentStore {
 }
 
 impl DeploymentStore {
-    /// An empty store, until it is [recovered](Self::recover).
-    pub(crate) fn of(deployment: DeploymentId) -> Self {
+    /// Creates an empty store, to be filled by [`recover`](Self::recover).
+    pub(crate) fn new(deployment: DeploymentId) -> Self {
         let (is_read, lanes, claims) = Default::default();
         Self { deployment, is_read, lanes, claims }
     }
@@ -64,8 +64,8 @@ impl DeploymentStore {
     pub(crate) fn claims(&self, window_ms: u64) -> Arc<Claims> {
         let mut claims = self.claims.lock();
         match &*claims {
-            Some(it) if it.window_ms() == window_ms => Arc::clone(it),
-            _ => Arc::clone(claims.insert(Arc::new(Claims::of(self.deployment, window_ms)))),
+            Some(current) if current.window_ms() == window_ms => Arc::clone(current),
+            _ => Arc::clone(claims.insert(Arc::new(Claims::new(self.deployment, window_ms)))),
         }
     }
 

@@ -10,14 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
-use logmill_model::{DeploymentName, DesiredState, LaneId, PartitionId, TopicName, World};
+use logmill_model::{DeploymentName, DesiredState, LaneId, TopicName, World};
 use logmill_wasm::CancelFlag;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout_at;
 use tracing::Instrument;
 
-use crate::clock::Clock;
 use crate::engine::{BeforeCall, Options};
 use crate::lanes::breaker::{CircuitBreaker, PauseRequest};
 use crate::lanes::call::{Consumer, LaneContext};
@@ -40,15 +39,15 @@ use crate::{Error, modules::Modules};
 pub(crate) struct Deployments {
     pub(crate) services: Arc<Services>,
     modules: Arc<Modules>,
-    lane_parts: LaneServices,
-    /// Locked for a look-up or an insert only.
+    lane_services: LaneServices,
+    /// Locked only for a lookup or insert.
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
     /// Locks a deployment while it is deployed, paused, resumed, reset or deleted.
     pub(crate) control: Control,
     /// Permits to try the `init` of modules that are being deployed.
     pub(crate) inits: Semaphore,
-    /// For what runs and needs other deployments.
-    pub(crate) itself: Weak<Self>,
+    /// Handle for tasks that need other deployments.
+    pub(crate) this: Weak<Self>,
 }
 
 /// Resources shared by all lanes, in addition to [`Services`].
@@ -59,7 +58,7 @@ pub(crate) struct LaneServices {
     pub(crate) before_call: Option<BeforeCall>,
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
     /// Requests to pause deployments whose module fails on every record.
-    pub(crate) alarms: mpsc::Sender<PauseRequest>,
+    pub(crate) pauses: mpsc::Sender<PauseRequest>,
     pub(crate) outbox: Arc<Outbox>,
 }
 
@@ -67,12 +66,12 @@ impl LaneServices {
     pub(crate) fn new(
         options: &Options,
         in_flight: InFlightFile,
-        alarms: mpsc::Sender<PauseRequest>,
+        pauses: mpsc::Sender<PauseRequest>,
     ) -> Self {
         let outbox = Outbox::new(options.http_client.clone(), options.secrets_key.clone());
         let (in_flight, outbox) = (Arc::new(in_flight), Arc::new(outbox));
         let (before_call, tracer) = (options.before_call.clone(), options.tracer.clone());
-        Self { in_flight, before_call, tracer, alarms, outbox }
+        Self { in_flight, before_call, tracer, pauses, outbox }
     }
 }
 
@@ -80,17 +79,17 @@ impl Deployments {
     pub(crate) fn new(
         services: Arc<Services>,
         modules: Arc<Modules>,
-        lane_parts: LaneServices,
+        lane_services: LaneServices,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|itself| {
+        Arc::new_cyclic(|this| {
             let (by_name, control) = Default::default();
-            let (inits, itself) = (Semaphore::new(INITS_MAX), Weak::clone(itself));
-            Self { services, modules, lane_parts, by_name, control, inits, itself }
+            let (inits, this) = (Semaphore::new(INITS_MAX), Weak::clone(this));
+            Self { services, modules, lane_services, by_name, control, inits, this }
         })
     }
 
-    pub(crate) fn lane_parts(&self) -> &LaneServices {
-        &self.lane_parts
+    pub(crate) fn lane_services(&self) -> &LaneServices {
+        &self.lane_services
     }
 
     pub(crate) fn get(&self, name: &DeploymentName) -> Option<Arc<Deployment>> {
@@ -109,8 +108,8 @@ impl Deployments {
 
     /// Starts a deployment at broker startup, unless it has since been redeployed or deleted.
     pub(crate) async fn start(&self, name: &DeploymentName) {
-        let condition = self.get(name).map(|it| it.condition());
-        if let Some(ModuleStatus::Compiling) = condition {
+        let module_status = self.get(name).map(|deployment| deployment.module_status());
+        if let Some(ModuleStatus::Compiling) = module_status {
             self.activate(name).await;
         }
     }
@@ -118,7 +117,7 @@ impl Deployments {
     /// Restarts a deployment's lanes so that they reload their claims. The caller holds its lock.
     pub(crate) async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };
-        if let ModuleStatus::Ready(_) = deployment.condition() {
+        if let ModuleStatus::Ready(_) = deployment.module_status() {
             deployment.stop_lanes().await;
             deployment.forget_claims();
             self.activate(name).await;
@@ -134,17 +133,18 @@ impl Deployments {
         let Some((record, version)) =
             catalog.deployment(name).cloned().zip(catalog.active_version(name).cloned())
         else {
-            deployment.set_condition(ModuleStatus::Failed("its settings are missing".to_owned()));
+            deployment
+                .set_module_status(ModuleStatus::Failed("its settings are missing".to_owned()));
             return;
         };
         if !record.world.has_module() {
             deployment.expression_failures.reset();
-            deployment.set_condition(bindings::without_module(&deployment, &version.settings));
+            deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
             if self.services.quarantine.everything().is_none()
-                && let Err(why) = self.start_built_in((&deployment, &record, &version))
+                && let Err(why) = self.start_built_in(&deployment, &record, &version)
             {
                 tracing::error!(deployment = %name, why, "deployment failed");
-                deployment.set_condition(ModuleStatus::Failed(why));
+                deployment.set_module_status(ModuleStatus::Failed(why));
             }
             return;
         }
@@ -160,7 +160,7 @@ impl Deployments {
                     cancel: CancelFlag::default(),
                 };
                 let active = Arc::new(ActiveVersion::new(guest.clone(), &version));
-                deployment.set_condition(ModuleStatus::Ready(active));
+                deployment.set_module_status(ModuleStatus::Ready(active));
                 let may_run = self.services.quarantine.everything().is_none();
                 if record.world == World::Consumer
                     && record.state == DesiredState::Running
@@ -171,7 +171,7 @@ impl Deployments {
             }
             Err(error) => {
                 tracing::error!(deployment = %name, %error, "deployment failed");
-                deployment.set_condition(ModuleStatus::Failed(error.to_string()));
+                deployment.set_module_status(ModuleStatus::Failed(error.to_string()));
             }
         }
     }
@@ -187,14 +187,19 @@ impl Deployments {
         let mut lanes =
             Lanes { stop: Some(stop), cancel: guest.cancel.clone(), ..Lanes::default() };
         let catalog = self.services.views.catalog();
-        let (name, alarms) = (deployment.name.to_string(), self.lane_parts.alarms.clone());
-        let breaker = Arc::new(CircuitBreaker::new(name, record.active_version, alarms));
+        let (name, pauses) = (deployment.name.to_string(), self.lane_services.pauses.clone());
+        let breaker = Arc::new(CircuitBreaker::new(name, record.active_version, pauses));
         for (id, cursor) in self.services.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
-            let (from, clock) = ((topic, id.source), self.services.clock.clone());
-            let settings = (record, version);
-            let shared = (deployment, &breaker, &self.lane_parts);
-            let context = context(shared, settings, guest, from, clock);
+            let consumer = Consumer::new(
+                &deployment.name,
+                record.active_version,
+                version,
+                topic,
+                id.source.index,
+                guest,
+            );
+            let context = self.lane_context(deployment, record, consumer, &breaker);
             let status = Arc::<Mutex<LaneStatus>>::default();
             lanes.statuses.insert(id, Arc::clone(&status));
             if let Some(why) = self.halted(&deployment.name, topic, id, &cursor) {
@@ -204,24 +209,33 @@ impl Deployments {
             }
             let (redrives, requests) = mpsc::channel(REDRIVES_MAX);
             lanes.redrives.insert(id, redrives);
-            let (services, control) = (Arc::clone(&self.services), (stopped.clone(), requests));
-            let lane = Lane::new(services, Arc::new(context), (id, cursor), control, status);
+            let services = Arc::clone(&self.services);
+            let lane = Lane::new(
+                services,
+                Arc::new(context),
+                id,
+                cursor,
+                stopped.clone(),
+                requests,
+                status,
+            );
             let span = tracing::info_span!("lane", deployment = %deployment.name, %topic, partition = id.source.index);
             lanes.tasks.push(tokio::spawn(lane.run().instrument(span)));
         }
-        self.start_requests((deployment, record, version), &stopped, &mut lanes);
+        self.start_requests(deployment, record, version, &stopped, &mut lanes);
         deployment.set_lanes(lanes);
     }
 
     /// Stops all lanes, with a timeout. Uncommitted work is discarded and costs no attempt.
     pub(crate) async fn stop(&self) {
         let all: Vec<_> = self.by_name.read().values().cloned().collect();
-        let stopping: Vec<_> = all.iter().map(|it| (it, it.begin_stop())).collect();
+        let stopping: Vec<_> =
+            all.iter().map(|deployment| (deployment, deployment.begin_stop())).collect();
         let until = tokio::time::Instant::now() + LANES_SETTLE_MAX;
         for (deployment, tasks) in stopping {
             for mut task in tasks {
-                if timeout_at(until, deployment.report(&mut task)).await.is_err() {
-                    tracing::warn!(deployment = %deployment.name, "a lane did not stop in time");
+                if timeout_at(until, deployment.join_lane(&mut task)).await.is_err() {
+                    tracing::warn!(deployment = %deployment.name, "lane did not stop in time");
                     task.abort();
                 }
             }
@@ -257,7 +271,7 @@ impl Deployments {
         {
             return Err("paused".to_owned());
         }
-        match self.get(name).map(|deployment| deployment.condition()) {
+        match self.get(name).map(|deployment| deployment.module_status()) {
             Some(ModuleStatus::Failed(reason)) => Err(format!("failed: {reason}")),
             Some(ModuleStatus::Compiling) | None => Err("compiling".to_owned()),
             Some(ready) => Ok(ready),
@@ -298,41 +312,41 @@ impl Deployments {
         cursor: &LaneCursor,
     ) -> Option<String> {
         let suspect = self.services.quarantine.lane(id).map(str::to_owned);
-        let unknown = || cursor.is_unknown().then(|| is_unknown(name, topic, id.source.index));
+        let unknown =
+            || cursor.is_unknown().then(|| lost_cursor_message(name, topic, id.source.index));
         let why = suspect.or_else(unknown)?;
         tracing::error!(deployment = %name, %topic, partition = id.source.index, why, "the lane is halted");
         Some(why)
     }
+
+    fn lane_context(
+        &self,
+        deployment: &Deployment,
+        record: &DeploymentRecord,
+        consumer: Consumer,
+        breaker: &Arc<CircuitBreaker>,
+    ) -> LaneContext {
+        let consumer = Consumer {
+            log: Arc::clone(&deployment.log),
+            before_call: self.lane_services.before_call.clone(),
+            tracer: self.lane_services.tracer.clone(),
+            ..consumer
+        };
+        LaneContext {
+            consumer,
+            run_records: RUN_RECORDS_MAX,
+            clock: self.services.clock.clone(),
+            in_flight: Arc::clone(&self.lane_services.in_flight),
+            breaker: Arc::clone(breaker),
+            slots: Arc::clone(&deployment.slots),
+            deployment_store: deployment.deployment_store(record.id),
+        }
+    }
 }
 
-/// Why a lane is halted whose cursor was lost, after the loss was accepted.
-fn is_unknown(name: &DeploymentName, topic: &TopicName, partition: u32) -> String {
+/// The halt reason for a lane whose cursor was lost, after the loss was accepted.
+fn lost_cursor_message(name: &DeploymentName, topic: &TopicName, partition: u32) -> String {
     format!(
         "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {name} --topic {topic} --partition {partition} --to POSITION`"
     )
-}
-
-fn context(
-    (deployment, breaker, lane_parts): (&Deployment, &Arc<CircuitBreaker>, &LaneServices),
-    (record, version): (&DeploymentRecord, &VersionRecord),
-    guest: &Guest,
-    (topic, source): (&TopicName, PartitionId),
-    clock: Clock,
-) -> LaneContext {
-    let place = (topic, source.index);
-    let consumer = Consumer {
-        log: Arc::clone(&deployment.log),
-        before_call: lane_parts.before_call.clone(),
-        tracer: lane_parts.tracer.clone(),
-        ..Consumer::new(&deployment.name, (record.active_version, version), place, guest)
-    };
-    LaneContext {
-        consumer,
-        run_records: RUN_RECORDS_MAX,
-        clock,
-        in_flight: Arc::clone(&lane_parts.in_flight),
-        breaker: Arc::clone(breaker),
-        slots: Arc::clone(&deployment.slots),
-        deployment_store: deployment.deployment_store(record.id),
-    }
 }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::{
     Append, Commit, Committed, DeploymentName, FailureReason, LaneId, Outcome, PartitionId, Record,
-    RecordBatch, Refusal,
+    RecordBatch, Rejection,
 };
 use metrics::{counter, histogram};
 
@@ -42,7 +42,7 @@ pub(crate) enum Completion<T> {
     Committed(T, Committed),
     /// Neither it nor any later commit took effect, and the pipeline is empty.
     Rejected {
-        refusal: Refusal,
+        rejection: Rejection,
         first: T,
         later: Vec<T>,
     },
@@ -86,12 +86,12 @@ impl<T> CommitPipeline<T> {
         if let Some(decisions) = decisions.filter(|decisions| !decisions.ranges.is_empty())
             && let Some(partition) = PartitionId::decisions_of(self.lane.deployment)
         {
-            let batch = RecordBatch::of([&decisions.encode()])
+            let batch = RecordBatch::from_records([&decisions.encode()])
                 .expect("the decisions of a commit are small");
             commit.appends.push(Append::new(partition, batch));
         }
         let proposed = Instant::now();
-        let handle = self.services.sequencer.propose_of_module(commit).await?;
+        let handle = self.services.sequencer.propose_for_module(commit).await?;
         self.in_flight.push_back(InFlight {
             handle,
             outcome: None,
@@ -122,9 +122,9 @@ impl<T> CommitPipeline<T> {
                 self.measure(&first);
                 Completion::Committed(first.payload, committed)
             }
-            Outcome::Refused(refusal) => {
+            Outcome::Rejected(rejection) => {
                 let later = self.in_flight.drain(..).map(|commit| commit.payload).collect();
-                Completion::Rejected { refusal, first: first.payload, later }
+                Completion::Rejected { rejection, first: first.payload, later }
             }
             Outcome::Unknown => Completion::Stopped,
         })
@@ -177,7 +177,8 @@ impl<T> CommitPipeline<T> {
 
 /// Writes the changes of a `Delivery` to `_cursors`.
 pub(crate) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
-    let records: Vec<Record> = changes.records(lane).map(|it| it.encode()).collect();
-    let batch = RecordBatch::of(&records).expect("a run has few records, and they are small");
+    let records: Vec<Record> = changes.records(lane).map(|record| record.encode()).collect();
+    let batch =
+        RecordBatch::from_records(&records).expect("a run has few records, and they are small");
     Append::new(PartitionId::CURSORS, batch)
 }

@@ -30,7 +30,8 @@ pub(super) struct PoisonCheck {
 
 impl PoisonCheck {
     pub(super) fn new(found: Vec<InFlightRanges>) -> Self {
-        let mut ranges: Vec<_> = found.into_iter().flat_map(|it| [it.left, it.new]).collect();
+        let mut ranges: Vec<_> =
+            found.into_iter().flat_map(|noted| [noted.left, noted.new]).collect();
         ranges.retain(|range| !range.is_empty());
         ranges.sort_by_key(|range| range.start);
         Self { ranges, ..Self::default() }
@@ -64,7 +65,7 @@ impl Lane {
             && self.poison.candidates.len() > before
         {
             let records = self.poison.candidates.len();
-            tracing::warn!(%first, records, "the process ended while these records were handled; each is now handled alone");
+            tracing::warn!(%first, records, "the process crashed with these records in flight; retrying each in isolation");
         }
         let next = self.delivery.cursor().next;
         self.poison.ranges.retain(|range| range.end > next);
@@ -101,9 +102,11 @@ impl Lane {
                 };
                 let base = stored.envelope.base_offset;
                 let records = records.to_records();
-                let records = records.map(|(delta, it)| (RecordBatch::offset_at(base, delta), it));
+                let records =
+                    records.map(|(delta, record)| (RecordBatch::offset_at(base, delta), record));
                 let records = records.filter(|(offset, _)| (next..end).contains(offset));
-                found.extend(records.map(|(offset, it)| (offset, record_info(offset, &it))));
+                found
+                    .extend(records.map(|(offset, record)| (offset, record_info(offset, &record))));
                 next = stored.envelope.end_offset().min(end);
             }
         }
@@ -128,9 +131,7 @@ impl Lane {
         }
         let crashes = self.delivery.parked_record(offset)?.crashes.saturating_add(1);
         if crashes > self.context.policy.max_attempts {
-            let detail = format!(
-                "the broker's process ended {crashes} times while this record was handled alone or among others"
-            );
+            let detail = format!("the broker crashed {crashes} times with this record in flight");
             let failure = Failure { reason: FailureReason::Crash, detail, instance_lost: false };
             self.failed = Some((offset, failure));
             return Some(self.run_alone(offset).await);

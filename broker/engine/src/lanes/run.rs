@@ -25,7 +25,7 @@ use super::call::{Call, CallOutcome, LaneContext};
 use super::read::{Batches, DueBatch};
 use super::store::{RunStore, WriteSet};
 use super::traced::TracedCall;
-use crate::delivery::{Delivery, ExpiryPolicy, RecordInfo, Settlement, Turn};
+use crate::delivery::{Admission, Delivery, ExpiryPolicy, RecordInfo, Settlement};
 use crate::limits::{BROKEN_RECORDS_MAX, IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::handler::Handler;
 use crate::modules::in_flight::{InFlightRanges, Slot};
@@ -36,7 +36,7 @@ use crate::views::catalog::CatalogCopy;
 use share::Next;
 
 pub(crate) use blocker::Blocker;
-pub(crate) use share::Share;
+pub(crate) use share::RunBudget;
 
 pub(crate) struct Run {
     pub(crate) lane: LaneId,
@@ -57,8 +57,8 @@ pub(crate) struct Run {
     /// Whether the limit on delayed records has been reached.
     pub(crate) is_delay_full: bool,
     pub(crate) expiry: ExpiryPolicy,
-    pub(crate) share: Share,
-    /// Where the record being handled has written.
+    pub(crate) budget: RunBudget,
+    /// The partitions that the current record has written to.
     pub(crate) written: Vec<PartitionId>,
     pub(crate) hash: OutputsHash,
     pub(crate) result: RunResult,
@@ -120,8 +120,8 @@ impl QueuedRun {
 
 impl Run {
     pub(crate) fn execute(mut self, batches: Batches) -> Self {
-        // Without the time that it has waited for a worker.
-        self.share.started = Instant::now();
+        // Exclude the time spent waiting for a worker.
+        self.budget.started = Instant::now();
         let context = Arc::clone(&self.context);
         let now = context.clock.now();
         self.result.decisions = Some(DecisionsRecord::new(self.lane.source, context.version, now));
@@ -132,7 +132,7 @@ impl Run {
             self.handle_new(&new, now, slot.as_ref());
         }
         self.result.write_set = self.store.take();
-        self.result.times.run = self.share.started.elapsed();
+        self.result.times.run = self.budget.started.elapsed();
         self
     }
 
@@ -157,12 +157,12 @@ impl Run {
                 if !self.delivery.is_due(offset, now) {
                     continue;
                 }
-                let record = (offset, &stored.envelope, record.to_record(records.bytes()));
-                let mut call = self.context.first_attempt(record, now);
+                let record = record.to_record(records.bytes());
+                let mut call = self.context.first_attempt(offset, &stored.envelope, record, now);
                 if let Some(failed) = &parked.failed {
                     call.retry(now, (**failed).clone());
                 }
-                let call = if parked.place.is_some() { call.of_dead_letter() } else { call };
+                let call = if parked.place.is_some() { call.into_redriven() } else { call };
                 if self.handle(&call) == Next::End {
                     return Next::End;
                 }
@@ -198,16 +198,18 @@ impl Run {
                 }
                 prefetched -= 1;
                 let record = record.to_record(records.bytes());
-                let next = match self.delivery.turn(offset, || record_info(offset, &record)) {
-                    Turn::Now => {
-                        let record = (offset, &stored.envelope, record);
-                        self.handle(&self.context.first_attempt(record, now))
-                    }
-                    Turn::Later => {
+                let next = match self.delivery.admit(offset, || record_info(offset, &record)) {
+                    Admission::Now => self.handle(&self.context.first_attempt(
+                        offset,
+                        &stored.envelope,
+                        record,
+                        now,
+                    )),
+                    Admission::Later => {
                         self.result.records += 1;
-                        self.share.after(&self.result)
+                        self.budget.after(&self.result)
                     }
-                    Turn::Full => return,
+                    Admission::Full => return,
                 };
                 if next == Next::End {
                     return;
@@ -215,7 +217,7 @@ impl Run {
             }
             // Compaction may have removed its last records.
             self.delivery.skip_to(stored.envelope.end_offset());
-            if self.share.decompressed >= RUN_BYTES_MAX {
+            if self.budget.decompressed >= RUN_BYTES_MAX {
                 return;
             }
         }
@@ -229,7 +231,7 @@ impl Run {
     ) -> usize {
         if !self.context.idempotency.is_none() {
             let records = records.take(IN_FLIGHT_RECORDS_MAX);
-            let keys = records.filter_map(|it| self.context.idempotency.plain_key_of(&it));
+            let keys = records.filter_map(|record| self.context.idempotency.plain_key_of(&record));
             self.store.look_ahead(keys, now);
         }
         IN_FLIGHT_RECORDS_MAX
@@ -239,7 +241,7 @@ impl Run {
         match stored.batch.decompressed(BATCH_BYTES_MAX) {
             Ok(records) => {
                 if stored.batch.compression() != Compression::None {
-                    self.share.decompressed += records.bytes().len();
+                    self.budget.decompressed += records.bytes().len();
                 }
                 Some(records)
             }
@@ -279,12 +281,12 @@ impl Run {
             traced.end(&self.context, call, &outcome);
         }
         let result = outcome.result(|| self.context.clock.now());
-        if let Some(blocker) = self.what_blocks(call.offset, &outcome, result) {
+        if let Some(blocker) = self.find_blocker(call.offset, &outcome, result) {
             return self.end_before(blocker);
         }
         let info = || record_info(call.offset, &call.message.record);
         let settlement = self.delivery.settle(call.offset, result, info);
-        self.add(call, outcome, settlement, (duration, traced))
+        self.add(call, outcome, settlement, duration, traced)
     }
 
     /// Adds the outcome of a call to the result of the run.
@@ -293,7 +295,8 @@ impl Run {
         call: &Call<'_>,
         outcome: CallOutcome,
         settlement: Settlement,
-        (duration, traced): (Option<Duration>, Option<TracedCall>),
+        duration: Option<Duration>,
+        traced: Option<TracedCall>,
     ) -> Next {
         let mut attempt = call.message.attempt;
         let (decision, writes) = match (outcome, settlement) {
@@ -332,11 +335,11 @@ impl Run {
         result.failures.count(decision);
         result.last = Some(call.offset);
         result.records += 1;
-        self.share.bytes += self.store.settle(decision);
+        self.budget.bytes += self.store.settle(decision);
         if result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
             return Next::End;
         }
-        self.share.after(result)
+        self.budget.after(result)
     }
 
     /// Adds the outputs or the dead letter of a record, and returns their hash.
@@ -350,7 +353,7 @@ impl Run {
         for write in writes {
             // Hash before adding the trace header, which a replay lacks.
             self.hash.add(write);
-            let continued = traced.and_then(|it| it.continued(write));
+            let continued = traced.and_then(|traced| traced.continued(write));
             let write = continued.as_ref().unwrap_or(write);
             let (deployment, outputs) = (self.lane.deployment, &mut self.result.outputs);
             let partition = outputs.add_output(deployment, &self.catalog, write, offset.0);

@@ -33,7 +33,7 @@ impl Lane {
         if let Some(why) = &waiting
             && status.waiting != waiting
         {
-            tracing::warn!(why, "the lane waits");
+            tracing::warn!(why, "the lane is waiting");
         }
         *status = LaneStatus { in_flight, waiting, ..LaneStatus::default() };
     }

@@ -87,7 +87,8 @@ impl LaneStore {
     pub(crate) fn new(
         services: &Arc<Services>,
         deployment_store: &DeploymentStore,
-        (id, topic): (LaneId, TopicName),
+        id: LaneId,
+        topic: TopicName,
         window_ms: u64,
     ) -> Self {
         let (state, claims) =
@@ -101,7 +102,7 @@ impl LaneStore {
         let (services, read_claims) = (Arc::clone(&self.services), Arc::clone(&self.read_claims));
         let claimants = Claimants::new(services, self.id.deployment, read_claims);
         let (topic, source) = (self.topic.clone(), self.id.source);
-        let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, (topic, source));
+        let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone());
         RunStore(Arc::new(Mutex::new(Buffered {
             services: Arc::clone(&self.services),
@@ -117,7 +118,7 @@ impl LaneStore {
         position: Offset,
     ) -> Result<(), Error> {
         let read_claims = Arc::make_mut(&mut self.read_claims);
-        read_claims.read(&self.services, self.id.deployment, (record, position)).await
+        read_claims.read(&self.services, self.id.deployment, record, position).await
     }
 }
 
@@ -150,7 +151,7 @@ impl CallStore for RunStore {
 impl RunStore {
     /// Prefetches the idempotency keys of the next records.
     pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
-        let claims = Arc::clone(self.lock().claims.of_deployment());
+        let claims = Arc::clone(self.lock().claims.deployment_claims());
         claims.look_ahead(keys, now);
     }
 

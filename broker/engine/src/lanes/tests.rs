@@ -117,7 +117,7 @@ struct Bench {
     parked_limits: ParkedLimits,
     run_records: usize,
     breaker: Arc<CircuitBreaker>,
-    alarms: mpsc::Receiver<PauseRequest>,
+    pauses: mpsc::Receiver<PauseRequest>,
     deployment_store: Arc<DeploymentStore>,
     idempotency: Idempotency,
     window_ms: u64,
@@ -135,10 +135,10 @@ impl Bench {
         let (stop, status, redrives, log) =
             (watch::channel(false).0, Arc::default(), Mutex::default(), Arc::default());
         let parked_limits = ParkedLimits { records: 10_000, bytes: 1 << 20 };
-        let (alarm, alarms) = mpsc::channel(1);
-        let breaker = Arc::new(CircuitBreaker::new("scripted".into(), 1, alarm));
+        let (pause, pauses) = mpsc::channel(1);
+        let breaker = Arc::new(CircuitBreaker::new("scripted".into(), 1, pause));
         let order = Order::Partition;
-        let deployment_store = Arc::new(DeploymentStore::of(LANE.deployment));
+        let deployment_store = Arc::new(DeploymentStore::new(LANE.deployment));
         let (idempotency, window_ms) = (Idempotency::None, Idempotency::WINDOW_MS);
         Self {
             services,
@@ -150,7 +150,7 @@ impl Bench {
             parked_limits,
             run_records: RUN_RECORDS,
             breaker,
-            alarms,
+            pauses,
             deployment_store,
             idempotency,
             window_ms,
@@ -203,7 +203,7 @@ impl Bench {
     }
 
     async fn append(&self, partition: PartitionId, records: &[Record]) {
-        self.append_batch(partition, RecordBatch::of(records).unwrap()).await;
+        self.append_batch(partition, RecordBatch::from_records(records).unwrap()).await;
     }
 
     async fn append_batch(&self, partition: PartitionId, batch: RecordBatch) {
@@ -253,8 +253,16 @@ impl Bench {
         let cursor = self.services.views.cursor(lane).unwrap();
         let (redrives, requests) = mpsc::channel(1);
         *self.redrives.lock() = Some(redrives);
-        let (control, status) = ((self.stop.subscribe(), requests), Arc::clone(&self.status));
-        Lane::new(Arc::clone(&self.services), Arc::new(context), (lane, cursor), control, status)
+        let status = Arc::clone(&self.status);
+        Lane::new(
+            Arc::clone(&self.services),
+            Arc::new(context),
+            lane,
+            cursor,
+            self.stop.subscribe(),
+            requests,
+            status,
+        )
     }
 
     fn policy(&self) -> DeliveryPolicy {
@@ -284,7 +292,7 @@ impl Bench {
         };
         soon(async {
             tokio::select! {
-                ended = lane => ended.unwrap(),
+                result = lane => result.unwrap(),
                 () = at_end => {}
             }
         })
@@ -298,11 +306,11 @@ impl Bench {
         while next < end {
             let batches = wait(self.services.log.read(partition, next, 1 << 20)).unwrap();
             next = batches.last().unwrap().envelope.end_offset();
-            let of_batch = |it: &StoredBatch| {
-                let records = it.batch.plain().expect("what a lane writes is not compressed");
+            let batch_records = |stored: &StoredBatch| {
+                let records = stored.batch.plain().expect("lane outputs are not compressed");
                 records.to_records().map(|(_, record)| record).collect()
             };
-            records.extend(batches.iter().flat_map::<Vec<Record>, _>(of_batch));
+            records.extend(batches.iter().flat_map::<Vec<Record>, _>(batch_records));
         }
         records
     }
@@ -352,7 +360,7 @@ fn check_exactly_once(bench: &Bench, inputs: u64) {
         .collect();
     assert_eq!(outputs, expected_outputs);
     let dead_letters: Vec<_> =
-        bench.read(DEAD).iter().map(|it| DeadLetter::of(it).unwrap()).collect();
+        bench.read(DEAD).iter().map(|record| DeadLetter::from_record(record).unwrap()).collect();
     assert_eq!(dead_letters.len(), expected_dead.len());
     let dead: BTreeMap<_, _> = dead_letters
         .into_iter()
@@ -402,7 +410,7 @@ async fn each_input_has_exactly_one_outcome_across_power_cuts() {
 }
 
 #[tokio::test]
-async fn the_history_that_proves_it_reports_loss_when_syncs_are_off() {
+async fn power_cuts_lose_data_when_syncs_are_disabled() {
     const INPUTS: u64 = 60;
     let storage = FaultyStorage::new();
     let bench = Bench::open(&storage);
@@ -423,7 +431,7 @@ async fn the_history_that_proves_it_reports_loss_when_syncs_are_off() {
                         .read()
                         .by_lane
                         .get(&LANE)
-                        .is_none_or(|it| it.low_watermark() < before)
+                        .is_none_or(|cursor| cursor.low_watermark() < before)
             }
             Err(_) => true,
         }
@@ -455,7 +463,7 @@ async fn a_restart_keeps_the_count_of_attempts() {
 }
 
 #[tokio::test]
-async fn a_lane_keeps_its_instance_only_if_there_are_not_too_many() {
+async fn a_lane_keeps_its_instance_only_within_the_memory_limit() {
     // A run of one record, and one of two.
     for (are_too_many, instances) in [(false, 1), (true, 2)] {
         let bench = Bench::open(&MemoryStore::default());
@@ -473,7 +481,7 @@ async fn a_lane_keeps_its_instance_only_if_there_are_not_too_many() {
 }
 
 #[tokio::test]
-async fn a_trap_costs_the_instance_and_an_error_does_not() {
+async fn a_trap_discards_the_instance_and_an_error_does_not() {
     let storage = MemoryStore::default();
     let bench = Bench::open(&storage);
     bench.prepare(6).await;
@@ -503,7 +511,7 @@ async fn an_output_that_is_not_granted_is_a_failed_attempt_and_leaves_nothing() 
     });
     bench.run(&module, 1).await;
     assert_eq!(bench.read(OUT), []);
-    let dead_letter = DeadLetter::of(&bench.read(DEAD)[0]).unwrap();
+    let dead_letter = DeadLetter::from_record(&bench.read(DEAD)[0]).unwrap();
     assert_eq!((dead_letter.reason.as_str(), dead_letter.attempts), ("not-granted", MAX_ATTEMPTS));
     bench.close().await;
 }
@@ -517,7 +525,7 @@ async fn a_retry_after_more_than_seven_days_is_a_failed_attempt() {
         Ok(Verdict::Retry(RetryRequest { after_ms, reason: "much later".into() }))
     });
     bench.run(&module, 1).await;
-    let dead_letter = DeadLetter::of(&bench.read(DEAD)[0]).unwrap();
+    let dead_letter = DeadLetter::from_record(&bench.read(DEAD)[0]).unwrap();
     let reason = dead_letter.reason.as_str();
     assert_eq!((reason, dead_letter.attempts), ("invalid-output", MAX_ATTEMPTS));
     bench.close().await;
@@ -552,7 +560,7 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
 }
 
 #[tokio::test]
-async fn a_module_that_does_not_start_costs_no_attempt() {
+async fn a_failed_init_does_not_count_as_an_attempt() {
     let storage = MemoryStore::default();
     let bench = Bench::open(&storage);
     bench.prepare(1).await;
@@ -611,7 +619,7 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     let lost = LostOffsets { from: Offset(0), to: Offset(7) };
     let cursor = bench.services.views.cursor(LANE).unwrap();
     assert_eq!(bench.services.lost(LANE, &cursor), Some(lost));
-    let moved = Delivery::move_cursor(&cursor, |it| it.skip_lost(lost));
+    let moved = Delivery::move_cursor(&cursor, |delivery| delivery.skip_lost(lost));
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
@@ -627,7 +635,7 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     bench.stop.send_replace(false);
     assert_eq!(idle.instances.load(Ordering::Relaxed), 0);
     assert_eq!(bench.services.views.cursor(LANE).unwrap(), cursor, "it skips nothing by itself");
-    let moved: Vec<Record> = moved.records(LANE).map(|it| it.encode()).collect();
+    let moved: Vec<Record> = moved.records(LANE).map(|record| record.encode()).collect();
     bench.append(PartitionId::CURSORS, &moved).await;
     bench.run(&module(later), 20).await;
     let counts = bench.services.views.cursor(LANE).unwrap().record.counts;

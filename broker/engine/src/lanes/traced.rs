@@ -22,7 +22,7 @@ impl TracedCall {
     #[inline]
     pub(super) fn begin(context: &LaneContext, call: &Call<'_>) -> Option<Self> {
         context.tracer.as_ref()?;
-        let parent = TraceParent::read(call.message.record.header(HEADER)?)?;
+        let parent = TraceParent::parse(call.message.record.header(HEADER)?)?;
         let seed = context.policy.seed ^ u64::from(context.version);
         let id = mix(seed, call.offset.0, call.message.attempt);
         let started = (context.clock.now(), Instant::now());

@@ -12,7 +12,7 @@ impl Lane {
     /// Halts a lost lane. An operator must move its cursor, which starts a new lane.
     pub(super) async fn halt_lost(&mut self) {
         let to = self.services.log.start_offset(self.id.source);
-        tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention removed a record without an outcome");
+        tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention deleted an unprocessed record");
         self.report(0, None);
         self.wait_for_stop().await;
     }

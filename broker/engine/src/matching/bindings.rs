@@ -29,9 +29,9 @@ impl Binding {
         settings: &DeploymentSettings,
     ) -> Result<Self, String> {
         if settings.out.is_empty() {
-            return Err("it has no destination; name a topic".to_owned());
+            return Err("a binding must have at least one destination topic".to_owned());
         }
-        if let Some(same) = settings.outputs().find(|it| settings.on.contains(it)) {
+        if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
             return Err(format!("{same} is both a source and a destination"));
         }
         Ok(Self {
@@ -43,9 +43,9 @@ impl Binding {
     }
 
     /// Counts the failures of its expression as those of a deployment.
-    pub(crate) fn counted_in(mut self, failures: &Arc<FailureCounter>) -> Self {
+    pub(crate) fn with_failure_counter(mut self, failures: &Arc<FailureCounter>) -> Self {
         self.matcher.expression =
-            self.matcher.expression.map(|expression| expression.counted_in(failures));
+            self.matcher.expression.map(|expression| expression.with_failure_counter(failures));
         self
     }
 }
@@ -91,7 +91,7 @@ impl Bindings {
                     continue;
                 }
                 if hops == HOPS_MAX {
-                    let detail = format!("{to} would be behind more than {HOPS_MAX} bindings");
+                    let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
                     return Err(NoRoute { binding: name.clone(), reason: "hops", detail });
                 }
                 found.push((to, hops + 1));
@@ -174,15 +174,15 @@ mod tests {
     /// The destinations of a record with this key in the topic `t`, with their hops.
     fn routed(bindings: &Bindings, key: &str) -> Result<String, String> {
         let record = Record { key: Some(key.to_owned().into()), ..Record::default() };
-        let batch = RecordBatch::of(&[record]).unwrap().plain().unwrap();
+        let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
         let (source, input) = (topic("t"), MatchInput::new(batch.iter().next().unwrap()));
         let found = bindings.destinations(&source, &input);
-        let found = found.map_err(|it| format!("{} {}", it.binding, it.reason))?;
+        let found = found.map_err(|error| format!("{} {}", error.binding, error.reason))?;
         Ok(found.iter().map(|(to, hops)| format!("{to}{hops}")).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn each_topic_gets_a_record_once_and_a_loop_ends() {
+    fn each_topic_gets_a_record_once_and_cycles_terminate() {
         let some = bindings(&["t a b,c keep", "t a.# c,d keep", "c # e,t keep", "e # t,c,b keep"]);
         assert_eq!(routed(&some, "a").unwrap(), "b1 c1 d1 e2");
         assert_eq!(routed(&some, "a.x").unwrap(), "c1 d1 e2 b3");
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_of_bindings_has_an_end() {
+    fn a_chain_of_bindings_has_a_hop_limit() {
         let chain = |length: usize| {
             let name = |at| if at == 0 { "t".to_owned() } else { format!("t.{at}") };
             let lines: Vec<_> =
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_no_binding_matches_goes_where_they_say() {
+    fn unmatched_records_follow_the_unrouted_policy() {
         let some = bindings(&["t a b keep", "t c d rest", "rest # all keep"]);
         assert_eq!(routed(&some, "a").unwrap(), "b1");
         assert_eq!(routed(&some, "x").unwrap(), "rest1 all2");

@@ -47,7 +47,7 @@ pub(crate) struct Expression {
 
 /// An expression took too long for a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("its expression took more than {} ms", EXPRESSION_TIME_MAX.as_millis())]
+#[error("the expression took more than {} ms", EXPRESSION_TIME_MAX.as_millis())]
 pub(crate) struct TooSlow;
 
 /// Why an expression has no result for a record.
@@ -62,19 +62,24 @@ impl Expression {
     /// Compiles an expression, or returns the position and cause of the error.
     pub(crate) fn new(source: &str) -> Result<Self, String> {
         if source.len() > EXPRESSION_BYTES_MAX {
-            return Err(format!("it has more than {EXPRESSION_BYTES_MAX} bytes"));
+            return Err(format!(
+                "must be at most {EXPRESSION_BYTES_MAX} bytes, got {}",
+                source.len()
+            ));
         }
         // Parse on a dedicated thread whose stack is large enough for any input of this size.
         let parser = thread::Builder::new().stack_size(PARSER_STACK_BYTES);
         thread::scope(|scope| {
             let parsing = parser.spawn_scoped(scope, || Self::parse(source));
-            let parsed = parsing.map_err(|error| format!("no thread to parse it: {error}"))?.join();
-            parsed.unwrap_or_else(|_| Err("the parser failed on it".to_owned()))
+            let parsed = parsing
+                .map_err(|error| format!("failed to spawn the parser thread: {error}"))?
+                .join();
+            parsed.unwrap_or_else(|_| Err("the parser panicked".to_owned()))
         })
     }
 
     /// Counts its failures as those of a deployment.
-    pub(crate) fn counted_in(self, failures: &Arc<FailureCounter>) -> Self {
+    pub(crate) fn with_failure_counter(self, failures: &Arc<FailureCounter>) -> Self {
         Self { failures: Arc::clone(failures), ..self }
     }
 
@@ -82,18 +87,18 @@ impl Expression {
         let parsed = ENV.parser().parse_with_source_info(source);
         let (mut expression, positions) = parsed.map_err(|errors| {
             let first = errors.errors.into_iter().next();
-            first.map_or_else(String::new, |it| {
-                let is_deep = it.msg.contains("Recursion limit");
-                let why = if is_deep { "it is nested too deeply" } else { &it.msg };
-                format!("{}:{}: {why}", it.pos.0, it.pos.1)
+            first.map_or_else(String::new, |error| {
+                let is_deep = error.msg.contains("Recursion limit");
+                let why = if is_deep { "expression is nested too deeply" } else { &error.msg };
+                format!("{}:{}: {why}", error.pos.0, error.pos.1)
             })
         })?;
-        let uses_value = check::check(&mut expression).map_err(|refused| {
-            let start = positions.offset_for(refused.id).map_or(0, |(start, _)| start as usize);
+        let uses_value = check::check(&mut expression).map_err(|invalid| {
+            let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
-            let line = before.iter().filter(|it| **it == '\n').count() + 1;
-            let column = before.iter().rev().take_while(|it| **it != '\n').count() + 1;
-            format!("{line}:{column}: {}", refused.why)
+            let line = before.iter().filter(|c| **c == '\n').count() + 1;
+            let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
+            format!("{line}:{column}: {}", invalid.why)
         })?;
         Ok(Self { checked: expression, uses_value, failures: Arc::default() })
     }
@@ -105,7 +110,7 @@ impl Expression {
             Ok(is_true) => Ok(is_true),
             Err(NoResult::TooSlow) => Err(TooSlow),
             Err(NoResult::Failed(why)) => {
-                tracing::trace!(topic, why, "an expression has no result");
+                tracing::trace!(topic, why, "expression evaluation failed");
                 self.failures.count(&why);
                 Ok(false)
             }
@@ -117,17 +122,20 @@ impl Expression {
             // Parse before the timer starts: all expressions share the result.
             input.value();
         }
-        let (since, cpu_time, is_over) = (Instant::now(), OnceLock::new(), AtomicBool::new(false));
-        let variables = Variables { topic, input, since, cpu_time, is_over };
+        let (since, cpu_time, timed_out) =
+            (Instant::now(), OnceLock::new(), AtomicBool::new(false));
+        let variables = Variables { topic, input, since, cpu_time, timed_out };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);
         let result = Value::resolve(&self.checked, &context);
-        if variables.is_over.load(Ordering::Relaxed) {
+        if variables.timed_out.load(Ordering::Relaxed) {
             return Err(NoResult::TooSlow);
         }
         match result {
             Ok(Value::Bool(is_true)) => Ok(is_true),
-            Ok(other) => Err(NoResult::Failed(format!("its result is a {}", other.type_of()))),
+            Ok(other) => {
+                Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
+            }
             Err(error) => Err(NoResult::Failed(error.to_string())),
         }
     }
@@ -140,7 +148,7 @@ struct Variables<'a, 'r> {
     since: Instant,
     /// The thread's CPU time at the first measurement. Time spent descheduled does not count.
     cpu_time: OnceLock<Duration>,
-    is_over: AtomicBool,
+    timed_out: AtomicBool,
 }
 
 impl Variables<'_, '_> {
@@ -151,9 +159,9 @@ impl Variables<'_, '_> {
         let now = thread_cpu_time();
         let used = now.saturating_sub(*self.cpu_time.get_or_init(|| now));
         if used > EXPRESSION_TIME_MAX {
-            self.is_over.store(true, Ordering::Relaxed);
+            self.timed_out.store(true, Ordering::Relaxed);
         }
-        !self.is_over.load(Ordering::Relaxed)
+        !self.timed_out.load(Ordering::Relaxed)
     }
 }
 

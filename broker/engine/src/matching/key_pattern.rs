@@ -26,7 +26,7 @@ impl KeyPattern {
         let (mut pattern, mut position) = (Self { last: 1, ..Self::default() }, 1_u128);
         let words = words(text.as_bytes());
         if words.clone().filter(|word| *word != b"#").count() > WORDS_MAX {
-            return Err(format!("the pattern has more than {WORDS_MAX} words"));
+            return Err(format!("pattern must have at most {WORDS_MAX} words"));
         }
         for word in words {
             if word == b"#" {
@@ -38,9 +38,7 @@ impl KeyPattern {
                 b"*" => pattern.any_word |= position,
                 word if word.iter().any(|byte| matches!(byte, b'*' | b'#')) => {
                     let word = String::from_utf8_lossy(word);
-                    return Err(format!(
-                        "* and # are words of their own, as in a.*.b; {word:?} has more"
-                    ));
+                    return Err(format!("* and # must be whole words, as in a.*.b, got {word:?}"));
                 }
                 word => *pattern.words.entry(word.into()).or_default() |= position,
             }
@@ -86,7 +84,7 @@ mod tests {
             let compiled = KeyPattern::new(pattern).unwrap();
             let test = |key: &str| compiled.matches(Some(key.as_bytes()));
             assert!(matching.split(' ').all(test), "{pattern}");
-            assert!(!others.split(' ').filter(|it| !it.is_empty()).any(test), "{pattern}");
+            assert!(!others.split(' ').filter(|key| !key.is_empty()).any(test), "{pattern}");
         }
         for (pattern, matches_none) in [("#", true), ("", true), ("*", false), ("a", false)] {
             let compiled = KeyPattern::new(pattern).unwrap();

@@ -27,18 +27,18 @@ fn matches(conditions: &RecordConditions, record: &Record) -> bool {
     let key = record.key.as_ref().map_or("", |key| str::from_utf8(key).unwrap());
     let pattern = conditions.pattern.as_deref();
     let has = |(name, value): &(String, String)| {
-        record.headers.iter().any(|it| it.name == *name && it.value == value.as_bytes())
+        record.headers.iter().any(|header| header.name == *name && header.value == value.as_bytes())
     };
-    let found = conditions.headers.iter().filter(|it| has(it)).count();
+    let found = conditions.headers.iter().filter(|header| has(header)).count();
     let wanted = if conditions.any { 1 } else { conditions.headers.len() };
-    pattern.is_none_or(|it| matches_words(&words(it), &words(key))) && found >= wanted
+    pattern.is_none_or(|pattern| matches_words(&words(pattern), &words(key))) && found >= wanted
 }
 
 /// Direct, fanout and topic bindings, with and without headers: 20,000 random cases; with `LOGMILL_SOAK`, a million, and
 /// as many more as fit into its seconds.
 #[test]
 fn a_matcher_agrees_with_a_simple_one() {
-    let seconds = std::env::var("LOGMILL_SOAK").map_or(0, |it| it.parse::<u64>().unwrap());
+    let seconds = std::env::var("LOGMILL_SOAK").map_or(0, |text| text.parse::<u64>().unwrap());
     let end = Instant::now() + Duration::from_secs(seconds);
     let rounds_min = if seconds > 0 { 50 } else { 1 };
     let word = || prop::sample::select(vec!["a", "b", "", "ab"]);
@@ -70,7 +70,7 @@ fn a_matcher_agrees_with_a_simple_one() {
                     .collect(),
                 ..Record::default()
             };
-            let batch = RecordBatch::of([&record]).unwrap().plain().unwrap();
+            let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
             let input = MatchInput::new(batch.iter().next().unwrap());
             for conditions in conditions {
                 let matcher = Matcher::new(&conditions).unwrap();

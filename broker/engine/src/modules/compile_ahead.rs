@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{Modules, list, runtime_of};
 use crate::{Error, Options};
 
-/// How often to look for new modules.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+/// How often to poll for new modules.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Compiles modules into the cache of the data directory, for as long as it is polled.
 ///
@@ -23,9 +23,9 @@ pub async fn compile_ahead(options: &Options) -> Result<(), Error> {
         // A failed listing is retried. The log's owner reports modules that fail.
         for digest in list(&*objects).await.unwrap_or_default() {
             if seen.insert(digest) && modules.get(digest).await.is_ok() {
-                tracing::debug!(%digest, "compiled a module ahead");
+                tracing::debug!(%digest, "precompiled module");
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -29,7 +29,7 @@ pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), 
         // Reports with the same notes are the same report.
         let name = format!("{DIRECTORY}/{:08x}", crc32c::crc32c(&notes));
         objects.put(&name, Bytes::from(notes)).await?;
-        tracing::warn!("reported the records that were handled when this broker crashed");
+        tracing::warn!("reported the records that were in flight when this broker crashed");
     }
     in_flight::remove(data_dir);
     Ok(())
@@ -38,7 +38,7 @@ pub async fn report_crash(data_dir: &Path, objects: &dyn Objects) -> Result<(), 
 /// Takes the reports of all brokers.
 pub(crate) async fn take(objects: &dyn Objects) -> InFlight {
     let mut found = InFlight::new();
-    let report = |error: &Error| tracing::warn!(%error, "can't take a crash report");
+    let report = |error: &Error| tracing::warn!(%error, "failed to collect a crash report");
     for name in objects.list(DIRECTORY).await.inspect_err(report).unwrap_or_default() {
         let name = format!("{DIRECTORY}/{name}");
         // An unreadable report is left for the next owner.
@@ -62,7 +62,7 @@ mod tests {
     use crate::modules::in_flight::tests::crashed_with;
 
     #[tokio::test]
-    async fn the_next_owner_of_a_log_finds_what_a_crashed_broker_was_handling_once() {
+    async fn the_next_owner_gets_a_crash_report_once() {
         let (data, objects) = (tempfile::tempdir().unwrap(), MemoryObjects::default());
         let source = PartitionId::new(TopicId(20), 3);
         let lane = LaneId { deployment: DeploymentId(7), source };

@@ -26,7 +26,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
-use logmill_wasm::note_fatal_signals;
+use logmill_wasm::record_fatal_signals;
 use parking_lot::Mutex;
 
 use crate::clock::{BootId, boot_id};
@@ -110,7 +110,7 @@ impl InFlightFile {
                 found: Mutex::new(found),
             },
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "can't create the in-flight file; records that crash the broker will not be detected");
+                tracing::warn!(path = %path.display(), %error, "failed to create the in-flight file; records that crash the broker will not be detected");
                 Self { found: Mutex::new(found), ..Self::none() }
             }
         }
@@ -141,7 +141,7 @@ impl InFlightFile {
         if let Some(open) = &self.file
             && let Err(error) = std::fs::remove_file(&open.path)
         {
-            tracing::warn!(path = %open.path.display(), %error, "can't remove the in-flight file");
+            tracing::warn!(path = %open.path.display(), %error, "failed to remove the in-flight file");
         }
     }
 }
@@ -150,7 +150,7 @@ impl Open {
     fn write(&self, slot: u64, note: &[u8; NOTE_BYTES]) {
         if let Err(error) = self.file.write_all_at(note, (slot + 1) * NOTE_BYTES as u64) {
             static WARNING: std::sync::Once = std::sync::Once::new();
-            WARNING.call_once(|| tracing::warn!(%error, "can't write to the in-flight file"));
+            WARNING.call_once(|| tracing::warn!(%error, "failed to write to the in-flight file"));
         }
     }
 }
@@ -166,7 +166,7 @@ fn begin(path: &Path, slots: usize, head: [u8; NOTE_BYTES]) -> io::Result<File> 
     file.write_all_at(&bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
     file.seek(SeekFrom::End(-1))?;
-    note_fatal_signals(file.try_clone()?);
+    record_fatal_signals(file.try_clone()?);
     Ok(file)
 }
 
@@ -176,7 +176,8 @@ pub(super) fn notes_after_crash(data_dir: &Path) -> Vec<u8> {
         return Vec::new();
     };
     let found = read(&bytes, boot, &OomKills::now());
-    let notes = found.into_iter().flat_map(|(lane, all)| all.into_iter().map(move |it| (lane, it)));
+    let notes =
+        found.into_iter().flat_map(|(lane, all)| all.into_iter().map(move |ranges| (lane, ranges)));
     notes.flat_map(|(lane, ranges)| encode(ANY_BOOT, lane, &ranges)).collect()
 }
 
@@ -298,7 +299,7 @@ pub(super) mod tests {
         expected[72..74].copy_from_slice(&[15, 4]);
         assert_eq!(note[4..], expected[4..]);
         assert_eq!(decode(&note, [9; 16]), Some((lane(7), ranges(0x0405))));
-        assert_eq!(decode(&note, [8; 16]), None, "of another boot");
+        assert_eq!(decode(&note, [8; 16]), None, "from another boot");
         for bit in 0..NOTE_BYTES * 8 {
             let mut flipped = note;
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -338,11 +339,11 @@ pub(super) mod tests {
         for kills in [kills, OomKills::default(), OomKills { cgroup: None, ..kills }] {
             assert_eq!(decode_head(&encode_head([9; 16], &kills), [9; 16]), Some(kills));
         }
-        assert_eq!(decode_head(&head, [8; 16]), None, "of another boot");
+        assert_eq!(decode_head(&head, [8; 16]), None, "from another boot");
     }
 
     #[test]
-    fn records_are_blamed_only_after_a_fatal_signal_or_a_lack_of_memory() {
+    fn records_are_blamed_only_after_a_fatal_signal_or_an_oom_kill() {
         let kills = |machine| OomKills { machine: Some(machine), cgroup: None };
         for (has_signal, killed_since, found) in
             [(false, 0, vec![]), (true, 0, vec![ranges(10)]), (false, 1, vec![ranges(10)])]
@@ -370,9 +371,9 @@ pub(super) mod tests {
         drop(note(&in_flight, lane(2), &ranges(30)));
         note_signal(data.path());
         let next = InFlightFile::open(data.path(), 2);
-        assert_eq!(next.take(lane(1)), [ranges(10)], "the last that it noted");
+        assert_eq!(next.take(lane(1)), [ranges(10)], "the most recent note");
         assert_eq!(next.take(lane(1)), [], "returned only once");
-        assert_eq!(next.take(lane(2)), [], "its run had ended");
+        assert_eq!(next.take(lane(2)), [], "its run had finished");
         let _slot = note(&next, lane(3), &ranges(40));
         next.remove();
         assert_eq!(InFlightFile::open(data.path(), 2).take(lane(3)), []);

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_who_follows_a_log_gets_the_lines_after_a_restart() {
+    fn a_following_reader_gets_the_lines_after_a_restart() {
         let (before, after) = (ModuleLog::starting_at(Timestamp(5)), Timestamp(6));
         (0..100).for_each(|_| before.write(after, LogLevel::Info, None, "before"));
         let last = before.read(None, usize::MAX).pop().map(|line| line.sequence);

@@ -14,7 +14,7 @@ pub(crate) struct OomKills {
 
 impl OomKills {
     pub(crate) fn now() -> Self {
-        Self { machine: count(Path::new("/proc/vmstat")), cgroup: of_cgroup() }
+        Self { machine: count(Path::new("/proc/vmstat")), cgroup: cgroup_count() }
     }
 
     /// Whether the process that took the counts `before` may have been killed: each comparable
@@ -29,7 +29,7 @@ impl OomKills {
     }
 }
 
-fn of_cgroup() -> Option<(u64, u64)> {
+fn cgroup_count() -> Option<(u64, u64)> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let dir = Path::new("/sys/fs/cgroup").join(group);

@@ -42,15 +42,18 @@ pub(crate) struct RecordWrite {
 impl Grants {
     pub(crate) fn new(grants: &[OutputGrant]) -> Self {
         Self {
-            by_name: grants.iter().map(|it| (it.name().to_owned(), it.topic.clone())).collect(),
+            by_name: grants
+                .iter()
+                .map(|grant| (grant.name().to_owned(), grant.topic.clone()))
+                .collect(),
             only: if let [grant] = grants { Some(grant.topic.clone()) } else { None },
             http: Arc::default(),
         }
     }
 
-    /// Those of a deployment, also for HTTP requests.
-    pub(crate) fn of(settings: &DeploymentSettings) -> Self {
-        // They were checked when it was deployed.
+    /// Creates the grants of a deployment, including those for HTTP requests.
+    pub(crate) fn from_settings(settings: &DeploymentSettings) -> Self {
+        // Validated at deploy time.
         let http = HttpAccess::new(&settings.http).unwrap_or_default();
         Self { http: Arc::new(http), ..Self::new(&settings.out) }
     }
@@ -69,7 +72,7 @@ impl Grants {
             let mut granted: Vec<_> = self.by_name.keys().map(String::as_str).collect();
             granted.sort_unstable();
             let granted = granted.join(", ");
-            kept(
+            output_failure(
                 FailureReason::NotGranted,
                 match name {
                     Some(name) => {
@@ -113,7 +116,7 @@ impl Grants {
 }
 
 fn invalid(index: usize, what: String) -> Failure {
-    kept(FailureReason::InvalidOutput, format!("output {index} {what}"))
+    output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
 
 /// Removes an output's delay header. Returns `None` if it is not delayed, or is already due.
@@ -127,16 +130,19 @@ fn take_delay(
         invalid(index, what.to_owned())
     })?;
     let Some(deliver) = deliver else { return Ok(None) };
-    let time = deliver.time(now).map_err(|error| invalid(index, format!("is refused: {error}")))?;
+    let time =
+        deliver.time(now).map_err(|error| invalid(index, format!("is rejected: {error}")))?;
     Ok(Some(time).filter(|time| *time > now))
 }
 
 impl Grants {
     /// Validates an HTTP request and converts it to a record keyed by its host.
     fn request(&self, index: usize, record: &Record) -> Result<RecordWrite, Failure> {
-        let invalid = |what| kept(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
-        let mut request = HttpOutput::of(record).map_err(invalid)?;
-        let url = self.http.check(&request).map_err(|(reason, detail)| kept(reason, detail))?;
+        let invalid =
+            |what| output_failure(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
+        let mut request = HttpOutput::from_record(record).map_err(invalid)?;
+        let url =
+            self.http.check(&request).map_err(|(reason, detail)| output_failure(reason, detail))?;
         if let Some(name) = &request.reply_to {
             request.reply_to = Some(self.resolve(Some(name))?.to_string());
         }
@@ -179,7 +185,7 @@ fn check(index: usize, record: &Record) -> Result<(), Failure> {
 }
 
 /// A failure caused by an output: the instance stays usable.
-fn kept(reason: FailureReason, detail: String) -> Failure {
+fn output_failure(reason: FailureReason, detail: String) -> Failure {
     Failure { reason, detail, instance_lost: false }
 }
 
@@ -211,7 +217,8 @@ impl OutputsHash {
     }
 
     fn field(&mut self, bytes: Option<&[u8]>) {
-        let length = bytes.map_or(u32::MAX, |it| u32::try_from(it.len()).unwrap_or(u32::MAX - 1));
+        let length =
+            bytes.map_or(u32::MAX, |field| u32::try_from(field.len()).unwrap_or(u32::MAX - 1));
         self.gathered.extend(length.to_le_bytes());
         match bytes {
             Some(bytes) if bytes.len() > GATHERED_FIELD_MAX => {
@@ -332,14 +339,15 @@ impl BatchAccumulator {
 
     /// Returns the appends, ordered by first record, with delayed records last.
     pub(crate) fn into_appends(self, ids: &ScheduleIds) -> impl Iterator<Item = Append> {
-        let delayed = self.delayed.iter().map(|(it, record)| it.encode(ids.next(), record));
+        let delayed =
+            self.delayed.iter().map(|(schedule, record)| schedule.encode(ids.next(), record));
         let delayed = batches(delayed).expect("a checked record fits a batch");
-        let delayed = delayed.into_iter().map(|it| Append::new(PartitionId::SCHEDULES, it));
-        let appends = self.batches.into_iter().map(|it| {
-            let (batch, sources) = (it.records.seal(), it.sources);
+        let delayed = delayed.into_iter().map(|batch| Append::new(PartitionId::SCHEDULES, batch));
+        let appends = self.batches.into_iter().map(|output| {
+            let (batch, sources) = (output.records.seal(), output.sources);
             let records = batch.plain().filter(|_| !sources.is_empty());
             let sources = records.map(|records| OutputSources { records, sources });
-            Append { hops: it.hops, sources, ..Append::new(it.partition, batch) }
+            Append { hops: output.hops, sources, ..Append::new(output.partition, batch) }
         });
         appends.chain(delayed)
     }
@@ -384,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_that_breaks_a_rule_of_records_is_invalid() {
+    fn an_output_that_violates_a_record_rule_is_invalid() {
         let grants = Grants::new(&[grant(None, "t")]);
         let reserved =
             Output { headers: vec![Header::new("dlq-reason", "x")], ..Output::default() };
@@ -398,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_outputs_have_equal_hashes_whenever_they_were_made() {
+    fn equal_outputs_have_equal_hashes_regardless_of_creation_time() {
         let hash = |writes: &[RecordWrite]| {
             let mut hash = OutputsHash::default();
             writes.iter().for_each(|write| hash.add(write));
@@ -406,7 +414,7 @@ mod tests {
         };
         let write = |topic: &str, key: Option<&str>, value: Option<&str>, at| {
             let (key, value) =
-                (key.map(|it| it.to_owned().into()), value.map(|it| it.to_owned().into()));
+                (key.map(|text| text.to_owned().into()), value.map(|text| text.to_owned().into()));
             let record = Record { key, value, headers: Vec::new(), create_ts: Timestamp(at) };
             RecordWrite { topic: topic.parse().unwrap(), record, hops: 1, deliver_at: None }
         };
@@ -427,7 +435,7 @@ mod tests {
             write("a", Some("kv"), Some(""), 1),
             write("a", None, Some("kv"), 1),
         ];
-        let mut hashes: Vec<_> = others.iter().map(|it| hash(from_ref(it))).collect();
+        let mut hashes: Vec<_> = others.iter().map(|other| hash(from_ref(other))).collect();
         hashes.extend([hash(from_ref(&one)), hash(&[one.clone(), one])]);
         hashes.sort_unstable();
         hashes.dedup();
@@ -460,8 +468,10 @@ mod tests {
                 )
                 .unwrap();
         }
-        let batches: Vec<_> =
-            accumulator.into_appends(&ids()).map(|it| (it.hops, it.batch.record_count())).collect();
+        let batches: Vec<_> = accumulator
+            .into_appends(&ids())
+            .map(|append| (append.hops, append.batch.record_count()))
+            .collect();
         assert_eq!(batches, [(1, 2), (2, 1), (1, 1)]);
     }
 

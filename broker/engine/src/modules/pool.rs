@@ -1,10 +1,10 @@
 //! The thread pool that runs modules. Calls are synchronous, so they stay off the async runtime.
 //!
-//! As many jobs run at once as there are cores. Each is paid for by a deployment, and the one that has used the
-//! least time goes first (`pool/turns.rs`). A guest that computes for long is paused when it is the turn of
-//! another: [`give_way`] is called about once a millisecond on its thread, which then waits. A deployment that
-//! runs nothing doesn't wait for that: its job begins at once. So one more busy deployment costs the others its share
-//! and no more.
+//! One job runs per core. Each is charged to a deployment, and the one that has used the least CPU
+//! time runs first (`pool/turns.rs`). Long-running guests are preempted: [`yield_if_preempted`] is
+//! called about once per millisecond on the guest's thread, and parks it if another job is due. An
+//! idle deployment's job starts without waiting for that. A busy deployment thus takes only its
+//! fair share.
 
 mod turns;
 
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 use crate::limits::{SLOW_JOB, WORKERS_MAX};
-use turns::Turns;
+use turns::FairQueue;
 
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
@@ -50,8 +50,8 @@ struct Shared {
 }
 
 struct State {
-    turns: Turns<Payer, Waiting>,
-    /// Jobs that have a core, and no worker yet.
+    queue: FairQueue<Payer, Waiting>,
+    /// Jobs that were granted a core but have no worker yet.
     granted: VecDeque<(Payer, Job)>,
     /// Number of running jobs. May briefly reach twice the number of cores.
     running: usize,
@@ -73,8 +73,8 @@ struct Paused {
     may_run: AtomicBool,
 }
 
-/// The job of a worker.
-struct Turn {
+/// The job that a worker is running.
+struct RunningJob {
     pool: Arc<Shared>,
     payer: Payer,
     /// When it last got a core.
@@ -85,14 +85,14 @@ struct Turn {
 }
 
 thread_local! {
-    static TURN: Cell<Option<Turn>> = const { Cell::new(None) };
+    static RUNNING_JOB: Cell<Option<RunningJob>> = const { Cell::new(None) };
 }
 
-/// Pauses the job of this thread if it is the turn of another one. Returns early if it was canceled meanwhile.
-pub(crate) fn give_way(is_canceled: &dyn Fn() -> bool) {
-    if let Some(mut turn) = TURN.take() {
-        turn.give_way(is_canceled);
-        TURN.set(Some(turn));
+/// Pauses this thread's job if another one is due to run. Returns early on cancellation.
+pub(crate) fn yield_if_preempted(is_canceled: &dyn Fn() -> bool) {
+    if let Some(mut job) = RUNNING_JOB.take() {
+        job.yield_if_preempted(is_canceled);
+        RUNNING_JOB.set(Some(job));
     }
 }
 
@@ -100,8 +100,8 @@ impl Pool {
     /// Starts a worker for each core. Their niceness is added to that of the process.
     pub(crate) fn start(cores: usize, niceness: i32) -> std::io::Result<Self> {
         let cores = cores.max(1);
-        let (turns, granted) = (Turns::new(), VecDeque::new());
-        let state = State { turns, granted, running: 0, workers: 0, idle: 0, closed: false };
+        let (queue, granted) = (FairQueue::new(), VecDeque::new());
+        let state = State { queue, granted, running: 0, workers: 0, idle: 0, closed: false };
         let (work, waiting) = (Condvar::new(), AtomicUsize::new(0));
         let shared = Arc::new(Shared { state: state.into(), work, waiting, cores, niceness });
         for _ in 0..cores {
@@ -146,18 +146,18 @@ impl Pool {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        let (answer, result) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let job = move || {
-            // Unless the caller has stopped waiting.
-            if !answer.is_closed() {
-                let _ = answer.send(job());
+            // Skip the job if the caller has stopped waiting.
+            if !reply.is_closed() {
+                let _ = reply.send(job());
             }
         };
         let mut state = self.0.lock();
         if state.closed {
             return Err(Error::ShuttingDown);
         }
-        state.turns.push(&payer, Waiting::Job(Box::new(job)));
+        state.queue.push(&payer, Waiting::Job(Box::new(job)));
         drop(self.0.grant(state, 0));
         let panicked = |_| Error::Panicked("a module call did not finish");
         Ok(async move { result.await.map_err(panicked) })
@@ -183,26 +183,26 @@ impl Shared {
     ) -> MutexGuard<'a, State> {
         let first = state.granted.len().max(taken);
         while state.running < self.cores
-            || state.running < 2 * self.cores && state.turns.is_first_new()
+            || state.running < 2 * self.cores && state.queue.is_first_new()
         {
-            let Some((payer, waiting)) = state.turns.next() else { break };
+            let Some((payer, waiting)) = state.queue.next() else { break };
             state.running += 1;
             match waiting {
                 Waiting::Job(job) => {
-                    state.turns.begin(&payer);
+                    state.queue.begin(&payer);
                     state.granted.push_back((payer, job));
                 }
                 Waiting::Paused(guest) => guest.resume(),
             }
         }
         let excess = state.running.saturating_sub(self.cores);
-        self.waiting.store(state.turns.waiting() + excess, Ordering::Relaxed);
+        self.waiting.store(state.queue.waiting() + excess, Ordering::Relaxed);
         for number in first..state.granted.len() {
             if number >= state.idle
                 && let Err(error) = Self::start_worker(self, &mut state)
             {
                 // The next free worker takes the job.
-                tracing::warn!(%error, "can't start another thread for modules");
+                tracing::warn!(%error, "failed to spawn a module worker thread");
                 break;
             }
             self.work.notify_one();
@@ -226,18 +226,18 @@ impl Shared {
             if let Some((payer, job)) = state.granted.pop_front() {
                 state.idle -= 1;
                 drop(state);
-                TURN.set(Some(Turn::new(self, payer)));
-                // A panic ends only the job, and its caller gets an error.
+                RUNNING_JOB.set(Some(RunningJob::new(self, payer)));
+                // A panic aborts only the job, and its caller gets an error.
                 let _ = catch_unwind(AssertUnwindSafe(job));
-                let turn = TURN.take();
+                let finished = RUNNING_JOB.take();
                 state = self.lock();
                 state.running -= 1;
                 state.idle += 1;
                 let mut is_slow = false;
-                if let Some(turn) = turn {
-                    state.turns.charge(&turn.payer, turn.since.elapsed());
-                    state.turns.end(&turn.payer);
-                    is_slow = turn.is_slow;
+                if let Some(finished) = finished {
+                    state.queue.charge(&finished.payer, finished.since.elapsed());
+                    state.queue.end(&finished.payer);
+                    is_slow = finished.is_slow;
                 }
                 if is_slow {
                     // Exit, because a thread cannot raise its priority again.
@@ -245,7 +245,7 @@ impl Shared {
                     return drop(self.grant(state, 0));
                 }
                 state = self.grant(state, 1);
-            } else if state.closed && state.turns.waiting() == 0 || state.idle > self.cores {
+            } else if state.closed && state.queue.waiting() == 0 || state.idle > self.cores {
                 (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
                 if state.closed {
                     self.work.notify_all();
@@ -265,13 +265,13 @@ impl Paused {
     }
 }
 
-impl Turn {
+impl RunningJob {
     fn new(pool: &Arc<Shared>, payer: Payer) -> Self {
         let (since, before) = (Instant::now(), Duration::ZERO);
         Self { pool: Arc::clone(pool), payer, since, before, is_slow: false }
     }
 
-    fn give_way(&mut self, is_canceled: &dyn Fn() -> bool) {
+    fn yield_if_preempted(&mut self, is_canceled: &dyn Fn() -> bool) {
         let ran = self.since.elapsed();
         if !self.is_slow && self.before + ran >= SLOW_JOB {
             self.is_slow = true;
@@ -284,12 +284,12 @@ impl Turn {
         let mut state = self.pool.lock();
         let is_full = state.workers >= WORKERS_MAX && state.idle == 0;
         let is_crowded = state.running > self.pool.cores;
-        if is_full || !(is_crowded || state.turns.is_over(&self.payer, ran)) {
+        if is_full || !(is_crowded || state.queue.should_yield(&self.payer, ran)) {
             return;
         }
         let guest = Arc::new(Paused { thread: thread::current(), may_run: AtomicBool::new(false) });
-        state.turns.charge(&self.payer, ran);
-        state.turns.push(&self.payer, Waiting::Paused(Arc::clone(&guest)));
+        state.queue.charge(&self.payer, ran);
+        state.queue.push(&self.payer, Waiting::Paused(Arc::clone(&guest)));
         state.running -= 1;
         drop(self.pool.grant(state, 0));
         while !guest.may_run.load(Ordering::Acquire) {
@@ -304,8 +304,8 @@ impl Turn {
     /// Resumes a canceled guest ahead of the queue. Returns `false` if it was already scheduled.
     fn take_back(&self, guest: &Arc<Paused>) -> bool {
         let mut state = self.pool.lock();
-        let is_it = |it: &Waiting| matches!(it, Waiting::Paused(it) if Arc::ptr_eq(it, guest));
-        let taken = state.turns.remove(&self.payer, is_it);
+        let is_guest = |waiting: &Waiting| matches!(waiting, Waiting::Paused(paused) if Arc::ptr_eq(paused, guest));
+        let taken = state.queue.remove(&self.payer, is_guest);
         state.running += usize::from(taken);
         taken
     }
@@ -325,13 +325,13 @@ mod tests {
     fn spin(end: Arc<AtomicBool>) -> impl FnOnce() {
         move || {
             while !end.load(Ordering::Relaxed) {
-                give_way(&|| false);
+                yield_if_preempted(&|| false);
             }
         }
     }
 
     #[tokio::test]
-    async fn endless_jobs_hold_up_neither_others_nor_each_other() {
+    async fn endless_jobs_starve_neither_others_nor_each_other() {
         let pool = Pool::start(2, 0).unwrap();
         let end = Arc::new(AtomicBool::new(false));
         let mut loops = Vec::new();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_canceled_job_ends_though_it_is_not_its_turn() {
+    async fn a_canceled_job_exits_without_being_scheduled() {
         let pool = Pool::start(1, 0).unwrap();
         let (end, canceled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let seen = Arc::clone(&canceled);
@@ -362,7 +362,7 @@ mod tests {
         let first = move || {
             let _ = begun.send(());
             while !seen.load(Ordering::Relaxed) {
-                give_way(&|| seen.load(Ordering::Relaxed));
+                yield_if_preempted(&|| seen.load(Ordering::Relaxed));
             }
         };
         let first = pool.begin(payer("a"), first).unwrap();

@@ -37,7 +37,7 @@ impl Engine {
         }
         let named = self.services().views.catalog().modules();
         if let Err(error) = self.shared_modules().remove_unused(&named, Instant::now()).await {
-            tracing::warn!(%error, "can't remove unused modules; will try again");
+            tracing::warn!(%error, "failed to remove unused modules; will retry");
         }
     }
 }
@@ -70,6 +70,6 @@ impl Modules {
     /// Drops compiled modules that were not used for a while.
     pub(super) fn forget_unused(&self, now: Instant) {
         let is_used = |used: Instant| now.saturating_duration_since(used) < COMPILED_KEPT;
-        self.lock().retain(|it| it.module.is_shared() || is_used(it.used));
+        self.lock().retain(|entry| entry.module.is_shared() || is_used(entry.used));
     }
 }

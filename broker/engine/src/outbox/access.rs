@@ -36,8 +36,8 @@ pub(crate) struct HttpAccess {
     secrets: BTreeSet<String>,
 }
 
-/// Why a request is refused.
-pub(crate) type Refused = (FailureReason, String);
+/// The reason a request is rejected.
+pub(crate) type Rejected = (FailureReason, String);
 
 impl HttpAccess {
     /// # Errors
@@ -45,7 +45,7 @@ impl HttpAccess {
     pub(crate) fn new(grants: &HttpGrants) -> Result<Self, String> {
         let HttpGrants { hosts, allow_private, secrets, .. } = grants;
         if hosts.len() > HOSTS_MAX || secrets.len() > SECRETS_MAX {
-            return Err(format!("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets"));
+            return Err(format!("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets are allowed"));
         }
         let mut access = Self { allow_private: *allow_private, ..Self::default() };
         for host in hosts {
@@ -62,11 +62,13 @@ impl HttpAccess {
             }
         }
         for (name, source) in secrets {
-            let is_name = |it: char| it.is_ascii_alphanumeric() || matches!(it, '-' | '_');
+            let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
             if name.is_empty() || !name.chars().all(is_name) {
                 return Err(format!("bad secret name {name:?}; use letters, digits, - and _"));
             }
-            if !["env:", "file:"].iter().any(|it| source.len() > it.len() && source.starts_with(it))
+            if !["env:", "file:"]
+                .iter()
+                .any(|scheme| source.len() > scheme.len() && source.starts_with(scheme))
             {
                 return Err(format!("bad source of secret {name}; use env:VARIABLE or file:PATH"));
             }
@@ -93,12 +95,12 @@ impl HttpAccess {
         })
     }
 
-    /// The URL of a request that may be sent.
-    pub(crate) fn check(&self, request: &HttpOutput) -> Result<Url, Refused> {
+    /// Validates a request and returns its URL.
+    pub(crate) fn check(&self, request: &HttpOutput) -> Result<Url, Rejected> {
         let invalid =
             |what: String| (FailureReason::InvalidOutput, format!("HTTP request: {what}"));
         let method = Method::from_bytes(request.method.as_bytes()).ok();
-        if method.is_none_or(|it| it == Method::CONNECT || it == Method::TRACE) {
+        if method.is_none_or(|method| method == Method::CONNECT || method == Method::TRACE) {
             return Err(invalid(format!("bad method {:?}", request.method)));
         }
         let url = parse(&request.url).map_err(invalid)?;
@@ -113,11 +115,12 @@ impl HttpAccess {
         }
         for (name, value) in &request.headers {
             let parsed = HeaderName::from_bytes(name.as_bytes()).ok();
-            let is_own =
-                |it: &HeaderName| OWN_HEADERS.contains(it) || it.as_str().starts_with("proxy-");
+            let is_own = |header: &HeaderName| {
+                OWN_HEADERS.contains(header) || header.as_str().starts_with("proxy-")
+            };
             match parsed {
                 None => return Err(invalid(format!("bad header name {name:?}"))),
-                Some(it) if is_own(&it) || HttpOutput::is_reserved(name) => {
+                Some(header) if is_own(&header) || HttpOutput::is_reserved(name) => {
                     return Err(invalid(format!(
                         "header {name} is set by the broker; leave it out"
                     )));
@@ -180,8 +183,8 @@ mod tests {
             ("https://evil.com\\@api.example.com", Some(FailureReason::NotGranted)),
             ("gopher://api.example.com", Some(FailureReason::InvalidOutput)),
         ] {
-            let refused = access.check(&request(url, ("accept", "*/*"))).err();
-            assert_eq!(refused.as_ref().map(|it| it.0), expected, "{url}: {refused:?}");
+            let rejected = access.check(&request(url, ("accept", "*/*"))).err();
+            assert_eq!(rejected.as_ref().map(|error| error.0), expected, "{url}: {rejected:?}");
         }
     }
 
@@ -200,8 +203,8 @@ mod tests {
             ("Idempotency-Key", "a"),
             ("http-url", "http://b.com"),
         ] {
-            let refused = access.check(&request("http://a.com/", header)).unwrap_err();
-            assert_eq!(refused.0, FailureReason::InvalidOutput, "{header:?}");
+            let rejected = access.check(&request("http://a.com/", header)).unwrap_err();
+            assert_eq!(rejected.0, FailureReason::InvalidOutput, "{header:?}");
         }
         let secret = |name: &str| {
             let value = HttpHeaderValue::Secret { prefix: String::new(), name: name.to_owned() };
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_grants_are_refused() {
+    fn invalid_grants_are_rejected() {
         for host in ["", "a b", "a.com/path", "http://a.com", "u@a.com", "a.com:x", "a.com?", "*"] {
             let result = HttpAccess::new(&grants(&[host]));
             assert!(result.is_err(), "{host}: {result:?}");

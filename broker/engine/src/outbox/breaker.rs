@@ -5,8 +5,8 @@ use logmill_model::Timestamp;
 
 use crate::limits::{BREAKER_FAILURES, BREAKER_MS, SEND_TIME_MAX};
 
-/// How often to ask whether the request that tries a host has ended, in milliseconds.
-const TRYING_MS: u64 = 100;
+/// How often to check whether the probe request has finished, in milliseconds.
+const PROBE_POLL_MS: u64 = 100;
 
 /// A host's health, as inferred from a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +29,8 @@ enum State {
     Closed,
     /// Nothing is sent before this time.
     Open(Timestamp),
-    /// One request tries the host. If it has no result by then, another may.
-    Trying(Timestamp),
+    /// One request is probing the host. If it has no result by this time, another may.
+    HalfOpen(Timestamp),
 }
 
 impl Breaker {
@@ -39,7 +39,7 @@ impl Breaker {
         match self.state {
             State::Closed => 0,
             State::Open(until) => now.ms_until(until),
-            State::Trying(until) => now.ms_until(until).min(TRYING_MS),
+            State::HalfOpen(until) => now.ms_until(until).min(PROBE_POLL_MS),
         }
     }
 
@@ -53,7 +53,7 @@ impl Breaker {
             0 if self.is_closed() => Ok(()),
             0 => {
                 let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap_or(u64::MAX);
-                self.state = State::Trying(now.plus_ms(time_max));
+                self.state = State::HalfOpen(now.plus_ms(time_max));
                 Ok(())
             }
             wait_ms => Err(wait_ms),
@@ -90,20 +90,20 @@ mod tests {
     }
 
     #[test]
-    fn it_opens_after_failures_in_a_row_and_lets_one_request_try() {
+    fn opens_after_consecutive_failures_and_admits_one_probe() {
         let now = Timestamp(1000);
         assert_eq!(failing(BREAKER_FAILURES - 1, now).admit(now), Ok(()));
         let mut breaker = failing(BREAKER_FAILURES, now);
         assert_eq!(breaker.admit(now), Err(*BREAKER_MS.start()));
         let later = now.plus_ms(*BREAKER_MS.start());
         assert_eq!(breaker.admit(later), Ok(()));
-        assert_eq!(breaker.admit(later), Err(TRYING_MS), "only one tries");
+        assert_eq!(breaker.admit(later), Err(PROBE_POLL_MS), "only one probe");
         breaker.report(Health::Up, later);
         assert!(breaker.is_closed() && breaker.admit(later).is_ok());
     }
 
     #[test]
-    fn each_failed_try_doubles_the_wait_up_to_a_limit() {
+    fn each_failed_probe_doubles_the_wait_up_to_a_limit() {
         let mut now = Timestamp(1000);
         let mut breaker = failing(BREAKER_FAILURES, now);
         let mut waits = Vec::new();
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn late_answers_neither_prolong_the_wait_nor_does_a_lost_try_block() {
+    fn late_responses_and_lost_probes_do_not_extend_the_wait() {
         let now = Timestamp(1000);
         let mut breaker = failing(BREAKER_FAILURES + 60, now);
         assert_eq!(breaker.wait_ms(now), *BREAKER_MS.start());
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_host_says_for_how_long() {
+    fn a_busy_host_sets_the_wait() {
         let now = Timestamp(1000);
         let mut breaker = Breaker::default();
         breaker.report(Health::Busy(2500), now);

@@ -21,8 +21,8 @@ pub(crate) struct Gate {
     /// `HOST:PORT`.
     host: String,
     pub(super) permits: Arc<Semaphore>,
-    /// Places among the records of a lane that sends to several hosts, so that a slow one leaves some to others.
-    pub(super) places: Semaphore,
+    /// Limits this host's in-flight records, so it cannot starve the lane's other hosts.
+    pub(super) slots: Semaphore,
     breaker: Mutex<Breaker>,
     /// Why the last request failed.
     failure: Mutex<String>,
@@ -42,7 +42,7 @@ impl Hosts {
         Gate {
             host: host.to_owned(),
             permits,
-            places: Semaphore::new(SENDS_MAX / 2),
+            slots: Semaphore::new(SENDS_MAX / 2),
             breaker: Mutex::default(),
             failure: Mutex::default(),
         }
@@ -66,7 +66,7 @@ impl Gate {
     /// Describes for operators why nothing is being sent.
     pub(super) fn describe(&self) -> String {
         let failure = self.failure.lock();
-        format!("{} is down: {failure}; its records wait, and are sent when it answers", self.host)
+        format!("{} is down: {failure}; its records are held until it responds", self.host)
     }
 }
 

@@ -9,11 +9,11 @@ use logmill_model::{
     FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicName,
 };
 
-use super::access::{HttpAccess, Refused};
+use super::access::{HttpAccess, Rejected};
 use super::gate::Gate;
 use super::url::host_of;
 use super::{HttpRequest, HttpResponse, Outbox};
-use crate::limits::{ANSWER_BYTES_MAX, ANSWER_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 use crate::modules::outputs::RecordWrite;
 
 /// The configuration of a consumer's sender.
@@ -47,10 +47,10 @@ impl ModuleRequests {
         Ok(Self { gates: gates.collect(), access, secrets })
     }
 
-    /// The request of a record, and the way to its host.
-    pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Refused> {
+    /// Builds a record's request, and returns it with the gate of its host.
+    pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Rejected> {
         let invalid = |what| (FailureReason::InvalidOutput, what);
-        let request = HttpOutput::of(record).map_err(invalid)?;
+        let request = HttpOutput::from_record(record).map_err(invalid)?;
         let url = self.access.check(&request)?;
         let no_gate = || (FailureReason::NotGranted, "its host is not granted".to_owned());
         let gate = self.gates.get(&host_of(&url)).ok_or_else(no_gate)?;
@@ -80,9 +80,9 @@ impl ModuleRequests {
             body: request.body,
             allow_private: self.access.allow_private,
             time_max: SEND_TIME_MAX,
-            answer_bytes_max: match request.reply_to {
-                Some(_) => ANSWER_BYTES_MAX,
-                None => ANSWER_QUOTED_BYTES_MAX,
+            response_bytes_max: match request.reply_to {
+                Some(_) => RESPONSE_BYTES_MAX,
+                None => RESPONSE_QUOTED_BYTES_MAX,
             },
         };
         Ok((request, gate))
@@ -91,12 +91,13 @@ impl ModuleRequests {
 
 /// Converts a response to a record, if the request has a reply topic.
 pub(super) fn reply(
-    (record, hops): (&Record, u8),
+    record: &Record,
+    hops: u8,
     id: &str,
     response: &HttpResponse,
     now: logmill_model::Timestamp,
 ) -> Option<RecordWrite> {
-    let reply_to = HttpOutput::of(record).ok()?.reply_to?;
+    let reply_to = HttpOutput::from_record(record).ok()?.reply_to?;
     let topic: TopicName = reply_to.parse().ok()?;
     let mut headers = vec![
         Header::new("http-status", response.status.to_string()),
@@ -105,7 +106,7 @@ pub(super) fn reply(
     if let Some(content_type) = response.headers.get(CONTENT_TYPE) {
         headers.push(Header::new("content-type", content_type.as_bytes().to_vec()));
     }
-    if response.is_cut {
+    if response.is_truncated {
         headers.push(Header::new("http-cut", "true"));
     }
     // Strip the host prefix.
@@ -178,7 +179,7 @@ mod tests {
         assert!(!format!("{request:?}").contains("hunter2"));
         let response = HttpResponse { status: 200, body: "ok".into(), ..HttpResponse::default() };
         let now = logmill_model::Timestamp(5);
-        let reply = reply((&record, 2), "id", &response, now).unwrap();
+        let reply = reply(&record, 2, "id", &response, now).unwrap();
         assert_eq!((reply.topic.as_str(), reply.hops), ("answers", 3));
         assert_eq!(reply.record.key, Some("k 1".into()));
     }

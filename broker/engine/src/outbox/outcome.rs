@@ -28,29 +28,32 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn of(answer: &Result<HttpResponse, HttpError>, now: Timestamp) -> Self {
+    pub(super) fn from_response(
+        response: &Result<HttpResponse, HttpError>,
+        now: Timestamp,
+    ) -> Self {
         let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
-        let again = |after_ms| failed(FailureReason::Retry, after_ms);
-        let response = match answer {
+        let retry = |after_ms| failed(FailureReason::Retry, after_ms);
+        let response = match response {
             Ok(response) => response,
             Err(HttpError::TimedOut) => {
-                let (result, detail) = (failed(FailureReason::Deadline, None), "no answer in time");
+                let (result, detail) = (failed(FailureReason::Deadline, None), "request timed out");
                 return Self { result, detail: detail.to_owned(), health: Health::Down };
             }
             Err(HttpError::Failed(why)) => {
-                return Self { result: again(None), detail: why.clone(), health: Health::Down };
+                return Self { result: retry(None), detail: why.clone(), health: Health::Down };
             }
         };
         let status = response.status;
         let (result, health) = match status {
             200..=299 => (AttemptResult::Done { outputs: 0 }, Health::Up),
             429 | 503 => match retry_after_ms(&response.headers, now) {
-                Some(ms) => (again(Some(ms)), Health::Busy(ms)),
-                None => (again(None), Health::Down),
+                Some(ms) => (retry(Some(ms)), Health::Busy(ms)),
+                None => (retry(None), Health::Down),
             },
-            408 | 425 => (again(None), Health::Up),
+            408 | 425 => (retry(None), Health::Up),
             400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
-            _ => (again(None), Health::Down),
+            _ => (retry(None), Health::Down),
         };
         Self { result, detail: describe(response), health }
     }
@@ -58,18 +61,18 @@ impl Outcome {
 
 fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String {
     if let 300..=399 = status {
-        let to = headers.get(http::header::LOCATION).and_then(|it| it.to_str().ok());
+        let to = headers.get(http::header::LOCATION).and_then(|location| location.to_str().ok());
         let to = to.unwrap_or("another URL").chars().take(QUOTED_MAX).collect::<String>();
         return format!(
-            "the receiver answered {status}, a redirect to {to}; redirects are not followed"
+            "the receiver responded with {status}, a redirect to {to}; redirects are not followed"
         );
     }
     let body = String::from_utf8_lossy(&body[..body.len().min(4 * QUOTED_MAX)]);
-    let words = body.split(|it: char| it.is_whitespace() || it.is_control());
+    let words = body.split(|c: char| c.is_whitespace() || c.is_control());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     let quoted: String = words.join(" ").chars().take(QUOTED_MAX).collect();
     let colon = if quoted.is_empty() { "" } else { ": " };
-    format!("the receiver answered {status}{colon}{quoted}")
+    format!("the receiver responded with {status}{colon}{quoted}")
 }
 
 /// Parses `retry-after`, given in seconds or as a date.
@@ -95,42 +98,42 @@ mod tests {
 
     fn outcome(status: u16, retry_after: Option<&str>) -> Outcome {
         let mut headers = HeaderMap::new();
-        retry_after.map(|it| headers.insert(RETRY_AFTER, it.parse().unwrap()));
-        Outcome::of(
-            &Ok(HttpResponse { status, headers, body: "why\r\n  so".into(), is_cut: false }),
+        retry_after.map(|text| headers.insert(RETRY_AFTER, text.parse().unwrap()));
+        Outcome::from_response(
+            &Ok(HttpResponse { status, headers, body: "why\r\n  so".into(), is_truncated: false }),
             NOW,
         )
     }
 
     #[test]
-    fn the_status_decides_whether_a_record_is_done_tried_again_or_dead_lettered() {
+    fn the_status_decides_whether_a_record_is_done_retried_or_dead_lettered() {
         let failed = |reason, after_ms| AttemptResult::Failed { reason, at: NOW, after_ms };
-        let again = failed(FailureReason::Retry, None);
-        let ended = failed(FailureReason::Rejected, None);
+        let retry = failed(FailureReason::Retry, None);
+        let rejected = failed(FailureReason::Rejected, None);
         for (status, result, health) in [
             (200, AttemptResult::Done { outputs: 0 }, Health::Up),
             (204, AttemptResult::Done { outputs: 0 }, Health::Up),
-            (302, again, Health::Down),
-            (400, ended, Health::Up),
-            (404, ended, Health::Up),
-            (408, again, Health::Up),
-            (410, ended, Health::Up),
-            (425, again, Health::Up),
-            (429, again, Health::Down),
-            (500, again, Health::Down),
-            (503, again, Health::Down),
-            (0, again, Health::Down),
+            (302, retry, Health::Down),
+            (400, rejected, Health::Up),
+            (404, rejected, Health::Up),
+            (408, retry, Health::Up),
+            (410, rejected, Health::Up),
+            (425, retry, Health::Up),
+            (429, retry, Health::Down),
+            (500, retry, Health::Down),
+            (503, retry, Health::Down),
+            (0, retry, Health::Down),
         ] {
             let outcome = outcome(status, None);
             assert_eq!((outcome.result, outcome.health), (result, health), "{status}");
         }
-        assert_eq!(outcome(410, None).detail, "the receiver answered 410: why so");
-        let timed_out = Outcome::of(&Err(HttpError::TimedOut), NOW);
+        assert_eq!(outcome(410, None).detail, "the receiver responded with 410: why so");
+        let timed_out = Outcome::from_response(&Err(HttpError::TimedOut), NOW);
         assert_eq!(timed_out.result, failed(FailureReason::Deadline, None));
     }
 
     #[test]
-    fn a_busy_receiver_says_when_to_try_again() {
+    fn retry_after_is_honored_on_429_and_503() {
         for (text, ms) in [
             ("7", Some(7000)),
             ("Tue, 14 Nov 2023 22:13:30 GMT", Some(10_000)),

@@ -30,8 +30,8 @@ pub(crate) struct Selection {
     filter: Arc<Mutex<Option<Filter>>>,
 }
 
-/// What happens to a record instead of a request, and why.
-pub(super) type Instead = (AttemptResult, String);
+/// The result and detail for a record that is not sent.
+pub(super) type Skipped = (AttemptResult, String);
 
 impl Selection {
     pub(crate) fn new(
@@ -41,28 +41,32 @@ impl Selection {
         failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, String> {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
-        let expression = expression.map(|expression| Arc::new(expression.counted_in(failures)));
+        let expression =
+            expression.map(|expression| Arc::new(expression.with_failure_counter(failures)));
         let (name, filter) = (name.clone(), Arc::default());
         let is_needed = name.is_some() || expression.is_some();
         Ok(is_needed.then_some(Self { deployments, expression, name, source, filter }))
     }
 
-    /// Says for each record what happens to it; None if it is sent.
-    pub(super) async fn of(
+    /// Pairs each record with the reason to skip it, or `None` if it is to be sent.
+    pub(super) async fn select(
         &self,
         records: Vec<QueuedRecord>,
-    ) -> Vec<(QueuedRecord, Option<Instead>)> {
-        let compared = self.compared(records).await;
+    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
+        let compared = self.apply_expression(records).await;
         let Some(name) = &self.name else { return compared };
         let (matching, mut others): (Vec<_>, Vec<_>) =
-            compared.into_iter().partition(|(_, instead)| instead.is_none());
+            compared.into_iter().partition(|(_, skipped)| skipped.is_none());
         let matching = matching.into_iter().map(|(record, _)| record).collect();
-        others.extend(self.filtered(name, matching).await);
+        others.extend(self.apply_filter(name, matching).await);
         others
     }
 
-    /// Drops the records for which the expression isn't true.
-    async fn compared(&self, records: Vec<QueuedRecord>) -> Vec<(QueuedRecord, Option<Instead>)> {
+    /// Drops the records that do not match the expression.
+    async fn apply_expression(
+        &self,
+        records: Vec<QueuedRecord>,
+    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
         let unchanged = |record| (record, None);
         let Some(expression) = self.expression.clone() else {
             return records.into_iter().map(unchanged).collect();
@@ -72,8 +76,8 @@ impl Selection {
         let now = services.clock.now();
         let compare = move || {
             let compared = records.into_iter().map(|record| {
-                let instead = compare(&expression, &topic, &record, now);
-                (record, instead)
+                let skipped = compare(&expression, &topic, &record, now);
+                (record, skipped)
             });
             compared.collect()
         };
@@ -81,14 +85,14 @@ impl Selection {
         services.front_pool.run(None, compare).await.unwrap_or_default()
     }
 
-    async fn filtered(
+    async fn apply_filter(
         &self,
         name: &DeploymentName,
         mut records: Vec<QueuedRecord>,
-    ) -> Vec<(QueuedRecord, Option<Instead>)> {
+    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
         let mut selected = Vec::with_capacity(records.len());
         while !records.is_empty() {
-            match self.begin(name, records).await {
+            match self.filter_some(name, records).await {
                 Ok((done, rest)) => {
                     selected.extend(done);
                     records = rest;
@@ -103,14 +107,14 @@ impl Selection {
         selected
     }
 
-    /// Looks at records for a while, and returns the rest. An error: the filter can't run.
-    async fn begin(
+    /// Filters records for a bounded time and returns the rest. Fails if the filter cannot run.
+    async fn filter_some(
         &self,
         name: &DeploymentName,
         records: Vec<QueuedRecord>,
     ) -> Result<
-        (Vec<(QueuedRecord, Option<Instead>)>, Vec<QueuedRecord>),
-        (Vec<QueuedRecord>, Instead),
+        (Vec<(QueuedRecord, Option<Skipped>)>, Vec<QueuedRecord>),
+        (Vec<QueuedRecord>, Skipped),
     > {
         let Some(deployments) = self.deployments.upgrade() else {
             return Ok((Vec::new(), Vec::new()));
@@ -135,8 +139,8 @@ impl Selection {
             let (started, mut done) = (Instant::now(), Vec::new());
             let mut records = records.into_iter();
             for record in records.by_ref() {
-                let instead = decide(filter, &source, &record, now);
-                done.push((record, instead));
+                let skipped = decide(filter, &source.0, source.1, &record, now);
+                done.push((record, skipped));
                 if started.elapsed() > FILTER_TIME_MAX {
                     break;
                 }
@@ -153,8 +157,8 @@ fn compare(
     topic: &TopicName,
     record: &QueuedRecord,
     now: Timestamp,
-) -> Option<Instead> {
-    let batch = RecordBatch::of([&record.record]).ok()?.plain()?;
+) -> Option<Skipped> {
+    let batch = RecordBatch::from_records([&record.record]).ok()?.plain()?;
     let matches = expression.matches(topic.as_str(), &MatchInput::new(batch.iter().next()?));
     match matches {
         Ok(true) => None,
@@ -169,13 +173,14 @@ fn compare(
 
 fn decide(
     filter: &mut Filter,
-    (topic, partition): &(TopicName, u32),
+    topic: &TopicName,
+    partition: u32,
     record: &QueuedRecord,
     now: Timestamp,
-) -> Option<Instead> {
+) -> Option<Skipped> {
     let message = Message {
         topic: topic.clone(),
-        partition: *partition,
+        partition,
         offset: Some(record.offset),
         record: record.record.clone(),
         append_ts: Some(record.append_ts),

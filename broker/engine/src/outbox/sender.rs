@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::HeaderName;
-use logmill_model::{AnswerOutcome, FailureReason};
+use logmill_model::{FailureReason, SettleOutcome};
 use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::access::Refused;
+use super::access::Rejected;
 use super::gate::Gate;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
 use super::request_key::KeyScope;
-use super::selection::{Instead, Selection};
+use super::selection::{Selection, Skipped};
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox};
 use crate::clock::Clock;
@@ -31,9 +31,9 @@ use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, SettledRecord};
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum sleep before rechecking the clock, which may have been adjusted.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a record waits if a slow host has its places, in milliseconds.
-const NO_PLACE_MS: u64 = 100;
-/// The shortest wait of a record whose host is down, in milliseconds: each wait is a commit.
+/// Retry delay when a slow host has no free slot, in milliseconds.
+const NO_SLOT_MS: u64 = 100;
+/// Minimum delay for a record whose host is down, in milliseconds. Each delay costs a commit.
 const NOT_ADMITTED_MS_MIN: u64 = 500;
 
 /// Sends the records of a deployment.
@@ -67,8 +67,8 @@ pub(crate) struct SenderLane {
 struct Slot {
     _number: OwnedSemaphorePermit,
     _memory: OwnedSemaphorePermit,
-    /// Of what this sender may take.
-    _share: OwnedSemaphorePermit,
+    /// Counts against this sender's memory quota.
+    _quota: OwnedSemaphorePermit,
 }
 
 impl Sender {
@@ -101,7 +101,7 @@ impl Sender {
         report: mpsc::Sender<(SettledRecord, Slot)>,
     ) {
         let slots = Arc::new(Semaphore::new(SENDS_MAX));
-        let share = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
+        let quota = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
         let mut available = lane.available.subscribe();
         // Dropping the set cancels the sends.
         let mut sends = JoinSet::new();
@@ -113,7 +113,7 @@ impl Sender {
                 more.into_iter().for_each(|more| numbers.merge(more));
             }
             let kib = u32::try_from(SENDING_BYTES_MAX / 1024).unwrap_or(u32::MAX);
-            let Ok(mut own) = Arc::clone(&share).acquire_many_owned(kib).await else { return };
+            let Ok(mut own) = Arc::clone(&quota).acquire_many_owned(kib).await else { return };
             let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await;
             let Ok(mut memory) = memory else { return };
             available.mark_unchanged();
@@ -127,16 +127,16 @@ impl Sender {
                 continue;
             }
             let selected = match &lane.selection {
-                Some(selection) => selection.of(leased.records).await,
-                None => leased.records.into_iter().map(|it| (it, None)).collect(),
+                Some(selection) => selection.select(leased.records).await,
+                None => leased.records.into_iter().map(|record| (record, None)).collect(),
             };
-            for (record, instead) in selected {
-                let kib = record.record.value.as_ref().map_or(0, |it| it.len() / 1024);
+            for (record, skipped) in selected {
+                let kib = record.record.value.as_ref().map_or(0, |value| value.len() / 1024);
                 let kib = kib.min(memory.num_permits());
                 let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
-                let Some(((_number, _memory), _share)) = slot else { return };
-                let (slot, lease) = (Slot { _number, _memory, _share }, leased.id);
-                let work = Arc::clone(self).handle((lane.keys, lease), record, instead);
+                let Some(((_number, _memory), _quota)) = slot else { return };
+                let (slot, lease) = (Slot { _number, _memory, _quota }, leased.id);
+                let work = Arc::clone(self).handle(lane.keys, lease, record, skipped);
                 let report = report.clone();
                 // Fails only if the sender has exited.
                 sends.spawn(async move { drop(report.send((work.await, slot)).await) });
@@ -173,12 +173,13 @@ impl Sender {
     /// Sends a record, unless the selection has skipped it.
     async fn handle(
         self: Arc<Self>,
-        (keys, lease): (KeyScope, u64),
+        keys: KeyScope,
+        lease: u64,
         record: QueuedRecord,
-        instead: Option<Instead>,
+        skipped: Option<Skipped>,
     ) -> SettledRecord {
         let offset = record.offset;
-        let mut settled = match instead {
+        let mut settled = match skipped {
             Some((result, detail)) => SettledRecord::new(result, detail),
             None => {
                 let id = keys.key(&self.key, &record);
@@ -196,7 +197,7 @@ impl Sender {
         settled
     }
 
-    async fn send(&self, id: &str, record: &QueuedRecord) -> Result<SettledRecord, Refused> {
+    async fn send(&self, id: &str, record: &QueuedRecord) -> Result<SettledRecord, Rejected> {
         let postponed = |after_ms| {
             let result = AttemptResult::Postponed { at: self.clock.now(), after_ms };
             Ok(SettledRecord::new(result, String::new()))
@@ -205,11 +206,11 @@ impl Sender {
             Requests::Webhook(webhook) => &webhook.gate,
             Requests::Module(requests) => requests.request(&record.record)?.1,
         };
-        let _place = match &self.requests {
+        let _slot = match &self.requests {
             Requests::Webhook(_) => None,
-            Requests::Module(_) => match gate.places.try_acquire() {
-                Ok(place) => Some(place),
-                Err(_) => return postponed(NO_PLACE_MS),
+            Requests::Module(_) => match gate.slots.try_acquire() {
+                Ok(slot) => Some(slot),
+                Err(_) => return postponed(NO_SLOT_MS),
             },
         };
         let _permit = gate.permits.acquire().await;
@@ -224,14 +225,14 @@ impl Sender {
         };
         let key = HeaderValue::from_str(id).expect("an id is plain text");
         request.headers.insert(IDEMPOTENCY_KEY, key);
-        let answer = self.client.send(request).await;
+        let result = self.client.send(request).await;
         let now = self.clock.now();
-        let outcome = Outcome::of(&answer, now);
+        let outcome = Outcome::from_response(&result, now);
         gate.report(&outcome, now);
         let is_done = matches!(outcome.result, AttemptResult::Done { .. });
-        let reply = match (&self.requests, &answer) {
+        let reply = match (&self.requests, &result) {
             (Requests::Module(_), Ok(response)) if is_done => {
-                reply((&record.record, record.hops), id, response, now)
+                reply(&record.record, record.hops, id, response, now)
             }
             _ => None,
         };
@@ -272,6 +273,6 @@ async fn settle(
         }
         let Ok(outcomes) = replied.await else { return };
         let mut outcomes = outcomes.into_iter();
-        pending.retain(|_| matches!(outcomes.next(), Some(AnswerOutcome::Failed(_))));
+        pending.retain(|_| matches!(outcomes.next(), Some(SettleOutcome::Failed(_))));
     }
 }

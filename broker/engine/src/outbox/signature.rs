@@ -29,7 +29,9 @@ pub(super) fn key_of(secret: &Secret) -> Option<hmac::Key> {
 /// Signs a message with each of the keys.
 pub(super) fn sign<'k>(
     keys: impl Iterator<Item = &'k hmac::Key>,
-    (id, seconds, body): (&str, u64, &[u8]),
+    id: &str,
+    seconds: u64,
+    body: &[u8],
 ) -> String {
     let signatures = keys.map(|key| {
         let mut context = hmac::Context::with_key(key);
@@ -45,20 +47,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_that_of_the_specification() {
+    fn signatures_match_the_specification() {
         // From the tests of the specification's own libraries.
         let secret = Secret::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         let key = key_of(&secret).unwrap();
-        let message =
-            ("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, &br#"{"test": 2432232314}"#[..]);
-        let signature = sign([&key].into_iter(), message);
+        let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
+        let body = br#"{"test": 2432232314}"#;
+        let signature = sign([&key].into_iter(), id, 1_614_265_330, body);
         assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
-        let both = sign([&key, &key].into_iter(), message);
+        let both = sign([&key, &key].into_iter(), id, 1_614_265_330, body);
         assert_eq!(both, format!("{signature} {signature}"));
     }
 
     #[test]
-    fn each_new_secret_is_another_key() {
+    fn new_secrets_are_distinct() {
         let (one, two) = (new_secret().unwrap(), new_secret().unwrap());
         assert_ne!(one, two);
         assert!(key_of(&one).is_some() && key_of(&Secret::new("whsec_!")).is_none());

@@ -12,23 +12,23 @@ pub(crate) fn parse(text: &str) -> Result<Url, String> {
     // Errors never quote the URL, because it may contain a secret.
     let bad = |why: &str| Err(format!("bad URL: {why}; use https://HOST/PATH"));
     if text.len() > URL_BYTES_MAX {
-        return bad("it has more than 8 KiB");
+        return bad("must be at most 8 KiB");
     }
-    if text.chars().any(|it| it.is_control() || it.is_whitespace()) {
-        return bad("it has a space or a control character");
+    if text.chars().any(|c| c.is_control() || c.is_whitespace()) {
+        return bad("must not contain spaces or control characters");
     }
     let url = match Url::parse(text) {
         Ok(url) => url,
         Err(error) => return bad(&error.to_string()),
     };
     if !matches!(url.scheme(), "http" | "https") {
-        return bad("it is neither http nor https");
+        return bad("scheme must be http or https");
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return bad("it has a user name or password, which belong in a header");
+        return bad("must not contain a user name or password, which belong in a header");
     }
     match url.host() {
-        Some(Host::Domain("")) | None => bad("it has no host"),
+        Some(Host::Domain("")) | None => bad("missing host"),
         Some(_) => Ok(url),
     }
 }

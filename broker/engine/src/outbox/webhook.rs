@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 
 use super::gate::Gate;
 use super::{HttpRequest, Outbox, signature, url};
-use crate::limits::{ANSWER_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 
 const ID: HeaderName = HeaderName::from_static("webhook-id");
 const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
@@ -40,7 +40,9 @@ impl Webhook {
         let WebhookSettings { url, keys, allow_private, .. } = settings;
         let url = url::parse(url)?;
         let keys = keys.iter().map(|key| {
-            let opened = outbox.secrets_key().and_then(|it| it.open(&purpose(name), &key.secret));
+            let opened = outbox
+                .secrets_key()
+                .and_then(|secrets_key| secrets_key.open(&purpose(name), &key.secret));
             let secret = opened.map_err(|error| error.to_string())?;
             let key_of = signature::key_of(&secret);
             let rotate = || format!("bad secret; run `logmill webhook rotate {name}`");
@@ -58,7 +60,7 @@ impl Webhook {
             headers.insert(CONTENT_TYPE, content_type);
         }
         let valid = self.keys.iter().filter(|(_, until)| until.is_none_or(|until| now < until));
-        let signature = signature::sign(valid.map(|(key, _)| key), (id, seconds, &body));
+        let signature = signature::sign(valid.map(|(key, _)| key), id, seconds, &body);
         for (name, value) in [(ID, id), (TIMESTAMP, &seconds.to_string()), (SIGNATURE, &signature)]
         {
             headers.insert(name, HeaderValue::from_str(value).expect("it is plain text"));
@@ -71,15 +73,16 @@ impl Webhook {
             body,
             allow_private,
             time_max: SEND_TIME_MAX,
-            answer_bytes_max: ANSWER_QUOTED_BYTES_MAX,
+            response_bytes_max: RESPONSE_QUOTED_BYTES_MAX,
         }
     }
 }
 
 /// A record's content type: its `content-type` header, or else sniffed from its value.
 fn content_type(Record { value, headers, .. }: &Record) -> Option<HeaderValue> {
-    let declared = headers.iter().rev().find(|it| it.name.eq_ignore_ascii_case("content-type"));
-    let declared = declared.and_then(|it| HeaderValue::from_bytes(&it.value).ok());
+    let declared =
+        headers.iter().rev().find(|header| header.name.eq_ignore_ascii_case("content-type"));
+    let declared = declared.and_then(|header| HeaderValue::from_bytes(&header.value).ok());
     let guessed = |value: &Bytes| match serde_json::from_slice::<IgnoredAny>(value) {
         Ok(_) => "application/json",
         Err(_) if std::str::from_utf8(value).is_ok() => "text/plain; charset=utf-8",
@@ -95,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_sent_with_the_type_that_it_has() {
+    fn the_content_type_is_declared_or_sniffed() {
         let header = |value: &'static [u8]| Header {
             role: logmill_model::HeaderRole::Native,
             name: "Content-Type".to_owned(),

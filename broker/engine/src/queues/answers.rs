@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::{
-    Answer, AnswerOutcome, CommitClass, FailureReason, LeaseId, LogLevel, ModuleDigest, Offset,
-    PartitionId, TopicName,
+    CommitClass, Disposition, FailureReason, LeaseId, LogLevel, ModuleDigest, Offset, PartitionId,
+    SettleOutcome, TopicName,
 };
 use logmill_wasm::Failure;
 use tokio::time::Instant;
@@ -19,44 +19,47 @@ use crate::modules::outputs::RecordWrite;
 use crate::seed::mix;
 use crate::spans::{Span, Work};
 
-const NO_ANSWER: &str = "its lease ended without an answer of the worker";
+const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
 
 impl QueueLane {
-    pub(super) async fn answer(&mut self, answers: Vec<(LeaseId, Answer)>) -> Vec<AnswerOutcome> {
+    pub(super) async fn answer(
+        &mut self,
+        answers: Vec<(LeaseId, Disposition)>,
+    ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
         for (LeaseId { lease, offset, .. }, answer) in answers {
             let now = self.services.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let (result, detail) = match answer {
-                Answer::Extend { lease_ms } => {
+                Disposition::Extend { lease_ms } => {
                     let is_extended = self.delivery.extend(lease, offset, now.plus_ms(lease_ms));
                     outcomes.push(outcome_of(Ok(is_extended)));
                     continue;
                 }
-                Answer::Ack => (AttemptResult::Done { outputs: 0 }, String::new()),
-                Answer::Release => (AttemptResult::Released, String::new()),
-                Answer::Retry { after_ms, reason } => {
+                Disposition::Ack => (AttemptResult::Done { outputs: 0 }, String::new()),
+                Disposition::Release => (AttemptResult::Released, String::new()),
+                Disposition::Retry { after_ms, reason } => {
                     (failed(FailureReason::Retry, after_ms), reason)
                 }
-                Answer::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
+                Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
-            outcomes.push(outcome_of(self.settle((lease, offset), result, detail).await));
+            outcomes.push(outcome_of(self.settle(lease, offset, result, detail).await));
         }
         outcomes
     }
 
-    /// Settles what the broker's own sender has tried.
-    pub(super) async fn settle_sent(&mut self, sent: Vec<SettledRecord>) -> Vec<AnswerOutcome> {
+    /// Settles the attempts of the broker's own sender.
+    pub(super) async fn settle_sent(&mut self, sent: Vec<SettledRecord>) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(sent.len());
         for SettledRecord { lease, offset, result, detail, reply } in sent {
-            let result = self.not_sooner((lease, offset), result);
+            let result = self.enforce_backoff(lease, offset, result);
             let settled = match self.check_reply(reply.as_ref()) {
-                Ok(()) => self.settle((lease, offset), result, detail).await,
+                Ok(()) => self.settle(lease, offset, result, detail).await,
                 Err(why) => Err(why),
             };
             if let (Ok(true), Some(reply)) = (&settled, &reply) {
                 let added = self.writes.add(&self.services.views.catalog(), reply, offset.0);
-                added.expect("the topic existed just before, or the commit is refused");
+                added.expect("the topic existed just before, or the commit is rejected");
                 if self.writes.bytes() > QUEUE_WRITES_BYTES {
                     // At shutdown, the lane stops after this step.
                     let _ = self.commit().await;
@@ -71,7 +74,7 @@ impl QueueLane {
     fn check_reply(&self, reply: Option<&RecordWrite>) -> Result<(), String> {
         let Some(RecordWrite { topic, .. }) = reply else { return Ok(()) };
         self.check_topic(topic).map_err(|why| {
-            let why = format!("answers can't be written: {why}");
+            let why = format!("cannot write responses: {why}");
             self.report(Some(why.clone()));
             why
         })
@@ -85,7 +88,7 @@ impl QueueLane {
         }
         let catalog = self.services.views.catalog();
         let Some(topic) = catalog.topic(name) else {
-            return Err(format!("topic {name} does not exist; create it, and this continues"));
+            return Err(format!("topic {name} does not exist; create it to continue"));
         };
         let is_full = |id: PartitionId| {
             let max = catalog.full_at_bytes(id.topic);
@@ -98,14 +101,15 @@ impl QueueLane {
         Ok(())
     }
 
-    /// A receiver may ask for a longer wait than the backoff, but not for a shorter one.
-    fn not_sooner(&self, lease: (u64, Offset), result: AttemptResult) -> AttemptResult {
+    /// A receiver may request a longer delay than the backoff, but not a shorter one.
+    fn enforce_backoff(&self, lease: u64, offset: Offset, result: AttemptResult) -> AttemptResult {
         let AttemptResult::Failed { reason, at, after_ms: Some(ms) } = result else {
             return result;
         };
-        let leased = self.delivery.leased_record(lease.0, lease.1);
-        let failed = leased.and_then(|it| it.failed.as_deref()).map_or(0, |it| it.attempts);
-        let backoff_ms = self.policy.backoff.wait_ms(failed.saturating_add(1), lease.1.0);
+        let leased = self.delivery.leased_record(lease, offset);
+        let failed =
+            leased.and_then(|parked| parked.failed.as_deref()).map_or(0, |failed| failed.attempts);
+        let backoff_ms = self.policy.backoff.wait_ms(failed.saturating_add(1), offset.0);
         AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
     }
 
@@ -113,15 +117,17 @@ impl QueueLane {
     pub(super) async fn expire(&mut self) {
         let now = self.services.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
-        if is_held || self.delivery.next_lease_end().is_none_or(|end| end > now) {
+        if is_held || self.delivery.next_lease_expiry().is_none_or(|end| end > now) {
             return;
         }
         self.undeliverable = None;
-        for (count, leased) in self.delivery.ended_leases(now, usize::MAX).into_iter().enumerate() {
+        for (count, (lease, offset)) in
+            self.delivery.expired_leases(now, usize::MAX).into_iter().enumerate()
+        {
             let (reason, after_ms) = (FailureReason::Deadline, None);
             let result = AttemptResult::Failed { reason, at: now, after_ms };
-            // An error: it keeps its lease until the dead letter can be written.
-            let _ = self.settle(leased, result, NO_ANSWER.to_owned()).await;
+            // On error, the record keeps its lease until its dead letter can be written.
+            let _ = self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;
             if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 && self.commit().await.is_break() {
                 return;
             }
@@ -132,7 +138,8 @@ impl QueueLane {
     /// anything if its dead letter cannot be written.
     pub(super) async fn settle(
         &mut self,
-        (lease, offset): (u64, Offset),
+        lease: u64,
+        offset: Offset,
         result: AttemptResult,
         detail: String,
     ) -> Result<bool, String> {
@@ -173,7 +180,7 @@ impl QueueLane {
                         .flatten()
                         .map(|stored| self.dead_letter(offset, &stored, failure, failed));
                     if dead_letter.is_none() {
-                        tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, "a record has no dead letter: it was removed before");
+                        tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, "cannot write a dead letter: the record was already removed");
                     }
                     Decision::DeadLettered(reason)
                 } else {
@@ -228,7 +235,7 @@ impl QueueLane {
             return Err(why.clone());
         }
         let Err(why) = self.check_topic(&self.context.dlq) else { return Ok(()) };
-        let why = format!("dead letters can't be written: {why}");
+        let why = format!("cannot write dead letters: {why}");
         self.report(Some(why.clone()));
         self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
         Err(why)
@@ -255,14 +262,14 @@ impl QueueLane {
         let write = origin.dead_letter(failed_record, failure, failed);
         let catalog = self.services.views.catalog();
         let added = self.writes.add(&catalog, &write, offset.0);
-        added.expect("the topic existed just before, or the commit is refused")
+        added.expect("the topic existed just before, or the commit is rejected")
     }
 }
 
-fn outcome_of(settled: Result<bool, String>) -> AnswerOutcome {
+fn outcome_of(settled: Result<bool, String>) -> SettleOutcome {
     match settled {
-        Ok(true) => AnswerOutcome::Done,
-        Ok(false) => AnswerOutcome::LeaseLost,
-        Err(why) => AnswerOutcome::Failed(why),
+        Ok(true) => SettleOutcome::Done,
+        Ok(false) => SettleOutcome::LeaseLost,
+        Err(why) => SettleOutcome::Failed(why),
     }
 }

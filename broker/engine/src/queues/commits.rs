@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use logmill_model::{AnswerOutcome, Commit, CommitClass, Timestamp};
+use logmill_model::{Commit, CommitClass, SettleOutcome, Timestamp};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::limits::LANE_RETRY_WAIT;
 pub(super) struct Replies {
     has_dead_letters: bool,
     pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
-    pub(super) answered: Vec<(oneshot::Sender<Vec<AnswerOutcome>>, Vec<AnswerOutcome>)>,
+    pub(super) answered: Vec<(oneshot::Sender<Vec<SettleOutcome>>, Vec<SettleOutcome>)>,
 }
 
 impl Replies {
@@ -27,18 +27,18 @@ impl Replies {
             // A disconnected worker may retry, and then finds that the lease is gone.
             let _ = reply.send(outcomes);
         }
-        let unsent = self.leased.into_iter().filter_map(|(reply, it)| {
-            let is_late = !it.records.is_empty() && it.until <= now;
-            if is_late { Some(it) } else { reply.send(it).err() }
+        let unsent = self.leased.into_iter().filter_map(|(reply, leased)| {
+            let is_late = !leased.records.is_empty() && leased.until <= now;
+            if is_late { Some(leased) } else { reply.send(leased).err() }
         });
-        unsent.filter(|it| !it.records.is_empty()).collect()
+        unsent.filter(|leased| !leased.records.is_empty()).collect()
     }
 
     /// Fails all replies. Workers waiting for records see their channel close.
     pub(super) fn fail(self, why: &str) {
         for (reply, outcomes) in self.answered {
             let failed = |outcome| match outcome {
-                AnswerOutcome::Done => AnswerOutcome::Failed(why.to_owned()),
+                SettleOutcome::Done => SettleOutcome::Failed(why.to_owned()),
                 other => other,
             };
             let _ = reply.send(outcomes.into_iter().map(failed).collect());
@@ -84,16 +84,20 @@ impl QueueLane {
                 unsent.into_iter().for_each(|leased| self.release(leased));
                 Continue(())
             }
-            Some(Completion::Rejected { refusal, first, later }) => {
+            Some(Completion::Rejected { rejection, first, later }) => {
                 let next = std::mem::take(&mut self.next_commit);
-                let why = self.services.views.named(refusal).to_string();
+                let why = self.services.views.to_error(rejection).to_string();
                 if first.has_dead_letters {
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
                 } else {
                     self.pause_for(why.clone());
                 }
                 self.load();
-                [first].into_iter().chain(later).chain([next]).for_each(|it| it.fail(&why));
+                [first]
+                    .into_iter()
+                    .chain(later)
+                    .chain([next])
+                    .for_each(|replies| replies.fail(&why));
                 Continue(())
             }
             Some(Completion::Stopped) => Break(()),

@@ -12,12 +12,14 @@ impl QueueLane {
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
         let catalog = self.services.views.catalog();
         let Some(topic) = catalog.topic(&self.topic) else { return leased };
-        let (policy, now) = (ExpiryPolicy::of(topic), self.services.clock.now());
+        let (policy, now) = (ExpiryPolicy::new(topic), self.services.clock.now());
         let records = std::mem::take(&mut leased.records);
         for record in records {
             let QueuedRecord { offset, append_ts, record: content, .. } = &record;
             let is_redriven = || {
-                self.delivery.leased_record(leased.id, *offset).is_some_and(|it| it.place.is_some())
+                self.delivery
+                    .leased_record(leased.id, *offset)
+                    .is_some_and(|parked| parked.place.is_some())
             };
             let failure = policy.check(*append_ts, content, now).filter(|_| !is_redriven());
             let Some(failure) = failure else {
@@ -31,7 +33,7 @@ impl QueueLane {
                     AttemptResult::Failed { reason, at: now, after_ms: None }
                 }
             };
-            let _ = self.settle((leased.id, *offset), result, failure.detail).await;
+            let _ = self.settle(leased.id, *offset, result, failure.detail).await;
         }
         leased
     }

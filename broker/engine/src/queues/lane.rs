@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::commits::Replies;
 use super::records::DecodedBatch;
 use super::{Leased, QueueLaneContext, QueueRequest, QueuedRecord, Receive, SettledRecord};
-use crate::delivery::{AttemptResult, Delivery, DeliveryPolicy, RecordInfo, Turn};
+use crate::delivery::{Admission, AttemptResult, Delivery, DeliveryPolicy, RecordInfo};
 use crate::lanes::LaneStatus;
 use crate::lanes::pipeline::CommitPipeline;
 use crate::lanes::redrive::{Redrive, redrive};
@@ -87,7 +87,8 @@ impl QueueLane {
     pub(crate) fn new(
         services: Arc<Services>,
         context: QueueLaneContext,
-        (id, topic): (LaneId, TopicName),
+        id: LaneId,
+        topic: TopicName,
         policy: DeliveryPolicy,
         channels: LaneChannels,
     ) -> Self {
@@ -179,14 +180,19 @@ impl QueueLane {
                     self.is_awaited |= leased.records.is_empty();
                     done += 1 + leased.records.len();
                     match self.context.has_sender {
-                        true => drop(wanted.reply.send(leased).map_err(|it| self.release(it))),
+                        true => {
+                            if let Err(unsent) = wanted.reply.send(leased) {
+                                self.release(unsent);
+                            }
+                        }
                         false => self.next_commit.leased.push((wanted.reply, leased)),
                     }
                 }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();
-                    let is_postponed =
-                        |it: &SettledRecord| matches!(it.result, AttemptResult::Postponed { .. });
+                    let is_postponed = |record: &SettledRecord| {
+                        matches!(record.result, AttemptResult::Postponed { .. })
+                    };
                     let are_postponed = sent.iter().all(is_postponed);
                     let outcomes = self.settle_sent(sent).await;
                     match are_postponed {
@@ -196,7 +202,7 @@ impl QueueLane {
                         false => self.next_commit.answered.push((reply, outcomes)),
                     }
                 }
-                QueueRequest::Answer(answers, reply) => {
+                QueueRequest::Disposition(answers, reply) => {
                     done += 1 + answers.len();
                     let outcomes = self.answer(answers).await;
                     self.next_commit.answered.push((reply, outcomes));
@@ -247,10 +253,10 @@ impl QueueLane {
                     break;
                 }
             };
-            match self.delivery.turn(record.offset, || record.info(self.policy.order)) {
-                Turn::Now if self.add(wanted, &mut leased, &mut bytes, record) => {}
-                Turn::Later => {}
-                Turn::Now | Turn::Full => break,
+            match self.delivery.admit(record.offset, || record.info(self.policy.order)) {
+                Admission::Now if self.add(wanted, &mut leased, &mut bytes, record) => {}
+                Admission::Later => {}
+                Admission::Now | Admission::Full => break,
             }
         }
         leased
@@ -274,7 +280,7 @@ impl QueueLane {
         record.attempt = attempts.saturating_add(1);
         if self.context.tracer.is_some()
             && let Some(parent) =
-                record.record.header(spans::HEADER).and_then(|header| TraceParent::read(header))
+                record.record.header(spans::HEADER).and_then(|header| TraceParent::parse(header))
             && parent.is_sampled
         {
             self.spans.insert(record.offset, (parent, self.services.clock.now()));
@@ -285,7 +291,7 @@ impl QueueLane {
 
     /// Wakes waiting workers if a record may be available.
     fn announce(&mut self) {
-        if self.hands_out() && self.has_available() {
+        if self.can_deliver() && self.has_available() {
             self.is_awaited = false;
             self.context.available.send_replace(());
         }
@@ -301,7 +307,7 @@ impl QueueLane {
     async fn next_event(&mut self) -> Event {
         let due = self.next_due();
         let next = self.delivery.cursor().next;
-        let waits = self.hands_out() && self.delivery.has_room();
+        let waits = self.can_deliver() && self.delivery.has_room();
         let is_due = async {
             match due {
                 Some(wait) => tokio::time::sleep(wait).await,
@@ -334,15 +340,15 @@ impl QueueLane {
         }
         let now = self.services.clock.now();
         let until = |at| Duration::from_millis(now.ms_until(at));
-        let due = self.delivery.next_due().filter(|_| self.hands_out()).map(until);
-        // Those that can't end yet are looked at again then.
+        let due = self.delivery.next_due().filter(|_| self.can_deliver()).map(until);
+        // Leases that cannot expire yet are rechecked then.
         let held = self.undeliverable.as_ref().map_or(Duration::ZERO, |(at, _)| elapsed(at));
-        let ends = self.delivery.next_lease_end().map(|at| until(at).max(held));
+        let ends = self.delivery.next_lease_expiry().map(|at| until(at).max(held));
         [paused, due, ends].into_iter().flatten().min()
     }
 
-    /// Whether somebody waits for a record, and may get one.
-    fn hands_out(&self) -> bool {
+    /// Whether a worker is waiting and the lane may lease to it.
+    fn can_deliver(&self) -> bool {
         self.is_awaited && !self.context.is_paused && self.paused_until.is_none()
     }
 
@@ -356,8 +362,8 @@ impl QueueLane {
     /// Waits until the lane is stopped: its topic was deleted, or has lost records that an operator must skip.
     async fn halt(&mut self) -> ControlFlow<()> {
         self.outcomes().await?;
-        tracing::error!(queue = %self.context.deployment, next = %self.delivery.cursor().next, start = %self.start, "a queue is halted: records without an outcome are gone");
-        // Nobody else replies to them.
+        tracing::error!(queue = %self.context.deployment, next = %self.delivery.cursor().next, start = %self.start, "queue halted: unprocessed records were deleted");
+        // Nothing else would reply to these workers.
         std::mem::take(&mut self.next_commit).fail("the queue is halted; it has lost records");
         self.redrives.close();
         self.requests.close();
@@ -384,7 +390,7 @@ impl QueueLane {
         if let Some(why) = &waiting
             && status.waiting != waiting
         {
-            tracing::warn!(queue = %self.context.deployment, topic = %self.topic, why, "a queue waits");
+            tracing::warn!(queue = %self.context.deployment, topic = %self.topic, why, "the queue is waiting");
         }
         *status = LaneStatus { waiting, ..LaneStatus::default() };
     }

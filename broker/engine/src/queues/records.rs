@@ -33,8 +33,8 @@ impl DecodedBatch {
         self.partition == partition && offsets.contains(&offset)
     }
 
-    /// The first record from this offset on.
-    fn from(&self, offset: Offset) -> Option<&(Offset, Record)> {
+    /// The first record at or after `offset`.
+    fn first_from(&self, offset: Offset) -> Option<&(Offset, Record)> {
         self.records.get(self.records.partition_point(|(at, _)| *at < offset))
     }
 }
@@ -45,8 +45,9 @@ impl QueueLane {
         let source = self.id.source;
         loop {
             let next = self.delivery.cursor().next;
-            if let Some(batch) = self.new_batch.as_ref().filter(|it| it.covers(source, next)) {
-                if let Some((offset, record)) = batch.from(next) {
+            if let Some(batch) = self.new_batch.as_ref().filter(|batch| batch.covers(source, next))
+            {
+                if let Some((offset, record)) = batch.first_from(next) {
                     let (append_ts, record) = (batch.envelope.append_ts, record.clone());
                     return Ok(Some(QueuedRecord {
                         offset: *offset,
@@ -82,11 +83,12 @@ impl QueueLane {
         offset: Offset,
     ) -> Result<Option<QueuedRecord>, String> {
         let parked = self.delivery.parked_record(offset);
-        let place = parked.and_then(|it| it.place.as_deref().copied());
-        let first_failed_ts = parked.and_then(|it| Some(it.failed.as_ref()?.first_failed_ts));
+        let place = parked.and_then(|parked| parked.place.as_deref().copied());
+        let first_failed_ts =
+            parked.and_then(|parked| Some(parked.failed.as_ref()?.first_failed_ts));
         let Some(stored) = self.stored_record(offset, place).await? else {
             if let Some(dead_letter) = self.delivery.remove_missing(offset) {
-                tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, dead_letter = %dead_letter.offset, "a redriven record is lost: its dead letter was removed before it was handled");
+                tracing::error!(queue = %self.context.deployment, topic = %self.topic, %offset, dead_letter = %dead_letter.offset, "redriven record lost: its dead letter was removed before it was handled");
             }
             return Ok(None);
         };
@@ -113,12 +115,13 @@ impl QueueLane {
     ) -> Result<Option<StoredRecord>, String> {
         let in_source = RecordPosition { partition: self.id.source, offset };
         let RecordPosition { partition, offset } = place.unwrap_or(in_source);
-        let is_it = |it: &&DecodedBatch| it.covers(partition, offset);
-        if ![&self.new_batch, &self.old_batch].into_iter().flatten().any(|it| is_it(&it)) {
+        let has_record = |batch: &&DecodedBatch| batch.covers(partition, offset);
+        if ![&self.new_batch, &self.old_batch].into_iter().flatten().any(|batch| has_record(&batch))
+        {
             self.old_batch = self.read(partition, offset).await?;
         }
-        let batch = [&self.new_batch, &self.old_batch].into_iter().flatten().find(is_it);
-        let found = batch.and_then(|batch| Some((batch, batch.from(offset)?)));
+        let batch = [&self.new_batch, &self.old_batch].into_iter().flatten().find(has_record);
+        let found = batch.and_then(|batch| Some((batch, batch.first_from(offset)?)));
         let found = found.filter(|(_, (at, _))| *at == offset);
         Ok(found.map(|(batch, (_, record))| {
             let Envelope { append_ts, hops, .. } = batch.envelope;
@@ -126,7 +129,8 @@ impl QueueLane {
                 None => StoredRecord { record: record.clone(), append_ts: Some(append_ts), hops },
                 Some(_) => StoredRecord {
                     record: record.clone(),
-                    append_ts: DeadLetter::of(record).and_then(|it| it.source_append_ts),
+                    append_ts: DeadLetter::from_record(record)
+                        .and_then(|letter| letter.source_append_ts),
                     hops: hops.saturating_sub(1),
                 },
             }
@@ -150,8 +154,8 @@ impl QueueLane {
         let records = records
             .map_err(|error| Error::Unreadable { base: envelope.base_offset, error }.to_string())?;
         let records = records.to_records();
-        let records =
-            records.map(|(delta, it)| (RecordBatch::offset_at(envelope.base_offset, delta), it));
+        let records = records
+            .map(|(delta, record)| (RecordBatch::offset_at(envelope.base_offset, delta), record));
         Ok(Some(DecodedBatch { partition, envelope, records: records.collect() }))
     }
 }

@@ -25,16 +25,35 @@ use crate::outbox::webhook::Webhook;
 use crate::seed::seed;
 use crate::views::cursors::LaneCursor;
 
-/// What is started of a deployment.
-type Parts<'a> = (&'a Deployment, &'a DeploymentRecord, &'a VersionRecord);
+/// The deployment that is being started.
+#[derive(Clone, Copy)]
+struct Parts<'a> {
+    deployment: &'a Deployment,
+    record: &'a DeploymentRecord,
+    version: &'a VersionRecord,
+}
+
+/// A lane to start.
+struct LaneSpec<'a> {
+    id: LaneId,
+    topic: &'a TopicName,
+    cursor: &'a LaneCursor,
+    policy: DeliveryPolicy,
+}
 
 impl Deployments {
     /// Starts a deployment that has no module.
     ///
     /// # Errors
-    /// Why it can't run.
-    pub(crate) fn start_built_in(&self, parts: Parts<'_>) -> Result<(), String> {
-        match &parts.2.settings.built_in {
+    /// The reason it cannot run.
+    pub(crate) fn start_built_in(
+        &self,
+        deployment: &Deployment,
+        record: &DeploymentRecord,
+        version: &VersionRecord,
+    ) -> Result<(), String> {
+        let parts = Parts { deployment, record, version };
+        match &version.settings.built_in {
             Some(BuiltIn::Queue { lease_ms }) => {
                 self.start_queue(parts, *lease_ms);
                 Ok(())
@@ -46,7 +65,7 @@ impl Deployments {
 
     /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
     fn start_queue(&self, parts: Parts<'_>, lease_ms: u64) {
-        let (deployment, record, version) = parts;
+        let Parts { deployment, record, version } = parts;
         let Some(key) = record.lease_key else { return };
         let (stop, stopped) = watch::channel(false);
         let available = Arc::new(watch::Sender::new(()));
@@ -58,8 +77,8 @@ impl Deployments {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
             let seed = seed(&deployment.name, topic, id.source.index);
             let policy = DeliveryPolicy::new(&version.settings, seed);
-            let lane = (id, topic, &cursor);
-            let requests = self.start_leased(lane, context.clone(), policy, &stopped, &mut lanes);
+            let lane = LaneSpec { id, topic, cursor: &cursor, policy };
+            let requests = self.start_leased(lane, context.clone(), &stopped, &mut lanes);
             queue.lanes.extend(requests.map(|requests| (id, requests)));
         }
         lanes.queue = Some(Arc::new(queue));
@@ -68,8 +87,8 @@ impl Deployments {
 
     /// Starts a webhook's lanes and their senders.
     fn start_webhook(&self, parts: Parts<'_>, settings: &WebhookSettings) -> Result<(), String> {
-        let (deployment, record, version) = parts;
-        let webhook = Webhook::new(&deployment.name, settings, &self.lane_parts().outbox)?;
+        let Parts { deployment, record, version } = parts;
+        let webhook = Webhook::new(&deployment.name, settings, &self.lane_services().outbox)?;
         let sender = self.sender(record, Requests::Webhook(webhook))?;
         let (stop, stopped) = watch::channel(false);
         let mut lanes = Lanes { stop: Some(stop), ..Lanes::default() };
@@ -80,13 +99,13 @@ impl Deployments {
             let policy = DeliveryPolicy::new(&version.settings, seed);
             let source = (topic.clone(), id.source.index);
             let selection = Selection::new(
-                self.itself.clone(),
+                self.this.clone(),
                 settings,
                 source,
                 &deployment.expression_failures,
             )?;
-            let lane = (id, topic, &cursor);
-            self.start_sending(parts, (lane, policy), (&sender, selection), &stopped, &mut lanes);
+            let lane = LaneSpec { id, topic, cursor: &cursor, policy };
+            self.start_sending(parts, lane, &sender, selection, &stopped, &mut lanes);
         }
         deployment.set_lanes(lanes);
         Ok(())
@@ -95,18 +114,20 @@ impl Deployments {
     /// Starts the lane that sends the HTTP requests of a consumer's module.
     pub(crate) fn start_requests(
         &self,
-        parts: Parts<'_>,
+        deployment: &Deployment,
+        record: &DeploymentRecord,
+        version: &VersionRecord,
         stopped: &watch::Receiver<bool>,
         lanes: &mut Lanes,
     ) {
-        let (deployment, record, version) = parts;
+        let parts = Parts { deployment, record, version };
         let Some((id, cursor)) = self.services.views.requests_lane(record.id) else { return };
-        let requests = ModuleRequests::new(&version.settings.http, &self.lane_parts().outbox);
-        let sender = requests.and_then(|it| self.sender(record, Requests::Module(it)));
+        let requests = ModuleRequests::new(&version.settings.http, &self.lane_services().outbox);
+        let sender = requests.and_then(|requests| self.sender(record, Requests::Module(requests)));
         let sender = match sender {
             Ok(sender) => sender,
             Err(why) => {
-                tracing::error!(deployment = %deployment.name, why, "its HTTP requests are not sent");
+                tracing::error!(deployment = %deployment.name, why, "cannot send the deployment's HTTP requests");
                 let status = LaneStatus { waiting: Some(why), ..LaneStatus::default() };
                 lanes.statuses.insert(id, Arc::new(Mutex::new(status)));
                 return;
@@ -121,13 +142,14 @@ impl Deployments {
             order: Order::Key,
             limits: ParkedLimits { records: PARKED_RECORDS_MAX as u64, bytes: PARKED_BYTES_MAX },
         };
-        let lane = (id, &topic, &cursor);
-        self.start_sending(parts, (lane, policy), (&sender, None), stopped, lanes);
+        let lane = LaneSpec { id, topic: &topic, cursor: &cursor, policy };
+        self.start_sending(parts, lane, &sender, None, stopped, lanes);
     }
 
     fn sender(&self, record: &DeploymentRecord, requests: Requests) -> Result<Arc<Sender>, String> {
         let key = record.lease_key.ok_or("its key is missing; deploy it again")?;
-        let (outbox, clock) = (Arc::clone(&self.lane_parts().outbox), self.services.clock.clone());
+        let (outbox, clock) =
+            (Arc::clone(&self.lane_services().outbox), self.services.clock.clone());
         Ok(Arc::new(Sender::new(outbox, clock, key, requests)?))
     }
 
@@ -135,18 +157,20 @@ impl Deployments {
     fn start_sending(
         &self,
         parts: Parts<'_>,
-        (lane, policy): ((LaneId, &TopicName, &LaneCursor), DeliveryPolicy),
-        (sender, selection): (&Arc<Sender>, Option<Selection>),
+        lane: LaneSpec<'_>,
+        sender: &Arc<Sender>,
+        selection: Option<Selection>,
         stopped: &watch::Receiver<bool>,
         lanes: &mut Lanes,
     ) {
-        let (id, available) = (lane.0, Arc::new(watch::Sender::new(())));
+        let LaneSpec { id, cursor, .. } = lane;
+        let available = Arc::new(watch::Sender::new(()));
         let context =
             QueueLaneContext { has_sender: true, ..context(parts, Arc::clone(&available)) };
-        let requests = self.start_leased(lane, context, policy, stopped, lanes);
+        let requests = self.start_leased(lane, context, stopped, lanes);
         if let Some((requests, status)) = requests.zip(lanes.statuses.get(&id).cloned()) {
-            let upgrade_ts = parts.1.upgrade.map(|upgrade| upgrade.time);
-            let keys = KeyScope { lane: id, reset_ts: lane.2.record.reset_ts, upgrade_ts };
+            let upgrade_ts = parts.record.upgrade.map(|upgrade| upgrade.time);
+            let keys = KeyScope { lane: id, reset_ts: cursor.record.reset_ts, upgrade_ts };
             let lane = SenderLane { keys, requests, available, status, selection };
             lanes.tasks.push(tokio::spawn(Arc::clone(sender).run(lane, stopped.clone())));
         }
@@ -155,9 +179,8 @@ impl Deployments {
     /// Starts a lane that leases records. Returns `None` if it is halted.
     fn start_leased(
         &self,
-        (id, topic, cursor): (LaneId, &TopicName, &LaneCursor),
+        LaneSpec { id, topic, cursor, policy }: LaneSpec<'_>,
         context: QueueLaneContext,
-        policy: DeliveryPolicy,
         stopped: &watch::Receiver<bool>,
         lanes: &mut Lanes,
     ) -> Option<mpsc::Sender<QueueRequest>> {
@@ -172,15 +195,15 @@ impl Deployments {
         lanes.redrives.insert(id, redrive);
         let channels = LaneChannels { requests, redrives, stop: stopped.clone(), status };
         let services = Arc::clone(&self.services);
-        let context = QueueLaneContext { tracer: self.lane_parts().tracer.clone(), ..context };
-        let lane = QueueLane::new(services, context, (id, topic.clone()), policy, channels);
+        let context = QueueLaneContext { tracer: self.lane_services().tracer.clone(), ..context };
+        let lane = QueueLane::new(services, context, id, topic.clone(), policy, channels);
         lanes.tasks.push(tokio::spawn(lane.run()));
         Some(request)
     }
 }
 
 fn context(
-    (deployment, record, version): Parts<'_>,
+    Parts { deployment, record, version }: Parts<'_>,
     available: Arc<watch::Sender<()>>,
 ) -> QueueLaneContext {
     QueueLaneContext {

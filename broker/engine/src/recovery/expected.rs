@@ -7,18 +7,18 @@ use crate::modules::{self, digest_of};
 use crate::views::snapshot::{self, Snapshot};
 
 /// The state that the log must have, according to the objects next to it.
-pub async fn known(objects: &dyn Objects) -> ExpectedState {
-    known_with(objects, snapshot::load(objects).await.as_ref()).await
+pub async fn expected_state(objects: &dyn Objects) -> ExpectedState {
+    expected_state_with(objects, snapshot::load(objects).await.as_ref()).await
 }
 
-/// The same as [`known`], with the snapshot already loaded.
-pub(crate) async fn known_with(
+/// The same as [`expected_state`], with the snapshot already loaded.
+pub(crate) async fn expected_state_with(
     objects: &dyn Objects,
     snapshot: Option<&Snapshot>,
 ) -> ExpectedState {
     ExpectedState {
         catalog: snapshot.map(Snapshot::catalog).unwrap_or_default(),
-        entry: snapshot.and_then(Snapshot::known_entry),
+        entry: snapshot.and_then(Snapshot::expected_entry),
         journal_proof: journal_proof(objects).await,
         ..ExpectedState::default()
     }

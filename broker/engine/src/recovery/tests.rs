@@ -43,7 +43,7 @@ fn sequenced(commits: impl IntoIterator<Item = Commit>) -> (FaultyStorage, Commi
 }
 
 fn to(partition: PartitionId, records: &[Record]) -> Commit {
-    let append = Append::new(partition, RecordBatch::of(records).unwrap());
+    let append = Append::new(partition, RecordBatch::from_records(records).unwrap());
     Commit { appends: vec![append], ..Commit::default() }
 }
 
@@ -110,12 +110,12 @@ fn a_recovered_validator_decides_like_the_original() {
     let partition = |index| PartitionId::new(TopicId(16), index);
     let lane = LaneId { deployment: DeploymentId(3), source: partition(0) };
     let cursors = |revision| {
-        let stands_at = Precondition::Revision {
+        let revision_precondition = Precondition::Revision {
             key: CursorsRecord::key_of(lane),
             revision: (u32::from(revision > 1), revision - 1),
         };
         let commit = to(PartitionId::CURSORS, &[cursor(lane, revision)]);
-        Commit { preconditions: vec![stands_at], ..commit }
+        Commit { preconditions: vec![revision_precondition], ..commit }
     };
     let data = |index| to(partition(index), &[Record::default()]);
     let (storage, mut before) = sequenced([topic(16, true), data(1), cursors(1), cursors(2)]);
@@ -139,7 +139,7 @@ fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
     let mut journal = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap().journal;
     let mut entry = validator.propose(start(0), Timestamp(1_000)).unwrap().entry;
     let (stored, batch) = (entry.appends.remove(0), start(700).appends.remove(0).batch);
-    let envelope = stored.envelope.around(&batch);
+    let envelope = stored.envelope.for_batch(&batch);
     entry.appends.push(StoredBatch { envelope, batch, ..stored });
     journal.append(entry, Box::new(|_| {})).unwrap();
     journal.close().unwrap();
@@ -158,16 +158,16 @@ fn partitions_of_a_deleted_topic_are_reported() {
 }
 
 #[test]
-fn an_unreadable_internal_record_fails_the_start_with_its_offset() {
+fn an_unreadable_internal_record_fails_startup_with_its_offset() {
     let storage = log_of([topic(16, true)]);
     let opened = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap();
     let mut journal = opened.journal;
-    let batch = RecordBatch::of([&Record::default()]).unwrap();
+    let batch = RecordBatch::from_records([&Record::default()]).unwrap();
     let mut validator = CommitValidator::default();
     validator.propose(topic(16, true), Timestamp(1_000)).unwrap();
     let mut good = validator.propose(topic(17, true), Timestamp(1_000)).unwrap().entry;
     let stored = good.appends.remove(0);
-    let envelope = stored.envelope.around(&batch);
+    let envelope = stored.envelope.for_batch(&batch);
     let appends = vec![StoredBatch { envelope, batch, ..stored }];
     journal.append(NewEntry { appends, ..good }, Box::new(|_| {})).unwrap();
     journal.close().unwrap();
@@ -195,8 +195,12 @@ fn only_a_lane_with_a_lost_cursor_record_is_reported_as_such() {
     let storage = log_of(commits);
     let path = storage.paths().into_iter().find(|path| path.ends_with(".journal")).unwrap();
     let mut bytes = storage.contents(&path).unwrap();
-    let entries: Vec<usize> =
-        bytes.windows(5).enumerate().filter(|it| it.1 == b"LMEN\x01").map(|it| it.0).collect();
+    let entries: Vec<usize> = bytes
+        .windows(5)
+        .enumerate()
+        .filter(|(_, window)| *window == b"LMEN\x01")
+        .map(|(at, _)| at)
+        .collect();
     // After the marker of the entry's start.
     bytes[entries[2] + 30] ^= 1;
     storage.set_contents(&path, &bytes);
@@ -209,7 +213,7 @@ fn only_a_lane_with_a_lost_cursor_record_is_reported_as_such() {
 }
 
 #[test]
-fn an_out_of_range_error_of_the_log_becomes_one_of_the_engine() {
+fn log_out_of_range_error_converts_to_engine_error() {
     let (asked, start, end) = (Offset(1), Offset(2), Offset(3));
     let partition = PartitionId::CATALOG;
     let error = Error::from(LogError::OutOfRange { partition, asked, start, end });

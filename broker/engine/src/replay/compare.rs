@@ -48,7 +48,8 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
 /// Counts a record whose outcome differs.
 pub(crate) fn count_difference(
     counts: &mut ReplayCounts,
-    (before, after): (Decision, Decision),
+    before: Decision,
+    after: Decision,
     outputs: OutputsChange,
     record: RecordSource,
 ) {
@@ -91,25 +92,26 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_counted_by_what_has_changed_with_their_first_example() {
+    fn differences_are_grouped_by_change_with_their_first_example() {
         let mut counts = ReplayCounts::default();
         let record = |offset| RecordSource { topic: "in".into(), partition: 0, offset };
         let fixed = (Decision::DeadLettered(Trap), Decision::Done);
         for offset in [3, 5, 7].map(Offset) {
             count(&mut counts, fixed.1, 1);
-            count_difference(&mut counts, fixed, OutputsChange::New, record(offset));
+            count_difference(&mut counts, fixed.0, fixed.1, OutputsChange::New, record(offset));
         }
         count(&mut counts, Decision::Dropped, 0);
         count_difference(
             &mut counts,
-            (Decision::Done, Decision::Dropped),
+            Decision::Done,
+            Decision::Dropped,
             OutputsChange::Vanished,
             record(Offset(8)),
         );
         let verdicts = ReplayVerdicts { done: 3, retry: 3, drop: 1, ..ReplayVerdicts::default() };
         assert_eq!((counts.records, counts.differences, counts.verdicts), (4, 4, verdicts));
         let changes: Vec<_> =
-            counts.changes.iter().map(|it| (it.records, it.example.offset.0)).collect();
+            counts.changes.iter().map(|change| (change.records, change.example.offset.0)).collect();
         assert_eq!(changes, [(3, 3), (1, 8)]);
         let mut both = counts.clone();
         both.add(&counts);

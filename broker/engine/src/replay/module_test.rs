@@ -59,9 +59,9 @@ impl ModuleTest {
     /// Prepares a module with the settings that a deploy of it would have.
     ///
     /// # Errors
-    /// [`Error::DeploymentRefused`] if a deploy would be refused.
+    /// [`Error::DeploymentRejected`] if a deploy would be rejected.
     pub fn new(request: &DeployRequest, module: Module) -> Result<Self, Error> {
-        let resolved = ResolvedSettings::of(
+        let resolved = ResolvedSettings::resolve(
             &Principal::Operator,
             request,
             Some(&module),
@@ -87,7 +87,7 @@ impl ModuleTest {
             let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
             let source = Source { topic: topic.clone(), partition };
             let store = ReplayStore::new(Default::default(), source, None, window_ms);
-            let consumer = Consumer::new(name, (1, &version), (&topic, 0), &guest);
+            let consumer = Consumer::new(name, 1, &version, &topic, 0, &guest);
             Kind::Consumer(Box::new(Runner::new(consumer, store)))
         } else {
             let (grants, seed) = (Grants::new(&settings.out), seed(name, &topic, 0));
@@ -138,13 +138,13 @@ impl ModuleTest {
         let offset = Offset(self.next);
         self.next += 1;
         let now = Timestamp(BEGIN + offset.0);
-        let failed = Error::DeploymentRefused;
+        let failed = Error::DeploymentRejected;
         match &mut self.kind {
             Kind::Consumer(runner) => {
                 runner.consumer.topic.clone_from(topic);
-                let batch = RecordBatch::of([&record])?;
+                let batch = RecordBatch::from_records([&record])?;
                 let envelope = envelope(offset, now, hops, &batch);
-                let handled = runner.handle((offset, &envelope, record), &|_, due| Some(due));
+                let handled = runner.handle(offset, &envelope, record, &|_, due| Some(due));
                 Ok(handled.map_err(|blocker| failed(blocker.to_string()))?.into())
             }
             Kind::Other { grants, seed, instance } => {
@@ -168,8 +168,10 @@ impl ModuleTest {
                     first_failed_ts: None,
                 };
                 let result = match self.guest.world {
-                    World::Filter => used.matches(&message, call).map(|it| (it, Vec::new())),
-                    _ => used.route(&message, call).map(|it: Vec<Output>| (true, it)),
+                    World::Filter => {
+                        used.matches(&message, call).map(|is_match| (is_match, Vec::new()))
+                    }
+                    _ => used.route(&message, call).map(|outputs: Vec<Output>| (true, outputs)),
                 };
                 if used.is_lost() {
                     *instance = None;
@@ -177,24 +179,25 @@ impl ModuleTest {
                 let written = result.and_then(|(is_kept, outputs)| {
                     Ok((is_kept, grants.writes(outputs, hops.saturating_add(1), now)?))
                 });
-                Ok(of_writes(written))
+                Ok(tested_record(written))
             }
         }
     }
 }
 
-/// The result of a router, or of a filter that may keep the record.
-fn of_writes(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRecord {
+/// Converts the result of a router or filter call.
+fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRecord {
     match written {
         Ok((is_kept, writes)) => {
             let verdict = if is_kept { TracedVerdict::Done } else { TracedVerdict::Drop };
-            let outputs = writes.into_iter().map(|it| (it.topic, it.record, it.hops)).collect();
+            let outputs =
+                writes.into_iter().map(|write| (write.topic, write.record, write.hops)).collect();
             TestedRecord { attempts: vec![attempt(verdict)], outputs }
         }
         Err(failure) => {
             let reason = Some(format!("{}: {}", failure.reason, failure.detail));
-            let refused = TestedAttempt { reason, ..attempt(TracedVerdict::DeadLetter) };
-            TestedRecord { attempts: vec![refused], outputs: Vec::new() }
+            let rejected = TestedAttempt { reason, ..attempt(TracedVerdict::DeadLetter) };
+            TestedRecord { attempts: vec![rejected], outputs: Vec::new() }
         }
     }
 }
@@ -217,7 +220,7 @@ fn envelope(base_offset: Offset, append_ts: Timestamp, hops: u8, batch: &RecordB
         compression: batch.compression(),
         hops,
     };
-    Envelope { rewritten: false, ..empty.around(batch) }
+    Envelope { rewritten: false, ..empty.for_batch(batch) }
 }
 
 impl From<Handled> for TestedRecord {
@@ -244,7 +247,8 @@ impl From<Handled> for TestedRecord {
         if !matches!(decision, Decision::DeadLettered(_)) {
             attempts.push(TestedAttempt { reason: dropped, ..attempt(decision.into()) });
         }
-        let outputs = outputs.into_iter().map(|it| (it.topic, it.record, it.hops)).collect();
+        let outputs =
+            outputs.into_iter().map(|write| (write.topic, write.record, write.hops)).collect();
         Self { attempts, outputs }
     }
 }

@@ -89,11 +89,11 @@ struct Unsent {
 pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
     loop {
         match PartitionReplay::new(job, range)?.run() {
-            // A dead letter was redriven, or a key claimed: continue from what is durable.
-            Err(error) if error.is_overtaken() && !job.stop.is_canceled() => {}
-            // What fails because it was canceled has not failed.
+            // A dead letter was redriven or a key was claimed, so resume from the durable state.
+            Err(error) if error.is_conflict() && !job.stop.is_canceled() => {}
+            // An error caused by cancellation is not a failure.
             Err(_) if job.stop.is_canceled() => return Err(End::Stopped),
-            ended => return ended.map_err(End::from),
+            result => return result.map_err(End::from),
         }
     }
 }
@@ -102,18 +102,17 @@ impl<'a> PartitionReplay<'a> {
     fn new(job: &'a Job, range: ReplayRange) -> Result<Self, Error> {
         let catalog = job.services.views.catalog();
         let topic = catalog.topic_name(range.source.topic).cloned();
-        let topic = topic.ok_or_else(|| refused("its source topic was deleted"))?;
+        let topic = topic.ok_or_else(|| rejected("its source topic was deleted"))?;
         let source = Source { topic, partition: range.source };
         let replays = job.services.views.replays();
-        let durable = replays.get(job.id).and_then(|(_, it)| it.progress(range.source).cloned());
+        let durable =
+            replays.get(job.id).and_then(|(_, replay)| replay.progress(range.source).cloned());
         drop(replays);
         let lane = LaneId { deployment: job.record.deployment, source: range.source };
         let chunk = chunk(range.from, range.to);
         let recorded = job.wait(Recorded::read(&job.services, lane, &chunk, false))?;
         let state = match recorded.first_commit {
-            Some((commit, time, _)) => {
-                job.wait(state_before(&job.services, lane, (commit, time)))?
-            }
+            Some((commit, time, _)) => job.wait(state_before(&job.services, lane, commit, time))?,
             None => KeyedState::default(),
         };
         let runner = |version: &ReplayedVersion, is_live, state| {
@@ -127,8 +126,8 @@ impl<'a> PartitionReplay<'a> {
         };
         let is_live = job.record.mode == ReplayMode::Live;
         let baseline = job.record.baseline.as_ref();
-        let baseline = baseline.map(|it| runner(it, false, state.clone())).transpose()?;
-        let counts = durable.as_ref().map(|it| it.counts.clone()).unwrap_or_default();
+        let baseline = baseline.map(|version| runner(version, false, state.clone())).transpose()?;
+        let counts = durable.as_ref().map(|progress| progress.counts.clone()).unwrap_or_default();
         Ok(Self {
             runner: runner(&job.record.version, is_live, state)?,
             baseline,
@@ -138,8 +137,8 @@ impl<'a> PartitionReplay<'a> {
             state_from: recorded.first_commit.map_or(range.from, |(.., from)| from),
             upgrade: catalog.existing(&job.record.name)?.upgrade,
             uses_state: PartitionId::state_of(job.record.deployment)
-                .is_some_and(|it| job.services.log.end_offset(it) > Offset::ZERO),
-            next: durable.as_ref().map_or(range.from, |it| it.next),
+                .is_some_and(|partition| job.services.log.end_offset(partition) > Offset::ZERO),
+            next: durable.as_ref().map_or(range.from, |progress| progress.next),
             durable,
             counts,
             unsent: Unsent::default(),
@@ -161,7 +160,7 @@ impl<'a> PartitionReplay<'a> {
     }
 
     fn run(mut self) -> Result<(), Error> {
-        let continues = self.durable.as_ref().is_some_and(|it| !it.has_state);
+        let continues = self.durable.as_ref().is_some_and(|progress| !progress.has_state);
         let mut at = if continues { self.next } else { self.state_from };
         while at < self.range.to {
             let chunk = chunk(at, self.range.to);
@@ -169,7 +168,7 @@ impl<'a> PartitionReplay<'a> {
             let recorded =
                 self.job.wait(Recorded::read(services, self.lane(), &chunk, self.selects()))?;
             let cursor = match services.views.cursor(self.lane()) {
-                None if self.selects() => return Err(refused("its source was removed from it")),
+                None if self.selects() => return Err(rejected("its source was removed from it")),
                 cursor => cursor.filter(|_| self.selects()),
             };
             while at < chunk.end {
@@ -189,11 +188,7 @@ impl<'a> PartitionReplay<'a> {
                             continue;
                         }
                         let record = record.to_record(records.bytes());
-                        self.handle(
-                            (offset, &stored.envelope, record),
-                            &recorded,
-                            cursor.as_ref(),
-                        )?;
+                        self.handle(offset, &stored.envelope, record, &recorded, cursor.as_ref())?;
                         self.commit_if_due()?;
                     }
                 }
@@ -206,29 +201,31 @@ impl<'a> PartitionReplay<'a> {
 
     fn handle(
         &mut self,
-        (offset, envelope, record): (Offset, &Envelope, Record),
+        offset: Offset,
+        envelope: &Envelope,
+        record: Record,
         recorded: &Recorded,
         cursor: Option<&LaneCursor>,
     ) -> Result<(), Error> {
-        let is_again = offset < self.next;
+        let is_reprocessed = offset < self.next;
         let first = recorded.first(offset);
-        let (is_left_out, open) = match cursor {
-            Some(cursor) => self.is_left_out(offset, recorded, cursor)?,
-            // Its module has never had it.
-            None => (first.is_some_and(|it| is_expired(it.decision)), Vec::new()),
+        let (is_skipped, open) = match cursor {
+            Some(cursor) => self.is_skipped(offset, recorded, cursor)?,
+            // An expired record never reached the module.
+            None => (first.is_some_and(|first| is_expired(first.decision)), Vec::new()),
         };
-        if is_left_out && !is_again {
+        if is_skipped && !is_reprocessed {
             self.counts.skipped += 1;
             self.next = offset.next();
         }
-        if is_left_out && !(self.uses_state && recorded.is_settled(offset)) {
+        if is_skipped && !(self.uses_state && recorded.is_settled(offset)) {
             return Ok(());
         }
         // Only the copy of the state changes.
-        let is_silent = is_again || is_left_out;
+        let is_silent = is_reprocessed || is_skipped;
         self.runner.store.set_silent(is_silent);
         self.job.pace()?;
-        let was_claimed = first.map(|it| match it.decision {
+        let was_claimed = first.map(|first| match first.decision {
             Decision::Duplicate => ClaimCheck::Duplicate,
             _ => ClaimCheck::First,
         });
@@ -241,12 +238,12 @@ impl<'a> PartitionReplay<'a> {
             runner.use_legacy_seeds(is_legacy);
         }
         self.runner.store.expect(was_claimed.clone().filter(|_| !is_real));
-        let mut handled = self.call((offset, envelope, record.clone()), recorded, is_real)?;
+        let mut handled = self.call(offset, envelope, record.clone(), recorded, is_real)?;
         let before = match &mut self.baseline {
             Some(baseline) => {
                 baseline.store.expect(was_claimed);
                 let time = |attempt, due| recorded.time(offset, attempt).or(Some(due));
-                Some(baseline.handle((offset, envelope, record), &time).map_err(stopped)?)
+                Some(baseline.handle(offset, envelope, record, &time).map_err(stopped)?)
             }
             None => None,
         };
@@ -278,9 +275,10 @@ impl<'a> PartitionReplay<'a> {
         }
     }
 
-    /// Whether the replay leaves a record out; and its open dead letters. Without `again`, it handles only
-    /// records that have one: nothing else proves that nobody has handled them.
-    fn is_left_out(
+    /// Returns whether the replay skips a record, and the record's open dead letters. Without
+    /// `again`, only records with one are handled, since nothing else proves that they are
+    /// unprocessed.
+    fn is_skipped(
         &self,
         offset: Offset,
         recorded: &Recorded,
@@ -307,7 +305,9 @@ impl<'a> PartitionReplay<'a> {
     /// Calls the module, honoring retry delays if `is_real`. A live replay waits for held keys.
     fn call(
         &mut self,
-        (offset, envelope, record): (Offset, &Envelope, Record),
+        offset: Offset,
+        envelope: &Envelope,
+        record: Record,
         recorded: &Recorded,
         is_real: bool,
     ) -> Result<Handled, Error> {
@@ -317,7 +317,7 @@ impl<'a> PartitionReplay<'a> {
             false => recorded.time(offset, attempt).or(Some(due)),
         };
         loop {
-            match self.runner.handle((offset, envelope, record.clone()), &time) {
+            match self.runner.handle(offset, envelope, record.clone(), &time) {
                 Err(Blocker::Claim(ClaimWait::Key(_) | ClaimWait::Room)) => {
                     // Committing releases this replay's keys.
                     self.commit()?;
@@ -337,13 +337,13 @@ fn is_expired(decision: Decision) -> bool {
     decision.reason() == Some(FailureReason::Expired)
 }
 
-fn refused(why: &str) -> Error {
-    Error::ReplayRefused(why.to_owned())
+fn rejected(why: &str) -> Error {
+    Error::ReplayRejected(why.to_owned())
 }
 
 fn stopped(blocker: Blocker) -> Error {
     match blocker {
         Blocker::Canceled => Error::ShuttingDown,
-        blocker => Error::ReplayRefused(blocker.to_string()),
+        blocker => Error::ReplayRejected(blocker.to_string()),
     }
 }

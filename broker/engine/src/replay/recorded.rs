@@ -83,8 +83,12 @@ impl Recorded {
                 for (at, record) in (stored.envelope.base_offset.0..).map(Offset).zip(&records) {
                     let record = DecisionsRecord::decode(record.value)?;
                     let is_used = record.source == lane.source
-                        && recorded
-                            .add((at, stored.envelope.csn, stored.envelope.append_ts), &record);
+                        && recorded.add(
+                            at,
+                            stored.envelope.csn,
+                            stored.envelope.append_ts,
+                            &record,
+                        );
                     unused = if is_used { 0 } else { unused + stored.bytes() };
                 }
             }
@@ -93,11 +97,7 @@ impl Recorded {
     }
 
     /// Adds the decisions of one commit; returns whether any of them is about these records.
-    fn add(
-        &mut self,
-        (at, csn, ts): (Offset, Csn, Timestamp),
-        decisions: &DecisionsRecord,
-    ) -> bool {
+    fn add(&mut self, at: Offset, csn: Csn, ts: Timestamp, decisions: &DecisionsRecord) -> bool {
         let (mut hashes, mut is_used) = (decisions.hashes.iter().copied(), false);
         for range in &decisions.ranges {
             // A dead letter is not an output.
@@ -106,7 +106,7 @@ impl Recorded {
             let has_hashes = outputs > 0;
             for offset in (range.from.0..).take(range.count as usize).map(Offset) {
                 let hash = if has_hashes { hashes.next() } else { None };
-                let Some(record) = index(self.from, offset).and_then(|it| self.records.get_mut(it))
+                let Some(record) = index(self.from, offset).and_then(|i| self.records.get_mut(i))
                 else {
                     continue;
                 };
@@ -121,8 +121,8 @@ impl Recorded {
                     }
                     _ => {}
                 }
-                let is_again = decisions.replay.is_some() || decisions.redriven.contains(&offset);
-                if record.first.is_some() || is_again {
+                let is_repeat = decisions.replay.is_some() || decisions.redriven.contains(&offset);
+                if record.first.is_some() || is_repeat {
                     continue;
                 }
                 let time = decisions.time;
@@ -139,7 +139,7 @@ impl Recorded {
     }
 
     fn get(&self, offset: Offset) -> RecordedRecord {
-        let record = index(self.from, offset).and_then(|it| self.records.get(it));
+        let record = index(self.from, offset).and_then(|i| self.records.get(i));
         record.copied().unwrap_or_default()
     }
 
@@ -155,13 +155,13 @@ impl Recorded {
 
     /// The decisions that made the dead letters of a record.
     pub(super) fn dead_letters(&self, offset: Offset) -> &[Offset] {
-        self.dead_letters.get(&offset).map_or(&[], |it| it)
+        self.dead_letters.get(&offset).map_or(&[], |offsets| offsets)
     }
 
     /// The time that the module was given in an attempt, numbered from 1.
     pub(super) fn time(&self, offset: Offset, attempt: u32) -> Option<Timestamp> {
         let retries = self.retries.get(&offset).map_or(&[][..], |times| times);
-        let last = || self.first(offset).and_then(|it| it.time);
+        let last = || self.first(offset).and_then(|first| first.time);
         let at = usize::try_from(attempt).ok()?.checked_sub(1)?;
         retries.get(at).copied().or_else(|| last().filter(|_| at == retries.len()))
     }
@@ -170,10 +170,10 @@ impl Recorded {
 /// The first of the records just before `from` that were decided in the same commit.
 fn run_start(decisions: &DecisionsRecord, mut from: Offset) -> Offset {
     let before = |from: Offset| {
-        let is_before = |it: &&DecisionRange| {
-            it.from < from && it.from.0.saturating_add(it.count.into()) >= from.0
+        let is_before = |range: &&DecisionRange| {
+            range.from < from && range.from.0.saturating_add(range.count.into()) >= from.0
         };
-        decisions.ranges.iter().find(is_before).map(|it| it.from)
+        decisions.ranges.iter().find(is_before).map(|range| range.from)
     };
     while let Some(earlier) = before(from) {
         from = earlier;
@@ -188,11 +188,12 @@ fn index(from: Offset, offset: Offset) -> Option<usize> {
 /// The state that a lane's module had before a commit at this time.
 ///
 /// # Errors
-/// [`Error::ReplayRefused`] if compaction may have removed values that it had then.
+/// [`Error::ReplayRejected`] if compaction may have removed values that it had then.
 pub(super) async fn state_before(
     services: &Services,
     lane: LaneId,
-    (commit, time): (Csn, Timestamp),
+    commit: Csn,
+    time: Timestamp,
 ) -> Result<KeyedState, Error> {
     let (mut state, mut expected) = (KeyedState::default(), Offset::ZERO);
     let Some(partition) = PartitionId::state_of(lane.deployment) else { return Ok(state) };
@@ -209,8 +210,8 @@ pub(super) async fn state_before(
             let since = services.state_since();
             if !is_whole && time < since {
                 let since = StartPosition::Time(since);
-                return Err(Error::ReplayRefused(format!(
-                    "the state that the module had then is no longer known; begin at {since} or later"
+                return Err(Error::ReplayRejected(format!(
+                    "the module's state at that position is no longer known; begin at {since} or later"
                 )));
             }
             expected = stored.envelope.end_offset();
@@ -249,7 +250,7 @@ mod tests {
         let dead = Decision::DeadLettered(FailureReason::Error);
         let done = Decision::Done;
         let add = |recorded: &mut Recorded, at, record| {
-            recorded.add((Offset(at), Csn(at), Timestamp(at)), &record)
+            recorded.add(Offset(at), Csn(at), Timestamp(at), &record)
         };
         assert!(!add(&mut recorded, 1, record(1, &[(9, done, None)])));
         assert!(add(&mut recorded, 2, record(2, &[(9, done, Some(1)), (10, done, Some(2))])));
@@ -262,7 +263,8 @@ mod tests {
             (recorded.missing, recorded.first_commit),
             (1, Some((Csn(2), Timestamp(2), Offset(9))))
         );
-        let first = |offset| recorded.first(Offset(offset)).map(|it| (it.decision, it.hash));
+        let first =
+            |offset| recorded.first(Offset(offset)).map(|outcome| (outcome.decision, outcome.hash));
         assert_eq!(first(10), Some((done, Some(2))));
         assert_eq!(first(11), Some((done, Some(7))));
         assert_eq!((first(12), first(13)), (Some((dead, None)), None));

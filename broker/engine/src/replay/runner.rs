@@ -54,7 +54,7 @@ impl Runner {
 
     /// The memory of the instance, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.handler.as_ref().map_or(0, |it| it.memory_bytes())
+        self.handler.as_ref().map_or(0, |handler| handler.memory_bytes())
     }
 
     /// Handles a record. `time` maps an attempt's number, from 1, and due time to the time at which
@@ -64,11 +64,13 @@ impl Runner {
     /// The record was not handled.
     pub(crate) fn handle(
         &mut self,
-        (offset, envelope, record): (Offset, &Envelope, Record),
+        offset: Offset,
+        envelope: &Envelope,
+        record: Record,
         time: &dyn Fn(u32, Timestamp) -> Option<Timestamp>,
     ) -> Result<Handled, Blocker> {
         let now = time(1, envelope.append_ts).ok_or(Blocker::Canceled)?;
-        let mut call = self.consumer.first_attempt((offset, envelope, record), now);
+        let mut call = self.consumer.first_attempt(offset, envelope, record, now);
         let (mut failures, mut dead_letter, mut dropped) = (Vec::new(), None, None);
         loop {
             let outcome = self.consumer.call(&mut self.handler, &self.store, &call, None)?;
@@ -88,7 +90,7 @@ impl Runner {
                     let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
                     let policy = &self.consumer.policy;
                     let (failed, is_last) =
-                        policy.fail(offset, Some(&before), result).expect("it has failed");
+                        policy.fail(offset, Some(&before), result).expect("the attempt failed");
                     if is_last {
                         let letter = self.consumer.dead_letter(&call, &failure, &failed);
                         dead_letter = Some(letter);

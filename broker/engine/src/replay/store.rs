@@ -111,7 +111,7 @@ impl ReplayStore {
         claims: Arc<Claims>,
         find: FindClaim,
     ) -> Self {
-        let own = OwnClaims::Live(HeldKeys::of_replay(Arc::clone(&claims), source.partition));
+        let own = OwnClaims::Live(HeldKeys::for_replay(Arc::clone(&claims), source.partition));
         Self::with(state, source, Some((claims, find)), own)
     }
 
@@ -180,7 +180,7 @@ impl ReplayStore {
         let mut buffered = self.lock();
         let source = buffered.claims.source.partition;
         let (claims, _) = buffered.claims.deployment.as_ref()?;
-        let none = HeldKeys::of_replay(Arc::clone(claims), source);
+        let none = HeldKeys::for_replay(Arc::clone(claims), source);
         let OwnClaims::Live(held) = &mut buffered.claims.own else { return None };
         held.release_call();
         let held = std::mem::replace(held, none);
@@ -280,7 +280,7 @@ impl ReplayClaims {
     }
 
     fn claim(&mut self, key: Bytes) -> Claim {
-        let fingerprint = Fingerprint::of(&key);
+        let fingerprint = Fingerprint::from_key(&key);
         match &mut self.own {
             OwnClaims::Private(own) => {
                 if own.call.contains(&fingerprint) {
@@ -297,12 +297,12 @@ impl ReplayClaims {
                     self.error = Some(error);
                     None
                 });
-                let is_earlier = |(it, at): &(ClaimRecord, Timestamp)| match it.source {
-                    source if source == self.source.partition => it.offset < self.offset,
+                let is_earlier = |(claim, at): &(ClaimRecord, Timestamp)| match claim.source {
+                    source if source == self.source.partition => claim.offset < self.offset,
                     _ => *at <= now,
                 };
                 match owner.filter(is_earlier) {
-                    Some((owner, _)) => Claim::Seen(self.source.of(&owner)),
+                    Some((owner, _)) => Claim::Seen(self.source.claimant(&owner)),
                     None => {
                         own.call.push(fingerprint);
                         own.call_bytes += HELD_OVERHEAD_BYTES + key.len();
@@ -310,16 +310,16 @@ impl ReplayClaims {
                     }
                 }
             }
-            OwnClaims::Live(held) => match held.ask(key, self.offset, self.now).1 {
+            OwnClaims::Live(held) => match held.try_claim(key, self.offset, self.now).1 {
                 ClaimLookup::First | ClaimLookup::Own => Claim::First,
                 ClaimLookup::Earlier(offset) => Claim::Seen(self.source.record(offset)),
                 ClaimLookup::Seen(position) => match self.find(position) {
-                    Some((it, _))
-                        if (it.source, it.offset) == (self.source.partition, self.offset) =>
+                    Some((owner, _))
+                        if (owner.source, owner.offset) == (self.source.partition, self.offset) =>
                     {
                         Claim::First
                     }
-                    Some((owner, _)) => Claim::Seen(self.source.of(&owner)),
+                    Some((owner, _)) => Claim::Seen(self.source.claimant(&owner)),
                     None => Claim::Seen(self.source.record(self.offset)),
                 },
                 ClaimLookup::Held => {
@@ -353,8 +353,8 @@ impl Source {
         RecordSource { topic: self.topic.to_string(), partition: self.partition.index, offset }
     }
 
-    /// The record of a claim. Those of other topics are named by their id.
-    fn of(&self, claim: &ClaimRecord) -> RecordSource {
+    /// The record that made a claim. Other topics are named by ID.
+    fn claimant(&self, claim: &ClaimRecord) -> RecordSource {
         let topic = match claim.source.topic == self.partition.topic {
             true => self.topic.to_string(),
             false => claim.source.topic.to_string(),
@@ -401,11 +401,11 @@ mod tests {
         Source { topic: "in".parse().unwrap(), partition }
     }
 
-    fn ask(store: &ReplayStore, offset: u64, key: &str) -> Claim {
+    fn claim_key(store: &ReplayStore, offset: u64, key: &str) -> Claim {
         store.begin(Offset(offset), Timestamp(offset));
-        let answer = store.shared().lock().claim(key).unwrap();
+        let claim = store.shared().lock().claim(key).unwrap();
         store.settle(Decision::Done);
-        answer
+        claim
     }
 
     fn seen(offset: u64) -> Claim {
@@ -415,15 +415,18 @@ mod tests {
     #[test]
     fn a_key_is_claimed_once_within_the_window() {
         let store = ReplayStore::new(KeyedState::default(), source(), None, 10);
-        assert_eq!(ask(&store, 1, "a"), Claim::First);
-        assert_eq!(ask(&store, 2, "b"), Claim::First);
-        assert_eq!((ask(&store, 3, "a"), ask(&store, 4, "b")), (seen(1), seen(2)));
-        assert_eq!((ask(&store, 20, "a"), ask(&store, 21, "a")), (Claim::First, seen(20)));
+        assert_eq!(claim_key(&store, 1, "a"), Claim::First);
+        assert_eq!(claim_key(&store, 2, "b"), Claim::First);
+        assert_eq!((claim_key(&store, 3, "a"), claim_key(&store, 4, "b")), (seen(1), seen(2)));
+        assert_eq!(
+            (claim_key(&store, 20, "a"), claim_key(&store, 21, "a")),
+            (Claim::First, seen(20))
+        );
     }
 
     #[test]
-    fn a_call_claims_no_more_keys_than_in_a_lane() {
-        let claims = Arc::new(Claims::of(DeploymentId(3), 10));
+    fn the_claim_limit_of_a_call_applies_to_replays() {
+        let claims = Arc::new(Claims::new(DeploymentId(3), 10));
         let live =
             ReplayStore::live(KeyedState::default(), source(), claims, Box::new(|_| Ok(None)));
         let dry = ReplayStore::new(KeyedState::default(), source(), None, 10);
@@ -440,10 +443,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_a_record_has_claimed_before_is_free_for_it_alone() {
-        let claims = Arc::new(Claims::of(DeploymentId(3), 1000));
+    fn only_the_original_claimant_can_reclaim_a_key() {
+        let claims = Arc::new(Claims::new(DeploymentId(3), 1000));
         let mut held = HeldKeys::none(Arc::clone(&claims), source().partition);
-        held.ask("k".into(), Offset(5), Timestamp(5));
+        held.try_claim("k".into(), Offset(5), Timestamp(5));
         held.keep();
         held.mark_durable(Offset(0), Timestamp(5));
         let find = || -> FindClaim {
@@ -454,15 +457,18 @@ mod tests {
             })
         };
         let live = ReplayStore::live(KeyedState::default(), source(), Arc::clone(&claims), find());
-        assert_eq!((ask(&live, 5, "k"), ask(&live, 4, "k")), (Claim::First, seen(5)));
+        assert_eq!((claim_key(&live, 5, "k"), claim_key(&live, 4, "k")), (Claim::First, seen(5)));
         assert!(live.take_claims().is_none());
-        assert_eq!((ask(&live, 6, "new"), ask(&live, 7, "new")), (Claim::First, seen(6)));
+        assert_eq!(
+            (claim_key(&live, 6, "new"), claim_key(&live, 7, "new")),
+            (Claim::First, seen(6))
+        );
         assert!(live.take_claims().is_some());
         // A dry run repeats history: the earlier record had the key to itself.
         let dry = ReplayStore::new(KeyedState::default(), source(), Some((claims, find())), 1000);
-        assert_eq!(ask(&dry, 6, "k"), seen(5));
+        assert_eq!(claim_key(&dry, 6, "k"), seen(5));
         let dry_claims = dry.lock().claims.deployment.take();
         let dry = ReplayStore::new(KeyedState::default(), source(), dry_claims, 1000);
-        assert_eq!((ask(&dry, 4, "k"), ask(&dry, 5, "k")), (Claim::First, seen(4)));
+        assert_eq!((claim_key(&dry, 4, "k"), claim_key(&dry, 5, "k")), (Claim::First, seen(4)));
     }
 }

@@ -24,7 +24,8 @@ impl Engine {
         record: &AuditRecord,
         class: CommitClass,
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
-        let appends = vec![Append::new(PartitionId::AUDIT, RecordBatch::of([&record.encode()])?)];
+        let appends =
+            vec![Append::new(PartitionId::AUDIT, RecordBatch::from_records([&record.encode()])?)];
         let outcome = self
             .services()
             .sequencer
@@ -33,7 +34,7 @@ impl Engine {
         Ok(async {
             match outcome.await {
                 Outcome::Committed(_) => Ok(()),
-                Outcome::Refused(refusal) => Err(refusal.into()),
+                Outcome::Rejected(rejection) => Err(rejection.into()),
                 Outcome::Unknown => Err(Error::Unknown),
             }
         })

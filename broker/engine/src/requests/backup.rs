@@ -42,7 +42,7 @@ impl Running {
     }
 
     /// Reports the progress; returns whether the backup may continue.
-    fn go_on(&self, done_bytes: u64, total_bytes: u64) -> bool {
+    fn report_progress(&self, done_bytes: u64, total_bytes: u64) -> bool {
         let backups = self.0.backups();
         backups.total_bytes.store(total_bytes, Relaxed);
         backups.done_bytes.store(done_bytes, Relaxed);
@@ -73,7 +73,7 @@ impl Engine {
             has_object: |name| digest_of(name).is_some(),
             is_intact,
             created: self.options().clock.now(),
-            go_on: Box::new(move |done, total| running.go_on(done, total)),
+            on_progress: Box::new(move |done, total| running.report_progress(done, total)),
         };
         Ok(self.services().log.back_up(request).await?)
     }

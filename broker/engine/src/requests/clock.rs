@@ -16,7 +16,7 @@ impl Engine {
         self.options().clock.accept();
         match self.services().sequencer.correct_time().await? {
             Outcome::Committed(_) => {}
-            Outcome::Refused(refusal) => return Err(refusal.into()),
+            Outcome::Rejected(rejection) => return Err(rejection.into()),
             Outcome::Unknown => return Err(Error::Unknown),
         }
         for (name, _) in self.services().views.catalog().deployments() {

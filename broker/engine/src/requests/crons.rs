@@ -18,38 +18,38 @@ impl Engine {
     /// Creates a cron entry, durably.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::ScheduleRefused`] if the name is in use, there are too many entries, or the
-    /// expression is bad or has no next time; [`Error::Invalid`] if the record breaks a rule; [`Error::Quarantined`].
+    /// [`Error::UnknownTopic`]; [`Error::ScheduleRejected`] if the name is in use, there are too many entries, or the
+    /// expression is invalid or never matches; [`Error::Invalid`] if the record is invalid; [`Error::Quarantined`].
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.require_schedules()?;
-        let services = self.shared_parts();
+        let services = self.shared_services();
         services.check_space(CommitClass::Produce)?;
         self.open_topic(&entry.topic).await?;
-        let batch = RecordBatch::of([&entry.record])?;
+        let batch = RecordBatch::from_records([&entry.record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
         let bytes = BatchBuilder::encoded_bytes(&entry.record);
         if bytes > CRON_RECORD_BYTES_MAX {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "the record has {bytes} bytes, at most {CRON_RECORD_BYTES_MAX} are allowed in a cron entry"
             )));
         }
-        let expression = Expression::of(&entry)?;
-        let never = || refused(format!("{:?} has no next time; correct it", entry.expression));
+        let expression = Expression::new(&entry)?;
+        let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
         let next_ts = expression.after(services.clock.now()).ok_or_else(never)?;
         let ids = &services.schedule_ids;
-        let lock = ids.locks.lock(ids.of_cron(&entry.name)).await;
+        let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         {
             let view = services.views.schedules();
             if view.crons().contains_key(&entry.name) {
                 let name = &entry.name;
                 let text = format!(
-                    "cron entry {name} exists; delete it first: `logmill cron delete {name}`"
+                    "cron entry {name} already exists; delete it first: `logmill cron delete {name}`"
                 );
-                return Err(refused(text));
+                return Err(rejected(text));
             }
             if view.crons().len() >= CRONS_MAX {
-                return Err(refused(format!(
-                    "there are {CRONS_MAX} cron entries; delete one first"
+                return Err(rejected(format!(
+                    "limit of {CRONS_MAX} cron entries reached; delete one first"
                 )));
             }
         }
@@ -62,15 +62,15 @@ impl Engine {
     /// Deletes a cron entry.
     ///
     /// # Errors
-    /// [`Error::ScheduleRefused`] if there is none of this name; [`Error::Quarantined`].
+    /// [`Error::ScheduleRejected`] if there is none of this name; [`Error::Quarantined`].
     pub async fn delete_cron(&self, name: &CronName) -> Result<(), Error> {
         self.require_schedules()?;
-        let services = self.shared_parts();
+        let services = self.shared_services();
         let ids = &services.schedule_ids;
-        let lock = ids.locks.lock(ids.of_cron(name)).await;
+        let lock = ids.locks.lock(ids.for_cron(name)).await;
         if !services.views.schedules().crons().contains_key(name) {
             let text = format!("cron entry {name} does not exist; `logmill cron ls` lists them");
-            return Err(refused(text));
+            return Err(rejected(text));
         }
         let record = SchedulesRecord::Cron(name.clone(), None).encode();
         self.change_schedules(record, CommitClass::Housekeeping, lock).await
@@ -86,19 +86,19 @@ impl Engine {
     #[must_use]
     pub fn crons(&self) -> Vec<CronDescription> {
         let crons: Vec<_> = self.services().views.schedules().crons().values().cloned().collect();
-        crons.iter().map(|it| describe(it)).collect()
+        crons.iter().map(|cron| describe(cron)).collect()
     }
 }
 
 fn describe(cron: &CronRecord) -> CronDescription {
     let CronRecord { entry, last_ts, next_ts } = cron.clone();
-    let expression = Expression::of(&entry).ok();
+    let expression = Expression::new(&entry).ok();
     let after = |time: &Timestamp| expression.as_ref()?.after(*time);
     let next = std::iter::successors(Some(next_ts), after).take(NEXT_TIMES);
-    let next = next.filter(|it| *it < Timestamp(u64::MAX)).collect();
+    let next = next.filter(|time| *time < Timestamp(u64::MAX)).collect();
     CronDescription { entry, last_ts, next }
 }
 
-fn refused(what: String) -> Error {
-    Error::ScheduleRefused(what)
+fn rejected(what: String) -> Error {
+    Error::ScheduleRejected(what)
 }

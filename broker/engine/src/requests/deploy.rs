@@ -31,11 +31,11 @@ use crate::views::cursors::LaneCursor;
 use crate::{Engine, Error, Principal};
 pub use lag::Lag;
 
-pub(crate) use breaker::pause_broken;
+pub(crate) use breaker::handle_pause_requests;
 use settings::ResolvedSettings;
 
-/// The reason of a deployment that was deployed paused, or paused by an operator.
-const BY_HAND: &str = "by hand";
+/// The pause reason of a deployment that was deployed paused, or paused by an operator.
+const MANUAL_PAUSE_REASON: &str = "by hand";
 
 impl Engine {
     /// Deploys a module as a new deployment or as a new version, which continues where the previous
@@ -43,7 +43,7 @@ impl Engine {
     /// topics. If the module and all settings are unchanged, the active version stays.
     ///
     /// # Errors
-    /// [`Error::UnknownModule`]; [`Error::Forbidden`]; [`Error::DeploymentRefused`] with the reason.
+    /// [`Error::UnknownModule`]; [`Error::Forbidden`]; [`Error::DeploymentRejected`] with the reason.
     /// Nothing has changed then.
     pub async fn deploy(
         &self,
@@ -52,7 +52,7 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let principal = principal.clone();
         let engine = self.clone();
-        to_its_end(async move {
+        run_to_completion(async move {
             let _quota = engine.lock_quota(&principal).await;
             let deployed = engine.prepare_deploy(&principal, &request).await?;
             engine.remove_unused_modules().await;
@@ -83,7 +83,7 @@ impl Engine {
             digest => Some(self.shared_modules().get(digest).await?),
         };
         let resolve = || {
-            ResolvedSettings::of(
+            ResolvedSettings::resolve(
                 principal,
                 request,
                 module.as_ref(),
@@ -93,22 +93,22 @@ impl Engine {
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
             if !plan.settings.http.is_empty() {
-                let outbox = &self.deployments().lane_parts().outbox;
+                let outbox = &self.deployments().lane_services().outbox;
                 ModuleRequests::new(&plan.settings.http, outbox)
-                    .map_err(Error::DeploymentRefused)?;
+                    .map_err(Error::DeploymentRejected)?;
             }
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
             let _control = control.lock_begun(name).await;
             if resolve()? == plan {
-                return self.deploy_in_turn(request, plan).await;
+                return self.apply_deploy(request, plan).await;
             }
         }
-        Err(Error::DeploymentRefused(format!("{name} is being changed by others; try again")))
+        Err(Error::DeploymentRejected(format!("{name} is being modified concurrently; try again")))
     }
 
-    async fn deploy_in_turn(
+    async fn apply_deploy(
         &self,
         request: &DeployRequest,
         plan: ResolvedSettings,
@@ -128,7 +128,7 @@ impl Engine {
         if deployed.is_ok()
             && let Err(error) = self.clear_state(name).await
         {
-            tracing::warn!(deployment = %name, %error, "can't delete the state of ended lanes; the next deploy will try again");
+            tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
         }
         // Restart the stopped lanes even after an error.
         self.deployments().activate(name).await;
@@ -148,8 +148,9 @@ impl Engine {
         name: &DeploymentName,
         plan: ResolvedSettings,
     ) -> Result<Deployed, Error> {
-        let condition = self.deployments().get(name).map(|running| running.condition());
-        let is_changed = plan.previous.as_ref().is_some_and(|it| !it.changed.is_empty());
+        let condition = self.deployments().get(name).map(|running| running.module_status());
+        let is_changed =
+            plan.previous.as_ref().is_some_and(|previous| !previous.changed.is_empty());
         let declare = |catalog: &CatalogCopy| {
             let before = catalog.existing(name)?;
             let mut change = CatalogChange::default();
@@ -203,7 +204,7 @@ impl Engine {
             Ok(()) => Ok(()),
             Err(_) if self.is_stopping() => Err(Error::ShuttingDown),
             Err(failure) => {
-                Err(Error::DeploymentRefused(format!("the module's init failed: {failure}")))
+                Err(Error::DeploymentRejected(format!("the module's init failed: {failure}")))
             }
         }
     }
@@ -214,7 +215,7 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownDeployment`].
     pub async fn pause(&self, name: &DeploymentName) -> Result<(), Error> {
-        self.set_state(name, DesiredState::Paused { reason: BY_HAND.to_owned() }).await
+        self.set_state(name, DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() }).await
     }
 
     /// Resumes a paused deployment, or retries a failed one. Lost lanes stay halted: see
@@ -228,14 +229,10 @@ impl Engine {
 
     async fn set_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
         let (engine, name) = (self.clone(), name.clone());
-        to_its_end(async move { engine.set_state_in_turn(&name, state).await }).await
+        run_to_completion(async move { engine.apply_state(&name, state).await }).await
     }
 
-    async fn set_state_in_turn(
-        &self,
-        name: &DeploymentName,
-        state: DesiredState,
-    ) -> Result<(), Error> {
+    async fn apply_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
         let _control = self.deployments().control.lock(name).await;
         self.commit_state(name, state).await?;
         self.deployments().activate(name).await;
@@ -266,15 +263,15 @@ impl Engine {
     /// [`Error::UnknownDeployment`].
     pub async fn delete_deployment(&self, name: &DeploymentName) -> Result<(), Error> {
         let (engine, name) = (self.clone(), name.clone());
-        to_its_end(async move {
-            engine.delete_in_turn(&name).await?;
+        run_to_completion(async move {
+            engine.apply_delete(&name).await?;
             engine.remove_unused_modules().await;
             Ok(())
         })
         .await
     }
 
-    async fn delete_in_turn(&self, name: &DeploymentName) -> Result<(), Error> {
+    async fn apply_delete(&self, name: &DeploymentName) -> Result<(), Error> {
         let _control = self.deployments().control.lock(name).await;
         if let Some(running) = self.deployments().get(name) {
             running.stop_lanes().await;
@@ -295,7 +292,8 @@ impl Engine {
                     change.end_lane(lane, &cursor);
                 }
                 // Delete its start records, with those that retention may commit before this change.
-                let starts = record.partition_ids().map(|it| SegmentsRecord::Start(it, None));
+                let starts =
+                    record.partition_ids().map(|partition| SegmentsRecord::Start(partition, None));
                 change.segments.extend(starts);
                 Ok((change, record.id))
             })
@@ -318,9 +316,9 @@ fn start_of(topic: TopicName, lane: LaneId, cursor: &LaneCursor) -> StartOffset 
     StartOffset { topic, partition: lane.source.index, offset, parked, skipped: 0 }
 }
 
-/// Completes a change even if its caller is canceled: lanes that were stopped for the change must be started
-/// again after it.
-async fn to_its_end<T: Send + 'static>(
+/// Completes a change even if its caller is canceled, because lanes that were stopped for the
+/// change must be restarted.
+async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
     let done = tokio::spawn(change).await;
@@ -337,7 +335,7 @@ mod tests {
     async fn a_change_is_completed_after_its_caller_was_canceled() {
         let (begin, begun) = oneshot::channel::<()>();
         let (end, ended) = oneshot::channel();
-        let change = to_its_end(async move {
+        let change = run_to_completion(async move {
             begun.await.unwrap();
             end.send(()).unwrap();
             Ok(())

@@ -31,9 +31,11 @@ impl Engine {
         let catalog = self.services().views.catalog();
         let groups = self.services().views.groups();
         let committed = groups.by_name.get(name).into_iter().flatten();
-        let committed = committed.filter_map(|(it, _)| catalog.topic_name(it.topic).cloned());
+        let committed =
+            committed.filter_map(|(partition, _)| catalog.topic_name(partition.topic).cloned());
         let members = self.describe_members(name).map(|(_, members)| members).unwrap_or_default();
-        let read = members.into_iter().flat_map(|it| it.partitions).map(|it| it.topic);
+        let read =
+            members.into_iter().flat_map(|member| member.partitions).map(|owned| owned.topic);
         committed.chain(read).collect()
     }
 
@@ -54,7 +56,7 @@ impl Engine {
             members.expire(Instant::now());
             match &*members {
                 Members::None => true,
-                Members::Shares(shares) => shares.topics().all(allows),
+                Members::Native(native) => native.topics().all(allows),
                 Members::Classic(classic) => classic.admits(principal),
             }
         });
@@ -79,9 +81,12 @@ impl Engine {
         if members.is_empty() && committed.is_empty() {
             return Err(Error::UnknownGroup(name.clone()));
         }
-        let mut partitions: BTreeMap<TopicPartition, Option<Offset>> =
-            members.iter().flat_map(|it| &it.partitions).map(|it| (it.clone(), None)).collect();
-        partitions.extend(committed.into_iter().map(|it| (it.partition, it.offset)));
+        let mut partitions: BTreeMap<TopicPartition, Option<Offset>> = members
+            .iter()
+            .flat_map(|member| &member.partitions)
+            .map(|owned| (owned.clone(), None))
+            .collect();
+        partitions.extend(committed.into_iter().map(|entry| (entry.partition, entry.offset)));
         let mut described = Vec::new();
         for (partition, committed) in partitions {
             described.extend(self.describe_partition(partition, committed).await);
@@ -98,17 +103,17 @@ impl Engine {
         members.expire(Instant::now());
         Ok(match &*members {
             Members::None => (GroupState::Empty, Vec::new()),
-            Members::Shares(shares) => {
-                let named = |it: PartitionId| {
-                    let topic = catalog.topic_name(it.topic)?.clone();
-                    Some(TopicPartition { topic, partition: it.index })
+            Members::Native(native) => {
+                let named = |id: PartitionId| {
+                    let topic = catalog.topic_name(id.topic)?.clone();
+                    Some(TopicPartition { topic, partition: id.index })
                 };
                 let describe = |(id, client): (&String, &String)| GroupMember {
                     id: id.clone(),
                     client: client.clone(),
-                    partitions: shares.owned(id).into_iter().filter_map(named).collect(),
+                    partitions: native.owned(id).into_iter().filter_map(named).collect(),
                 };
-                (shares.state(), shares.members().map(describe).collect())
+                (native.state(), native.members().map(describe).collect())
             }
             Members::Classic(classic) => {
                 let describe = |member: ClassicMember| {
@@ -145,7 +150,7 @@ impl Engine {
         let end = services.log.end_offset(id);
         let next = committed.unwrap_or_default().max(services.log.start_offset(id));
         let lag = services.log.count_outside_losses(id, next..end);
-        let since = if lag > 0 { services.appended(id, next).await } else { None };
+        let since = if lag > 0 { services.append_time(id, next).await } else { None };
         let lag_ms = since.map(|since| since.ms_until(services.clock.now()));
         Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard: None })
     }
@@ -192,10 +197,10 @@ impl Engine {
             services.group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
         }
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
-            return Err(Error::OffsetOfMany { topic: topic.clone(), partitions: count });
+            return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
         let (mut moved, mut records) = (Vec::new(), Vec::new());
-        for index in (0..count).filter(|it| only.is_none_or(|only| only == *it)) {
+        for index in (0..count).filter(|index| only.is_none_or(|only| only == *index)) {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
             let id = services.group_partition(&partition)?;
             let offset = match (services.partition(topic, index), to) {
@@ -203,7 +208,8 @@ impl Engine {
                 (Err(_), StartPosition::Offset(offset)) => *offset,
                 (found, _) => services.position(found?, *to).await?,
             };
-            let before = services.views.groups().committed(name, id).map(|it| it.offset);
+            let before =
+                services.views.groups().committed(name, id).map(|committed| committed.offset);
             let (metadata, committed_ts) = (String::new(), services.clock.now());
             let committed = CommittedRecord { offset, metadata, committed_ts };
             records.push(GroupsRecord(name.clone(), id, Some(committed)));
@@ -215,7 +221,7 @@ impl Engine {
             });
         }
         if !dry_run {
-            self.change_empty(name, records).await?;
+            self.commit_if_empty(name, records).await?;
         }
         Ok(moved)
     }
@@ -234,13 +240,14 @@ impl Engine {
         if offsets.is_empty() && partitions.is_none() && !has_members {
             return Err(Error::UnknownGroup(name.clone()));
         }
-        let ids =
-            offsets.iter().filter_map(|it| self.services().group_partition(&it.partition).ok());
+        let ids = offsets
+            .iter()
+            .filter_map(|entry| self.services().group_partition(&entry.partition).ok());
         let records = ids.map(|id| GroupsRecord(name.clone(), id, None)).collect();
-        self.change_empty(name, records).await
+        self.commit_if_empty(name, records).await
     }
 
-    async fn change_empty(
+    async fn commit_if_empty(
         &self,
         name: &GroupName,
         records: Vec<GroupsRecord>,

@@ -6,8 +6,8 @@
 //! resume the move.
 
 use logmill_model::internal::{
-    CatalogRecord, CommittedRecord, GroupsRecord, Moving, PlaceRecord, PlacedName, SegmentsRecord,
-    StartRecord, TopicRecord,
+    CatalogRecord, CommittedRecord, GroupsRecord, Moving, PlacedName, PlacementRecord,
+    SegmentsRecord, StartRecord, TopicRecord,
 };
 use logmill_model::{
     Append, Commit, CommitClass, Envelope, MoveStep, Offset, PartitionId, RecordBatch, ShardId,
@@ -19,19 +19,19 @@ use crate::services::{CatalogChange, Services};
 use crate::views::catalog::CatalogCopy;
 use crate::{Engine, Error};
 
-/// Producers send an unanswered batch again for less than this, in milliseconds.
-const SENT_AGAIN_MS: u64 = 3_600_000;
+/// Upper bound on how long producers retry an unacknowledged batch, in milliseconds.
+const PRODUCER_RETRY_MS: u64 = 3_600_000;
 
-fn refused(topic: &TopicName, what: impl Into<String>) -> Error {
-    Error::MoveRefused { topic: topic.clone(), what: what.into() }
+fn rejected(topic: &TopicName, what: impl Into<String>) -> Error {
+    Error::MoveRejected { topic: topic.clone(), what: what.into() }
 }
 
 impl Engine {
     /// Performs one step of moving a topic to `shard`. Idempotent.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::TopicInUse`], [`Error::MoveRefused`]; [`Error::NoAnswer`] if the other shard has
-    /// not told that it has taken its step.
+    /// [`Error::UnknownTopic`], [`Error::TopicInUse`], [`Error::MoveRejected`]; [`Error::ShardTimeout`] if the other shard has
+    /// not reported completing its step.
     pub async fn move_topic(
         &self,
         topic: &TopicName,
@@ -39,8 +39,8 @@ impl Engine {
         step: MoveStep,
     ) -> Result<TopicDescription, Error> {
         match step {
-            MoveStep::Begin => self.send_away(topic, Moving::To(shard)).await?,
-            MoveStep::Seal => self.send_away(topic, Moving::Sealed(shard)).await?,
+            MoveStep::Begin => self.mark_moving(topic, Moving::To(shard)).await?,
+            MoveStep::Seal => self.mark_moving(topic, Moving::Sealed(shard)).await?,
             MoveStep::Receive { from } => self.receive(topic, from).await?,
             MoveStep::Finish { starts } => self.finish(topic, &starts).await?,
             MoveStep::End => return self.end_move(topic, shard).await,
@@ -50,7 +50,7 @@ impl Engine {
         Ok(self.services().describe(topic, record))
     }
 
-    async fn send_away(&self, name: &TopicName, to: Moving) -> Result<(), Error> {
+    async fn mark_moving(&self, name: &TopicName, to: Moving) -> Result<(), Error> {
         let (Moving::To(shard) | Moving::Sealed(shard) | Moving::From(shard)) = to;
         self.services().directory.add_shard(shard)?;
         let plan = |catalog: &CatalogCopy| {
@@ -60,7 +60,7 @@ impl Engine {
                 return Err(unknown());
             }
             if shard == self.shard() {
-                return Err(refused(name, format!("it is in shard {shard} already")));
+                return Err(rejected(name, format!("it is already in shard {shard}")));
             }
             if let Some(user) = catalog.users_of(name).first() {
                 let deployment = (*user).clone();
@@ -68,15 +68,17 @@ impl Engine {
             }
             let delayed = self.services().views.schedules().count(topic.id);
             if delayed > 0 {
-                let what =
-                    format!("{delayed} delayed records wait for it; cancel them, or move it later");
-                return Err(refused(name, what));
+                let what = format!(
+                    "it has {delayed} pending delayed records; cancel them, or move it later"
+                );
+                return Err(rejected(name, what));
             }
             let mut change = CatalogChange::default();
             match topic.moving {
                 Some(Moving::To(before) | Moving::Sealed(before)) if before != shard => {
-                    let what = format!("it is on its way to shard {before}; move it there first");
-                    return Err(refused(name, what));
+                    let what =
+                        format!("it is already moving to shard {before}; finish that move first");
+                    return Err(rejected(name, what));
                 }
                 Some(Moving::Sealed(_)) => {}
                 _ => {
@@ -92,12 +94,12 @@ impl Engine {
     /// Creates the topic in its new shard, hidden.
     async fn receive(&self, name: &TopicName, from: ShardId) -> Result<(), Error> {
         let own = self.shard();
-        let comes = |it: &TopicRecord| matches!(it.moving, Some(Moving::To(shard) | Moving::Sealed(shard)) if shard == own);
-        let old = self.services().directory.wait_for_topic(from, name, comes).await?;
+        let is_moving_here = |topic: &TopicRecord| matches!(topic.moving, Some(Moving::To(shard) | Moving::Sealed(shard)) if shard == own);
+        let old = self.services().directory.wait_for_topic(from, name, is_moving_here).await?;
         let plan = |catalog: &CatalogCopy| {
             let mut change = CatalogChange::default();
             if catalog.topic(name).is_none() {
-                let id = TopicId(TopicId::FIRST_USER + change.next_place(catalog));
+                let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
                 let (moving, identity) = (Some(Moving::From(from)), Some(old.identity()));
                 let topic = TopicRecord { id, moving, identity, ..old.clone() };
                 change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -111,7 +113,7 @@ impl Engine {
     /// end.
     ///
     /// # Errors
-    /// [`Error::MoveRefused`] if the topic is not on its way here, or the batches are not in order.
+    /// [`Error::MoveRejected`] if the topic is not moving to this shard, or the batches are not in order.
     pub async fn receive_copied(
         &self,
         to: &TopicPartition,
@@ -119,9 +121,10 @@ impl Engine {
     ) -> Result<Offset, Error> {
         let services = self.services();
         let catalog = services.views.catalog();
-        let topic = catalog.topic(&to.topic).filter(|it| it.partitions > to.partition);
-        let topic = topic.filter(|it| it.is_arriving());
-        let topic = topic.ok_or_else(|| refused(&to.topic, "no step has prepared that"))?;
+        let topic = catalog.topic(&to.topic).filter(|topic| topic.partitions > to.partition);
+        let topic = topic.filter(|topic| topic.is_arriving());
+        let topic = topic
+            .ok_or_else(|| rejected(&to.topic, "this shard is not receiving that partition"))?;
         let partition = PartitionId::new(topic.id, to.partition);
         let has_keys = topic.policy.dedupe_window_ms.is_some();
         let mut end = services.log.end_offset(partition);
@@ -132,10 +135,10 @@ impl Engine {
                 continue;
             }
             if envelope.base_offset < end {
-                return Err(refused(&to.topic, format!("its copy has {end} records already")));
+                return Err(rejected(&to.topic, format!("its copy already has {end} records")));
             }
             end = envelope.end_offset();
-            let is_recent = envelope.append_ts.ms_until(newest) < SENT_AGAIN_MS;
+            let is_recent = envelope.append_ts.ms_until(newest) < PRODUCER_RETRY_MS;
             let keys = if has_keys { Some(keys_of(batch.clone()).await?) } else { None };
             commit.appends.push(Append {
                 producer: envelope.producer.filter(|_| is_recent),
@@ -163,8 +166,8 @@ impl Engine {
             let mut change = CatalogChange::default();
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if topic.moving.is_some() {
-                let shown = TopicRecord { moving: None, ..(**topic).clone() };
-                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(shown)));
+                let visible = TopicRecord { moving: None, ..(**topic).clone() };
+                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(visible)));
                 let partitions = topic.partition_ids().zip(starts);
                 let moved = partitions.filter(|(partition, start)| {
                     let log = &services.log;
@@ -184,16 +187,16 @@ impl Engine {
     async fn end_move(&self, name: &TopicName, shard: ShardId) -> Result<TopicDescription, Error> {
         let services = self.services();
         let before = services.describe(name, &*services.topic(name)?);
-        services.directory.wait_for_topic(shard, name, |it| it.moving.is_none()).await?;
+        services.directory.wait_for_topic(shard, name, |topic| topic.moving.is_none()).await?;
         if services.directory.needs_claims() {
             // If the first shard saw the deletion before the arrival, it would treat the topic as
             // deleted and drop its group offsets.
-            services.directory.wait_for_place(name, shard).await?;
+            services.directory.wait_for_placement(name, shard).await?;
         }
         let plan = |catalog: &CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if topic.moving != Some(Moving::Sealed(shard)) {
-                return Err(refused(name, "it still accepts records here"));
+                return Err(rejected(name, "it still accepts records here"));
             }
             let mut change = CatalogChange {
                 catalog: vec![CatalogRecord::Topic(name.clone(), None)],
@@ -204,7 +207,7 @@ impl Engine {
             if !services.directory.needs_claims() {
                 // Groups keep using the same id.
                 let (id, partitions) = (topic.id, topic.partitions);
-                let place = PlaceRecord { id, shard, claim: 0, partitions };
+                let place = PlacementRecord { id, shard, claim: 0, partitions };
                 let name = PlacedName::Topic(name.clone());
                 change.catalog.push(CatalogRecord::Place(name, Some(place)));
             }
@@ -220,7 +223,7 @@ impl Services {
     async fn copy_group_offsets(&self, from: TopicId, to: TopicId) -> Result<(), Error> {
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {
-            for (partition, committed) in offsets.iter().filter(|(it, _)| it.topic == from) {
+            for (partition, committed) in offsets.iter().filter(|(id, _)| id.topic == from) {
                 let (to, committed) = (PartitionId::new(to, partition.index), committed.clone());
                 records.push(GroupsRecord(group.clone(), to, Some::<CommittedRecord>(committed)));
             }

@@ -19,7 +19,7 @@ impl Engine {
     /// Creates a webhook with a new secret, which only this response contains.
     ///
     /// # Errors
-    /// [`Error::DeploymentRefused`] with the reason, [`Error::Secret`]; nothing has changed then.
+    /// [`Error::DeploymentRejected`] with the reason, [`Error::Secret`]; nothing has changed then.
     pub async fn create_webhook(
         &self,
         principal: &Principal,
@@ -28,13 +28,14 @@ impl Engine {
         let CreateWebhook { name, on, url, filter, expression, allow_private, .. } = request;
         if self.services().views.catalog().deployment(&name).is_some() {
             let what = format!("{name} already exists; delete it, or use another name");
-            return Err(Error::DeploymentRefused(what));
+            return Err(Error::DeploymentRejected(what));
         }
-        let refused = |why| Error::DeploymentRefused(format!("webhook {name} not created: {why}"));
+        let rejected =
+            |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
         let checked = url::parse(&url).and_then(|url| {
-            self.deployments().lane_parts().outbox.client()?.check(&url, allow_private)
+            self.deployments().lane_services().outbox.client()?.check(&url, allow_private)
         });
-        checked.map_err(refused)?;
+        checked.map_err(rejected)?;
         if let Some(filter) = &filter {
             on.iter().try_for_each(|topic| self.open_filter(topic, filter.clone()).map(drop))?;
         }
@@ -62,7 +63,7 @@ impl Engine {
     /// Replaces the secret of a webhook. Requests are signed with both for a day.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`] if it is no webhook; [`Error::Secret`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is not a webhook; [`Error::Secret`].
     pub async fn rotate_webhook(
         &self,
         principal: &Principal,
@@ -73,7 +74,7 @@ impl Engine {
         let version = catalog.active_version(&name).ok_or_else(unknown)?;
         let Some(BuiltIn::Webhook(settings)) = version.settings.built_in.clone() else {
             let what = format!("{name} is a {}, not a webhook", version.settings.world);
-            return Err(Error::DeploymentRefused(what));
+            return Err(Error::DeploymentRejected(what));
         };
         let now = self.services().clock.now();
         let until = now.plus_ms(WEBHOOK_KEY_MS);
@@ -88,7 +89,7 @@ impl Engine {
             let what = format!(
                 "{name} has {WEBHOOK_KEYS_MAX} valid secrets; rotate it when the oldest has expired"
             );
-            return Err(Error::DeploymentRefused(what));
+            return Err(Error::DeploymentRejected(what));
         }
         let previous_until = previous.first().and_then(|key| key.until);
         let keys = [key].into_iter().chain(previous).collect();

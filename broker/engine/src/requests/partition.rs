@@ -63,7 +63,7 @@ impl Engine {
             _ if from == end || bytes_max == 0 => Vec::new(),
             Some(batches) => batches,
             None => {
-                let _turn = services.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
+                let _permit = services.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
                 let from = services.log.after_accepted(id, from);
                 services.read_disk(id, from, bytes_max).await?
             }
@@ -102,7 +102,7 @@ impl Engine {
         }
         if before > start {
             let record = SegmentsRecord::Start(id, Some(StartRecord { offset: before })).encode();
-            let append = Append::new(PartitionId::SEGMENTS, RecordBatch::of([&record])?);
+            let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record])?);
             let class = CommitClass::Housekeeping;
             services.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         }
@@ -113,12 +113,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
-    pub async fn topic_or_new(&self, name: &TopicName) -> Result<TopicDescription, Error> {
+    pub async fn get_or_create_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         let found = self.topic(name);
         match found {
             Err(Error::UnknownTopic(_)) if !self.options().create_topics => found,
             Err(Error::UnknownTopic(_)) if self.services().directory.needs_claims() => {
-                self.services().directory.ask_for(name);
+                self.services().directory.request_topic(name);
                 Err(Error::NoFirstShard)
             }
             Err(Error::UnknownTopic(_)) => {

@@ -18,7 +18,7 @@ impl Engine {
     /// request is rejected while a consumer depends on key affinity, unless `accepts_moved_keys`.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysMove`].
+    /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysRemapped`].
     pub async fn add_partitions(
         &self,
         name: &TopicName,
@@ -30,7 +30,7 @@ impl Engine {
         }
         let services = self.services();
         let topic = services.topic(name)?;
-        services.expect_groups(topic.id, topic.partitions..partitions).await?;
+        services.init_group_offsets(topic.id, topic.partitions..partitions).await?;
         let change = |catalog: &crate::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if partitions < topic.partitions {
@@ -42,19 +42,20 @@ impl Engine {
                 return Ok((change, Vec::new()));
             }
             let consumers = consumers_of(catalog, name);
-            let by_key = consumers.iter().filter(|it| self.needs_keys_together(catalog, it));
+            let by_key =
+                consumers.iter().filter(|consumer| self.needs_key_affinity(catalog, consumer));
             let by_key: Vec<String> = by_key.map(ToString::to_string).collect();
             if !by_key.is_empty() && !accepts_moved_keys {
                 let (topic, deployments) = (name.clone(), by_key.join(", "));
-                return Err(Error::KeysMove { topic, deployments });
+                return Err(Error::KeysRemapped { topic, deployments });
             }
             let topic = TopicRecord { partitions, ..(**topic).clone() };
             change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
             for consumer in &consumers {
                 let id = catalog.existing(consumer)?.id;
                 let version = catalog.active_version(consumer);
-                let on = version.map(|it| it.settings.on.clone()).unwrap_or_default();
-                self.plan_lanes((id, &on), |_| Ok(Offset::ZERO), catalog, &mut change)?;
+                let on = version.map(|version| version.settings.on.clone()).unwrap_or_default();
+                self.plan_lanes(id, &on, |_| Ok(Offset::ZERO), catalog, &mut change)?;
             }
             Ok((change, consumers))
         };
@@ -66,26 +67,31 @@ impl Engine {
     }
 
     /// Whether a consumer has state, or keeps the order of keys.
-    fn needs_keys_together(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
-        let is_ordered =
-            catalog.active_version(name).is_some_and(|it| it.settings.order == Order::Key);
-        let state = catalog.deployment(name).and_then(|it| PartitionId::state_of(it.id));
+    fn needs_key_affinity(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let is_ordered = catalog
+            .active_version(name)
+            .is_some_and(|version| version.settings.order == Order::Key);
+        let state = catalog.deployment(name).and_then(|record| PartitionId::state_of(record.id));
         let log = &self.services().log;
-        is_ordered || state.is_some_and(|it| log.start_offset(it) < log.end_offset(it))
+        is_ordered || state.is_some_and(|id| log.start_offset(id) < log.end_offset(id))
     }
 }
 
 impl Services {
-    /// Groups that read the topic begin at the start of new partitions, whatever their members would choose.
-    pub(crate) async fn expect_groups(&self, topic: TopicId, new: Range<u32>) -> Result<(), Error> {
+    /// Starts the topic's groups at offset 0 of new partitions, regardless of their reset policy.
+    pub(crate) async fn init_group_offsets(
+        &self,
+        topic: TopicId,
+        new: Range<u32>,
+    ) -> Result<(), Error> {
         let committed_ts = self.clock.now();
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {
-            if offsets.keys().any(|it| it.topic == topic) {
-                let new = new.clone().map(|it| PartitionId::new(topic, it));
+            if offsets.keys().any(|id| id.topic == topic) {
+                let new = new.clone().map(|index| PartitionId::new(topic, index));
                 let (offset, metadata) = (Offset::ZERO, String::new());
                 let start = CommittedRecord { offset, metadata, committed_ts };
-                records.extend(new.map(|it| GroupsRecord(group.clone(), it, Some(start.clone()))));
+                records.extend(new.map(|id| GroupsRecord(group.clone(), id, Some(start.clone()))));
             }
         }
         self.commit_groups(&records).await
@@ -95,7 +101,7 @@ impl Services {
     pub(super) async fn commit_groups(&self, records: &[GroupsRecord]) -> Result<(), Error> {
         for records in records.chunks(GROUP_RECORDS_MAX) {
             let records: Vec<Record> = records.iter().map(GroupsRecord::encode).collect();
-            let append = Append::new(PartitionId::GROUPS, RecordBatch::of(&records)?);
+            let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
             self.commit(Commit { appends: vec![append], ..Commit::default() }).await?;
         }
         Ok(())
@@ -104,9 +110,9 @@ impl Services {
 
 /// The consumers that read a topic.
 fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
-    let consumers = catalog.deployments().filter(|(_, it)| it.world.has_lanes());
+    let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
     let reads = |name: &DeploymentName| {
-        catalog.active_version(name).is_some_and(|it| it.settings.on.contains(topic))
+        catalog.active_version(name).is_some_and(|version| version.settings.on.contains(topic))
     };
     consumers.map(|(name, _)| name).filter(|name| reads(name)).cloned().collect()
 }

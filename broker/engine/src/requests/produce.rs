@@ -10,7 +10,7 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Append, BatchKeys, Commit, Committed, Compression, Csn, DuplicateRecord, Epoch, Offset,
     Outcome, PlainBatch, Precondition, ProducerIdentity, ProducerName, ProducerStamp, RecordBatch,
-    Refusal, SequencedBatch, Timestamp, TopicName,
+    Rejection, SequencedBatch, Timestamp, TopicName,
 };
 
 use crate::commit::{Registrant, fingerprints};
@@ -75,7 +75,7 @@ impl Engine {
     ) -> Result<ProducerIdentity, Error> {
         match self.services().sequencer.register(Registrant::New(name)).await? {
             (Outcome::Committed(_), Some(identity)) => Ok(identity),
-            (Outcome::Refused(refusal), _) => Err(refusal.into()),
+            (Outcome::Rejected(rejection), _) => Err(rejection.into()),
             (Outcome::Committed(_) | Outcome::Unknown, _) => Err(Error::Unknown),
         }
     }
@@ -110,8 +110,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::RouterNotReady`],
-    /// [`Error::RouterRefused`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
-    /// window; from the future [`Error::Refused`] and [`Error::Unknown`].
+    /// [`Error::RouterRejected`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
+    /// window; from the future [`Error::Rejected`] and [`Error::Unknown`].
     pub async fn produce_all(
         &self,
         topic: &TopicName,
@@ -120,7 +120,7 @@ impl Engine {
         self.produce_with(topic, batches, Vec::new()).await
     }
 
-    /// The same, with other appends in the same commit.
+    /// Like [`produce_all`](Self::produce_all), with other appends in the same commit.
     pub(crate) async fn produce_with(
         &self,
         topic: &TopicName,
@@ -150,8 +150,8 @@ impl Engine {
         }
         // Check early, before waiting for other commits and before running routers. Batches of registered
         // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
-        // can tell.
-        if batches.iter().all(|it| it.producer.is_none()) {
+        // can detect those.
+        if batches.iter().all(|produce| produce.producer.is_none()) {
             services.check_space(commit.class)?;
         }
         // The permits are held until memory for the outputs is reserved.
@@ -169,9 +169,9 @@ impl Engine {
         };
         let payer = routers.first().map(|first| &first.deployment);
         if let Some(payer) = payer.or_else(|| binding.as_ref().map(|(name, _)| name)) {
-            let (services, topic) = (self.shared_parts(), topic.clone());
+            let (services, topic) = (self.shared_services(), topic.clone());
             let payer = Some(payer.clone());
-            let has_keys = commit.appends.iter().any(|it| it.keys.is_some());
+            let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
             let route = move || {
                 let routes = Routes { routers, bindings, has_keys };
                 Route::all(&services, &topic, &batches, &routes)
@@ -184,30 +184,31 @@ impl Engine {
         let handle = services.sequencer.propose_in(permit, commit)?;
         let (views, epoch) = (Arc::clone(&services.views), self.epoch());
         Ok(async move {
-            let result = answer(handle.await, count, (&views, epoch));
-            traced.into_iter().for_each(|it| it.end(&result));
+            let result = outcome_to_acks(handle.await, count, &views, epoch);
+            traced.into_iter().for_each(|traced| traced.end(&result));
             result
         })
     }
 }
 
 /// The acks for the outcome of a commit with this number of batches.
-fn answer(
+fn outcome_to_acks(
     outcome: Outcome,
     count: usize,
-    (views, epoch): (&Views, Epoch),
+    views: &Views,
+    epoch: Epoch,
 ) -> Result<Vec<Ack>, Error> {
     match outcome {
         Outcome::Committed(committed) => Ok(acks(&committed, count)),
-        Outcome::Refused(Refusal::Duplicate(originals)) => {
+        Outcome::Rejected(Rejection::Duplicate(originals)) => {
             metrics::counter!("logmill_duplicate_batches_total").increment(count as u64);
-            Ok(originals.into_iter().map(|it| Ack::of_original(it, epoch)).collect())
+            Ok(originals.into_iter().map(|original| Ack::from_original(original, epoch)).collect())
         }
-        Outcome::Refused(Refusal::DuplicateKeys { csn, time, ends, duplicates }) => {
+        Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
             let base_offsets = ends;
             Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates }, count))
         }
-        Outcome::Refused(refusal) => Err(views.named(refusal)),
+        Outcome::Rejected(rejection) => Err(views.to_error(rejection)),
         Outcome::Unknown => Err(Error::Unknown),
     }
 }
@@ -216,34 +217,34 @@ fn answer(
 pub(super) async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
     let keys = |records| {
         fingerprints::check(&records)?;
-        Ok(fingerprints::of_batch(records))
+        Ok(fingerprints::from_batch(records))
     };
-    look_at(batch, keys).await
+    with_records(batch, keys).await
 }
 
-/// Looks at the records of a batch: on another thread, if there are many.
-async fn look_at<T: Send + 'static>(
+/// Runs `inspect` on the records of a batch, on a blocking thread if there are many.
+async fn with_records<T: Send + 'static>(
     batch: RecordBatch,
-    look: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
+    inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
 ) -> Result<T, Error> {
     let is_small = batch.record_count() <= INLINE_RECORDS_MAX;
-    let look = move || batch.decompressed(BATCH_BYTES_MAX).and_then(look);
-    let seen = match is_small {
-        true => look(),
-        false => tokio::task::spawn_blocking(look).await.map_err(|_| Error::ShuttingDown)?,
+    let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
+    let result = match is_small {
+        true => inspect(),
+        false => tokio::task::spawn_blocking(inspect).await.map_err(|_| Error::ShuttingDown)?,
     };
-    Ok(seen?)
+    Ok(result?)
 }
 
 /// The acks of a commit's first appends.
 fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
     let Committed { csn, epoch, time, base_offsets, duplicates } = committed;
-    let of = |number| {
-        let its = duplicates.iter().filter(move |(append, _)| *append == number);
-        its.map(|(_, duplicate)| *duplicate).collect()
+    let duplicates_of = |number| {
+        let matching = duplicates.iter().filter(move |(append, _)| *append == number);
+        matching.map(|(_, duplicate)| *duplicate).collect()
     };
     let ack = |(number, base_offset): (usize, &Offset)| Ack {
-        duplicates: of(number),
+        duplicates: duplicates_of(number),
         base_offset: *base_offset,
         append_ts: *time,
         csn: *csn,
@@ -256,14 +257,14 @@ fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
 impl Ack {
     /// The offset of a record by its number in the batch; None if it was a duplicate.
     fn offset_of(&self, index: u32) -> Option<Offset> {
-        if self.duplicates.iter().any(|it| it.index == index) {
+        if self.duplicates.iter().any(|duplicate| duplicate.index == index) {
             return None;
         }
-        let before = self.duplicates.iter().filter(|it| it.index < index).count();
+        let before = self.duplicates.iter().filter(|duplicate| duplicate.index < index).count();
         Some(Offset(self.base_offset.0 + u64::from(index) - before as u64))
     }
 
-    fn of_original(original: SequencedBatch, epoch: Epoch) -> Self {
+    fn from_original(original: SequencedBatch, epoch: Epoch) -> Self {
         let SequencedBatch { base_offset, append_ts, csn, duplicates, .. } = original;
         Self { base_offset, append_ts, csn, epoch, is_duplicate: true, duplicates }
     }

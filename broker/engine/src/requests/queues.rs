@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{
-    Answer, AnswerOutcome, DeploymentName, DeploymentSettings, LaneId, LeaseId, QueuePoll,
+    DeploymentName, DeploymentSettings, Disposition, LaneId, LeaseId, QueuePoll, SettleOutcome,
     Timestamp, World,
 };
 use tokio::sync::oneshot;
@@ -18,8 +18,8 @@ use crate::{Engine, Error, QueuedRecord};
 /// The result of a queue poll.
 #[derive(Debug, Default)]
 pub struct Polled {
-    /// What happened to each answer, in their order.
-    pub outcomes: Vec<AnswerOutcome>,
+    /// The result of settling each lease, in request order.
+    pub outcomes: Vec<SettleOutcome>,
     /// The topic of the records.
     pub topic: String,
     /// Their partition.
@@ -34,7 +34,7 @@ impl Engine {
     /// Settles a worker's leases, and leases new records to it. Returns when both are durable.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::QueueRefused`]; nothing has changed then.
+    /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
     pub async fn poll_queue(&self, poll: QueuePoll) -> Result<Polled, Error> {
         check(&poll)?;
         let until = Instant::now() + Duration::from_millis(poll.wait_ms);
@@ -55,8 +55,9 @@ impl Engine {
         let Some((queue, lane, Leased { id, until, records })) = received? else {
             return Ok(Polled { outcomes: outcomes?, ..Polled::default() });
         };
-        let records = records.into_iter().map(|it| (queue.lease_id(lane, id, &it), it)).collect();
-        let topic = self.services().views.catalog().shown_topic(lane.source.topic);
+        let records =
+            records.into_iter().map(|record| (queue.lease_id(lane, id, &record), record)).collect();
+        let topic = self.services().views.catalog().display_topic(lane.source.topic);
         let partition = lane.source.index;
         Ok(Polled { outcomes: outcomes?, topic, partition, until, records })
     }
@@ -64,8 +65,8 @@ impl Engine {
     /// Whether this queue may have issued a lease: its id is not forged. It may have expired.
     #[must_use]
     pub fn has_issued(&self, queue: &DeploymentName, lease: &LeaseId) -> bool {
-        let running = self.deployments().get(queue).and_then(|it| it.queue());
-        running.is_none_or(|it| it.has_issued(lease))
+        let running = self.deployments().get(queue).and_then(|running| running.queue());
+        running.is_none_or(|queue| queue.has_issued(lease))
     }
 
     /// The settings of a queue.
@@ -74,16 +75,17 @@ impl Engine {
     /// [`Error::UnknownDeployment`], also if it is not a queue.
     pub fn queue_settings(&self, name: &DeploymentName) -> Result<DeploymentSettings, Error> {
         let catalog = self.services().views.catalog();
-        let version = catalog.active_version(name).filter(|it| it.settings.world == World::Queue);
+        let version =
+            catalog.active_version(name).filter(|version| version.settings.world == World::Queue);
         let unknown = || self.services().quarantine.no_deployment(name);
-        version.map(|it| it.settings.clone()).ok_or_else(unknown)
+        version.map(|version| version.settings.clone()).ok_or_else(unknown)
     }
 
     /// All queues by name, with their settings.
     #[must_use]
     pub fn queues(&self) -> Vec<(DeploymentName, DeploymentSettings)> {
         let catalog = self.services().views.catalog();
-        let queues = catalog.deployments().filter(|(_, it)| it.world == World::Queue);
+        let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
         let settings = |name| Some(catalog.active_version(name)?.settings.clone());
         queues.filter_map(|(name, _)| Some((name.clone(), settings(name)?))).collect()
     }
@@ -92,16 +94,18 @@ impl Engine {
     async fn queue(&self, name: &DeploymentName) -> Result<Arc<Queue>, Error> {
         let until = Instant::now() + QUEUE_RESTART_WAIT;
         loop {
-            if let Some(queue) = self.deployments().get(name).and_then(|it| it.queue()) {
+            if let Some(queue) = self.deployments().get(name).and_then(|running| running.queue()) {
                 return Ok(queue);
             }
             let catalog = self.services().views.catalog();
             let world = catalog.existing(name)?.world;
             if world != World::Queue {
-                return Err(Error::QueueRefused(format!("{name} is a {world}, not a queue")));
+                return Err(Error::QueueRejected(format!("{name} is a {world}, not a queue")));
             }
             if Instant::now() > until {
-                return Err(Error::QueueRefused(format!("queue {name} is not running; try again")));
+                return Err(Error::QueueRejected(format!(
+                    "queue {name} is not running; try again"
+                )));
             }
             // The queue is restarting after a change.
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -111,10 +115,10 @@ impl Engine {
     async fn settle_leased(
         &self,
         name: &DeploymentName,
-        answers: &[(LeaseId, Answer)],
-    ) -> Result<Vec<AnswerOutcome>, Error> {
+        answers: &[(LeaseId, Disposition)],
+    ) -> Result<Vec<SettleOutcome>, Error> {
         let queue = self.queue(name).await?;
-        let mut outcomes = vec![AnswerOutcome::LeaseLost; answers.len()];
+        let mut outcomes = vec![SettleOutcome::LeaseLost; answers.len()];
         let mut by_lane = BTreeMap::<LaneId, Vec<usize>>::new();
         for (at, (id, _)) in answers.iter().enumerate() {
             if queue.has_issued(id) {
@@ -122,21 +126,21 @@ impl Engine {
             }
         }
         let mut replies = Vec::new();
-        for (lane, of_lane) in by_lane {
-            // A lane that has ended, with its leases.
+        for (lane, indices) in by_lane {
+            // The lane was removed, and its leases with it.
             let Some((_, requests)) = queue.lanes.iter().find(|(id, _)| *id == lane) else {
                 continue;
             };
             let (reply, replied) = oneshot::channel();
-            let answers = of_lane.iter().map(|at| answers[*at].clone()).collect();
-            let _ = requests.send(QueueRequest::Answer(answers, reply)).await;
-            replies.push((of_lane, replied));
+            let answers = indices.iter().map(|at| answers[*at].clone()).collect();
+            let _ = requests.send(QueueRequest::Disposition(answers, reply)).await;
+            replies.push((indices, replied));
         }
-        for (of_lane, replied) in replies {
+        for (indices, replied) in replies {
             let failed =
-                || AnswerOutcome::Failed("the queue is being restarted; try again".to_owned());
-            let replied = replied.await.unwrap_or_else(|_| vec![failed(); of_lane.len()]);
-            for (at, outcome) in of_lane.into_iter().zip(replied) {
+                || SettleOutcome::Failed("the queue is being restarted; try again".to_owned());
+            let replied = replied.await.unwrap_or_else(|_| vec![failed(); indices.len()]);
+            for (at, outcome) in indices.into_iter().zip(replied) {
                 outcomes[at] = outcome;
             }
         }
@@ -156,7 +160,7 @@ impl Engine {
             let queue = self.queue(&poll.queue).await?;
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
-            for (lane, requests) in queue.in_turn(self.now()) {
+            for (lane, requests) in queue.round_robin(self.now()) {
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,
@@ -187,18 +191,27 @@ impl Engine {
 
 fn check(poll: &QueuePoll) -> Result<(), Error> {
     let extended = poll.answers.iter().filter_map(|(_, answer)| match answer {
-        Answer::Extend { lease_ms } => Some(*lease_ms),
+        Disposition::Extend { lease_ms } => Some(*lease_ms),
         _ => None,
     });
-    if extended.chain(poll.lease_ms).any(|ms| ms > *LEASE_MS_RANGE.end()) {
-        return Err(Error::QueueRefused("a lease is at most 12 h".to_owned()));
+    if let Some(ms) = extended.chain(poll.lease_ms).find(|ms| ms > LEASE_MS_RANGE.end()) {
+        return Err(Error::QueueRejected(format!(
+            "lease must be at most 12h, got {}",
+            logmill_model::format_duration(ms)
+        )));
     }
     if poll.answers.len() > QueuePoll::ANSWERS_MAX {
         let max = QueuePoll::ANSWERS_MAX;
-        return Err(Error::QueueRefused(format!("at most {max} answers fit one request")));
+        return Err(Error::QueueRejected(format!(
+            "a request must settle at most {max} leases, got {}",
+            poll.answers.len()
+        )));
     }
     if poll.wait_ms > QueuePoll::WAIT_MS_MAX {
-        return Err(Error::QueueRefused("a worker waits at most 30 s; ask again then".to_owned()));
+        return Err(Error::QueueRejected(format!(
+            "wait must be at most 30s, got {}ms",
+            poll.wait_ms
+        )));
     }
     Ok(())
 }

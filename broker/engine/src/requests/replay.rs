@@ -19,15 +19,15 @@ use crate::views::catalog::Catalog;
 use crate::views::replays::Replay;
 use crate::{Engine, Error, Principal};
 
-fn refused(why: impl Into<String>) -> Error {
-    Error::ReplayRefused(why.into())
+fn rejected(why: impl Into<String>) -> Error {
+    Error::ReplayRejected(why.into())
 }
 
 impl Engine {
     /// Starts a replay, and returns its description immediately.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRefused`] with the reason.
+    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`] with the reason.
     /// Nothing has changed then.
     pub async fn replay(
         &self,
@@ -39,13 +39,13 @@ impl Engine {
         let catalog = services.views.catalog();
         let deployment = catalog.existing(name)?;
         if deployment.world != World::Consumer {
-            return Err(refused(format!(
-                "{name} is a {}; only consumers are replayed",
+            return Err(rejected(format!(
+                "{name} is a {}; only consumers can be replayed",
                 deployment.world
             )));
         }
         if request.rate == Some(0) {
-            return Err(refused("a rate of 0 never ends; use at least 1/s"));
+            return Err(rejected("rate must be at least 1/s"));
         }
         let version = self.replayed_version(principal, &request, &catalog).await?;
         let baseline = match request.compare {
@@ -55,11 +55,11 @@ impl Engine {
         for used in std::iter::once(&version).chain(&baseline) {
             principal.require(Right::Deploy, used.version.settings.topics())?;
             self.shared_modules().get(used.version.digest).await.map_err(|error| {
-                refused(format!("the module of version {} can't be used: {error}", used.number))
+                rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
-        let sources = (deployment.id, &version.version.settings.on[..]);
-        let ranges = self.ranges(&request, sources, &catalog).await?;
+        let on = &version.version.settings.on;
+        let ranges = self.ranges(&request, deployment.id, on, &catalog).await?;
         let (mode, deployment) = (request.mode, deployment.id);
         let record = ReplayRecord {
             deployment,
@@ -77,19 +77,20 @@ impl Engine {
             reason: None,
             ended_ts: None,
         };
-        let _turn = self.replays().turn.lock().await;
+        let _guard = self.replays().control.lock().await;
         let replays = services.views.replays();
         if mode == ReplayMode::Live
             && let Some(other) =
-                record.ranges.iter().find_map(|it| replays.live_in(deployment, *it))
+                record.ranges.iter().find_map(|range| replays.live_in(deployment, *range))
         {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "replay {other} is live on some of these records; wait for it, or cancel it with `logmill replay cancel {other}`"
             )));
         }
-        let running = replays.all().filter(|(_, it, _)| it.state == ReplayState::Running).count();
+        let running =
+            replays.all().filter(|(_, record, _)| record.state == ReplayState::Running).count();
         if running >= REPLAYS_RUNNING_MAX {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
             )));
         }
@@ -111,16 +112,17 @@ impl Engine {
         catalog: &Catalog,
     ) -> Result<ReplayedVersion, Error> {
         match &request.deploy {
-            Some(deploy) if deploy.name != request.name => Err(refused(format!(
+            Some(deploy) if deploy.name != request.name => Err(rejected(format!(
                 "the candidate version is named {}, but the replayed deployment is {}",
                 deploy.name, request.name
             ))),
             Some(_) if request.version.is_some() => {
-                Err(refused("the request has both a version number and a candidate; choose one"))
+                Err(rejected("the request has both a version number and a candidate; choose one"))
             }
             Some(deploy) => {
                 let module = self.shared_modules().get(deploy.digest).await?;
-                let resolved = ResolvedSettings::of(principal, deploy, Some(&module), catalog)?;
+                let resolved =
+                    ResolvedSettings::resolve(principal, deploy, Some(&module), catalog)?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
                 let (digest, created_ts) = (deploy.digest, self.services().clock.now());
@@ -141,15 +143,16 @@ impl Engine {
     async fn ranges(
         &self,
         request: &ReplayRequest,
-        (deployment, on): (DeploymentId, &[TopicName]),
+        deployment: DeploymentId,
+        on: &[TopicName],
         catalog: &Catalog,
     ) -> Result<Vec<ReplayRange>, Error> {
         let ReplayRequest { name, from, to, topic: only, partition, .. } = request;
         if let Some(only) = only.as_ref().filter(|only| !on.contains(only)) {
-            return Err(refused(format!("{name} does not read topic {only}")));
+            return Err(rejected(format!("{name} does not read topic {only}")));
         }
         let mut sources = Vec::new();
-        for topic in on.iter().filter(|it| only.as_ref().is_none_or(|only| *it == only)) {
+        for topic in on.iter().filter(|topic| only.as_ref().is_none_or(|only| *topic == only)) {
             let record = match catalog.topic(topic) {
                 Some(record) => record,
                 // Deploying the candidate would create it.
@@ -157,16 +160,16 @@ impl Engine {
                 None => return Err(Error::UnknownTopic(topic.clone())),
             };
             let indices =
-                (0..record.partitions).filter(|it| partition.is_none_or(|only| *it == only));
+                (0..record.partitions).filter(|index| partition.is_none_or(|only| *index == only));
             sources.extend(indices.map(|index| (topic, PartitionId::new(record.id, index))));
         }
         let is_offset = |at: &StartPosition| matches!(at, StartPosition::Offset(_));
         if sources.is_empty() && request.deploy.is_none() {
-            return Err(refused(format!("{name} reads no such partition")));
+            return Err(rejected(format!("{name} reads no such partition")));
         }
         if sources.len() > 1 && (is_offset(from) || to.as_ref().is_some_and(is_offset)) {
-            return Err(refused(
-                "an offset needs one partition: choose it with --topic and --partition, or use a time",
+            return Err(rejected(
+                "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));
         }
         let mut ranges = Vec::new();
@@ -177,7 +180,7 @@ impl Engine {
                 .position(source, at)
                 .await
             {
-                Err(Error::OffsetOutOfRange { asked, start, end }) => Err(refused(format!(
+                Err(Error::OffsetOutOfRange { asked, start, end }) => Err(rejected(format!(
                     "{topic}/{index} has no offset {asked}: it has {start} to {end}; use --from earliest, or an offset in this range"
                 ))),
                 position => position,
@@ -185,14 +188,14 @@ impl Engine {
             let from = position(*from).await?;
             let to = position(to.unwrap_or(StartPosition::Latest)).await?;
             if to < from {
-                return Err(refused(format!(
+                return Err(rejected(format!(
                     "--to is before --from: {to} and {from} in {topic}/{index}"
                 )));
             }
             let lane = LaneId { deployment, source };
             if request.mode == ReplayMode::Live && self.services().views.cursor(lane).is_none() {
-                return Err(refused(format!(
-                    "{name} no longer reads {topic}, so it is not known what is done; use --mode shadow"
+                return Err(rejected(format!(
+                    "{name} no longer reads {topic}, so the outcomes of its records are unknown; use --mode shadow"
                 )));
             }
             if from < to {
@@ -212,11 +215,11 @@ impl Engine {
                     continue;
                 }
                 if !self.options().create_topics {
-                    return Err(refused(format!(
-                        "topic {shadow} does not exist, and this broker does not create topics on its own; create it with `logmill topic create {shadow}`"
+                    return Err(rejected(format!(
+                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
                     )));
                 }
-                let partitions = catalog.topic(topic).map_or(1, |it| it.partitions);
+                let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
                 change.create_topic(catalog, &shadow, partitions, TopicPolicy::default());
             }
             Ok((change, ()))
@@ -240,8 +243,8 @@ impl Engine {
     fn store_of(&self, record: &ReplayRecord) -> Arc<DeploymentStore> {
         let running = self.deployments().get(&record.name);
         running.map_or_else(
-            || Arc::new(DeploymentStore::of(record.deployment)),
-            |it| it.deployment_store(record.deployment),
+            || Arc::new(DeploymentStore::new(record.deployment)),
+            |running| running.deployment_store(record.deployment),
         )
     }
 
@@ -267,7 +270,7 @@ impl Engine {
     /// A replay; with `examples`, also with the differences that were kept.
     ///
     /// # Errors
-    /// [`Error::ReplayRefused`] if there is none with this id.
+    /// [`Error::ReplayRejected`] if there is none with this id.
     pub fn describe_replay(
         &self,
         id: ReplayId,
@@ -277,7 +280,8 @@ impl Engine {
         let (record, replay) = replays.get(id).ok_or_else(|| self.unknown_replay(id))?;
         let mut description = self.replay_description(id, record, replay);
         if examples {
-            description.examples = replay.differences().map(|it| (**it).clone()).collect();
+            description.examples =
+                replay.differences().map(|difference| (**difference).clone()).collect();
         }
         Ok(description)
     }
@@ -287,7 +291,7 @@ impl Engine {
             shard if shard != self.shard() && self.options().cluster.is_some() => {
                 Error::OtherShard { name: format!("replay {id}"), shard }
             }
-            _ => refused(format!("there is no replay {id}; `logmill replay ls` lists them")),
+            _ => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
         }
     }
 
@@ -301,13 +305,13 @@ impl Engine {
         let (mut counts, mut partitions) = (ReplayCounts::default(), Vec::new());
         for ReplayRange { source, from, to } in &record.ranges {
             let progress = replay.progress(*source);
-            progress.iter().for_each(|it| counts.add(&it.counts));
+            progress.iter().for_each(|progress| counts.add(&progress.counts));
             partitions.push(ReplayPartition {
-                topic: catalog.shown_topic(source.topic),
+                topic: catalog.display_topic(source.topic),
                 partition: source.index,
                 from: *from,
                 to: *to,
-                next: progress.map_or(*from, |it| it.next),
+                next: progress.map_or(*from, |progress| progress.next),
             });
         }
         let topics = match record.mode {
@@ -327,7 +331,7 @@ impl Engine {
             created_ts: record.created_ts,
             elapsed_ms: record.created_ts.ms_until(until),
             partitions,
-            topics: topics.iter().filter_map(|it| shadow_topic(it, id).ok()).collect(),
+            topics: topics.iter().filter_map(|topic| shadow_topic(topic, id).ok()).collect(),
             counts,
             examples: Vec::new(),
         }
@@ -335,15 +339,15 @@ impl Engine {
 
     /// Stops the replays of a deleted deployment. A running call is canceled.
     pub(crate) async fn end_replays_of(&self, deployment: DeploymentId) {
-        let _turn = self.replays().turn.lock().await;
+        let _guard = self.replays().control.lock().await;
         let replays = self.services().views.replays();
-        let ids = replays.all().filter(|(_, it, _)| it.deployment == deployment);
+        let ids = replays.all().filter(|(_, record, _)| record.deployment == deployment);
         for id in ids.map(|(id, ..)| id).collect::<Vec<_>>() {
             self.replays().stop(id).await;
             let reason = crate::replay::DEPLOYMENT_DELETED.to_owned();
             let ended = self.services().end_replay(id, ReplayState::Failed, Some(reason)).await;
             if let Err(error) = ended {
-                tracing::warn!(replay = %id, %error, "can't end a replay");
+                tracing::warn!(replay = %id, %error, "failed to stop a replay");
             }
         }
     }
@@ -351,17 +355,18 @@ impl Engine {
     /// Pauses, resumes or cancels a replay. Its outputs are kept.
     ///
     /// # Errors
-    /// [`Error::ReplayRefused`] if it has ended, or if there is none with this id.
+    /// [`Error::ReplayRejected`] if it has ended, or if there is none with this id.
     pub async fn change_replay(
         &self,
         id: ReplayId,
         state: ReplayState,
     ) -> Result<ReplayDescription, Error> {
-        let _turn = self.replays().turn.lock().await;
-        let before = self.services().views.replays().get(id).map(|(it, _)| ReplayRecord::clone(it));
+        let _guard = self.replays().control.lock().await;
+        let before =
+            self.services().views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
         let before = before.ok_or_else(|| self.unknown_replay(id))?;
         if before.state.has_ended() {
-            return Err(refused(format!("replay {id} has ended: it is {}", before.state)));
+            return Err(rejected(format!("replay {id} is already {}", before.state)));
         }
         self.replays().stop(id).await;
         let ended_ts = state.has_ended().then(|| self.services().clock.now());
@@ -398,7 +403,7 @@ fn version_of(
     let deployment = catalog.existing(name)?;
     let number = number.unwrap_or(deployment.active_version);
     let version = catalog.version(name, number);
-    let version = version.ok_or_else(|| refused(unknown_version(name, number)))?;
+    let version = version.ok_or_else(|| rejected(unknown_version(name, number)))?;
     Ok(ReplayedVersion {
         number,
         is_candidate: false,
@@ -410,7 +415,7 @@ fn version_of(
 /// The topics that the module and its dead letters go to.
 fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     let settings = &record.version.version.settings;
-    let mut topics: Vec<_> = settings.out.iter().map(|it| it.topic.clone()).collect();
+    let mut topics: Vec<_> = settings.out.iter().map(|grant| grant.topic.clone()).collect();
     topics.push(settings.dlq.clone());
     topics.sort_unstable();
     topics.dedup();

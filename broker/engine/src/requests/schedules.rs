@@ -1,10 +1,11 @@
 //! Delays records, lists the delayed ones, and cancels them.
 
-use logmill_model::internal::{SchedulePlace, ScheduleRecord, SchedulesRecord};
+use logmill_model::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     Append, Commit, CommitClass, DelayedRecord, Idempotency, PartitionId, Record, RecordBatch,
-    Refusal, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Timestamp, TopicName,
+    Rejection, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Timestamp,
+    TopicName,
 };
 
 use crate::commit::fingerprints;
@@ -17,19 +18,19 @@ impl Engine {
     /// Requests with the same idempotency key are deduplicated until ten minutes after delivery.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record breaks a rule or the delay is
-    /// too long; [`Error::ScheduleRefused`] if too many records wait; [`Error::DiskFull`], [`Error::Quarantined`].
+    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record is invalid or the delay is
+    /// too long; [`Error::ScheduleRejected`] if too many records are pending; [`Error::DiskFull`], [`Error::Quarantined`].
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
-        let services = self.shared_parts();
+        let services = self.shared_services();
         self.require_schedules()?;
         services.check_space(CommitClass::Produce)?;
         self.open_topic(&topic).await?;
         let id = services.partition(&topic, partition.unwrap_or(0))?;
         if services.topic(&topic)?.moving.is_some() {
-            return Err(Refusal::Moving(id).into());
+            return Err(Rejection::Moving(id).into());
         }
-        let batch = RecordBatch::of([&record])?;
+        let batch = RecordBatch::from_records([&record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
         let now = services.clock.now();
         let due = deliver.time(now)?;
@@ -43,20 +44,21 @@ impl Engine {
         let ids = &services.schedule_ids;
         let of_key = |key: &[u8]| {
             let scope = id.topic.0.to_be_bytes();
-            ids.of_key(fingerprints::of_key(&[&scope, key].concat()))
+            ids.for_key(fingerprints::from_key(&[&scope, key].concat()))
         };
         let schedule = ScheduleRecord { due, topic: id.topic, partition, hops: 0 };
         let id = key.map_or_else(|| ids.next(), |key| of_key(key));
         let lock = ids.locks.lock(id).await;
         {
             let view = services.views.schedules();
-            let before = view.get(id).map(|it| it.due).or_else(|| view.delivered(id, now));
+            let before = view.get(id).map(|entry| entry.due).or_else(|| view.delivered(id, now));
             if let Some(deliver_ts) = before {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
             }
             if view.is_full() {
-                let text = format!("{SCHEDULES_MAX} delayed records wait already; try again later");
-                return Err(Error::ScheduleRefused(text));
+                let text =
+                    format!("limit of {SCHEDULES_MAX} delayed records reached; try again later");
+                return Err(Error::ScheduleRejected(text));
             }
         }
         self.change_schedules(schedule.encode(id, &record), CommitClass::Produce, lock).await?;
@@ -71,7 +73,7 @@ impl Engine {
     pub async fn cancel_schedule(&self, id: ScheduleId) -> Result<bool, Error> {
         self.require_schedules()?;
         self.require_schedule_shard(id)?;
-        let services = self.shared_parts();
+        let services = self.shared_services();
         let lock = services.schedule_ids.locks.lock(id).await;
         if services.views.schedules().get(id).is_none() {
             return Ok(false);
@@ -89,7 +91,7 @@ impl Engine {
         class: CommitClass,
         lock: impl Send + 'static,
     ) -> Result<(), Error> {
-        let (services, batch) = (self.shared_parts(), RecordBatch::of([&record])?);
+        let (services, batch) = (self.shared_services(), RecordBatch::from_records([&record])?);
         let change = async move {
             let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
             let committed = services.commit(Commit { appends, class, ..Commit::default() }).await;
@@ -102,29 +104,30 @@ impl Engine {
 
     /// The next delayed records of the topics that `is_visible` selects, at most `max`.
     #[must_use]
-    pub fn schedules(&self, max: usize, sees: impl Fn(&TopicName) -> bool) -> SchedulesPage {
+    pub fn schedules(&self, max: usize, is_visible: impl Fn(&TopicName) -> bool) -> SchedulesPage {
         let (view, catalog) = (self.services().views.schedules(), self.services().views.catalog());
         let max = max.min(SCHEDULES_PAGE_MAX);
         let (mut found, mut total) = (Vec::new(), 0);
         for topic in view.topics() {
-            if catalog.topic_name(topic).is_some_and(&sees) {
-                found.extend(view.of_topic(topic).take(max));
+            if catalog.topic_name(topic).is_some_and(&is_visible) {
+                found.extend(view.pending(topic).take(max));
                 total += view.count(topic) as u64;
             }
         }
-        found.sort_unstable_by_key(|it| (it.due, it.id));
-        let schedules = found.iter().take(max).filter_map(|it| describe(&catalog, it)).collect();
+        found.sort_unstable_by_key(|entry| (entry.due, entry.id));
+        let schedules =
+            found.iter().take(max).filter_map(|entry| describe(&catalog, entry)).collect();
         SchedulesPage { schedules, total }
     }
 
     /// A delayed record.
     ///
     /// # Errors
-    /// [`Error::ScheduleRefused`] if it doesn't wait any more; [`Error::OtherShard`]; [`Error::Corrupt`] if it can't be read.
+    /// [`Error::ScheduleRejected`] if it is no longer pending; [`Error::OtherShard`]; [`Error::Corrupt`] if it cannot be read.
     pub async fn delayed_record(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         let gone = || {
-            let what = "does not wait any more; `logmill schedule ls` lists those that do";
-            Error::ScheduleRefused(format!("delayed record {id} {what}"))
+            let what = "is no longer pending; `logmill schedule ls` lists the pending ones";
+            Error::ScheduleRejected(format!("delayed record {id} {what}"))
         };
         self.require_schedule_shard(id)?;
         let services = self.services();
@@ -166,7 +169,7 @@ impl Engine {
     }
 }
 
-fn describe(catalog: &Catalog, place: &SchedulePlace) -> Option<ScheduleDescription> {
+fn describe(catalog: &Catalog, place: &ScheduleLocation) -> Option<ScheduleDescription> {
     let topic = catalog.topic_name(place.topic)?.clone();
     Some(ScheduleDescription { id: place.id, topic, deliver_ts: place.due, duplicate: false })
 }

@@ -55,9 +55,9 @@ impl Engine {
     #[must_use]
     pub fn corrupt(&self) -> Vec<CorruptionDescription> {
         let catalog = self.services().views.catalog();
-        let place = |corruption: Corruption| {
+        let describe = |corruption: Corruption| {
             let lost = corruption.lost.iter().map(|lost| CorruptOffsets {
-                topic: catalog.shown_topic(lost.partition.topic),
+                topic: catalog.display_topic(lost.partition.topic),
                 partition: lost.partition.index,
                 from: lost.from,
                 to: lost.to,
@@ -71,7 +71,7 @@ impl Engine {
                 lost: lost.collect(),
             }
         };
-        self.services().log.corruptions().into_iter().map(place).collect()
+        self.services().log.corruptions().into_iter().map(describe).collect()
     }
 
     /// Free disk space in bytes; None if unknown.

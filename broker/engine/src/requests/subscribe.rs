@@ -82,9 +82,9 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`],
     /// [`Error::UnknownDeployment`], [`Error::FilterUnusable`], [`Error::BadExpression`].
-    pub async fn subscribe(&self, wanted: Subscribe) -> Result<Subscription, Error> {
-        let Subscribe { topic, partition, from, filter } = wanted;
-        let services = self.shared_parts();
+    pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
+        let Subscribe { topic, partition, from, filter } = request;
+        let services = self.shared_services();
         let partition = services.partition(&topic, partition)?;
         let ends = services.views.watch(partition);
         let next = services.position(partition, from).await?;
@@ -121,7 +121,7 @@ impl Engine {
             return Err(unusable(format!("it is a {}, not a filter", settings.world)));
         }
         if !settings.on.contains(topic) {
-            return Err(unusable(format!("it is not on topic {topic}")));
+            return Err(unusable(format!("it is not deployed on topic {topic}")));
         }
         let active = self.filter_of(&name)?;
         Ok(Filter::new(name, active, self.services().clock.clone()))
@@ -192,13 +192,13 @@ impl Subscription {
         let last = batches.last().ok_or_else(|| Error::UnknownTopic(self.topic.clone()))?;
         let mut after = last.envelope.end_offset();
         if let Some(selector) = self.selector.clone() {
-            (batches, after) = self.through(selector, active.as_ref(), batches).await?;
+            (batches, after) = self.select(selector, active.as_ref(), batches).await?;
         }
         self.next = after;
         Ok(Chunk { batches, next: self.next, end: self.end() })
     }
 
-    async fn through(
+    async fn select(
         &self,
         selector: Selector,
         active: Option<&Arc<ActiveVersion>>,
@@ -212,17 +212,19 @@ impl Subscription {
         let job = move || match selector {
             Selector::Module(_, filter) => {
                 let mut filter = filter.lock();
-                active.into_iter().for_each(|it| filter.follow(it));
-                view(&batches, from, |(stored, records), record, offset| {
+                active.into_iter().for_each(|version| filter.follow(version));
+                filter_batches(&batches, from, |stored, records, record, offset| {
                     let record = record.to_record(records.bytes());
-                    let message = message((&topic, partition, offset), stored, record);
+                    let message = message(&topic, partition, offset, stored, record);
                     filter.matches(&message, offset)
                 })
             }
-            Selector::Expression(expression) => view(&batches, from, |_, record, offset| {
-                let matches = expression.matches(topic.as_str(), &MatchInput::new(record));
-                matches.map_err(|why| Error::TooSlow { offset, why: why.to_string() })
-            }),
+            Selector::Expression(expression) => {
+                filter_batches(&batches, from, |_, _, record, offset| {
+                    let matches = expression.matches(topic.as_str(), &MatchInput::new(record));
+                    matches.map_err(|why| Error::TooSlow { offset, why: why.to_string() })
+                })
+            }
         };
         self.services.front_pool.run(payer, job).await?
     }
@@ -269,15 +271,15 @@ impl Filter {
     }
 }
 
-/// Returns the batches with only the matching records, without empty batches, and the offset up to which it has
-/// looked. Stops when its time is used up, or at a record that fails; that error is returned only if it is the first
-/// record, so that the reader gets all records before it.
-fn view(
+/// Returns the non-empty batches of matching records, and the offset scanned up to. Stops at the
+/// time limit, or at a record that fails; that error is returned only if it is the first record, so
+/// that the reader gets all records before it.
+fn filter_batches(
     batches: &[StoredBatch],
     from: Offset,
-    mut matches: impl FnMut((&StoredBatch, &PlainBatch), RecordRef<'_>, Offset) -> Result<bool, Error>,
+    mut matches: impl FnMut(&StoredBatch, &PlainBatch, RecordRef<'_>, Offset) -> Result<bool, Error>,
 ) -> Result<(Vec<StoredBatch>, Offset), Error> {
-    let (started, mut seen, mut after) = (Instant::now(), Vec::new(), from);
+    let (started, mut filtered, mut after) = (Instant::now(), Vec::new(), from);
     let (mut stopped, mut bytes) = (false, 0);
     for stored in batches {
         let base = stored.envelope.base_offset;
@@ -292,7 +294,7 @@ fn view(
             if offset < from {
                 continue;
             }
-            match matches((stored, &records), record, offset) {
+            match matches(stored, &records, record, offset) {
                 Ok(true) => drop(kept.insert(record.offset_delta)),
                 Ok(false) => {}
                 Err(error) if after == from => return Err(error),
@@ -309,7 +311,7 @@ fn view(
         let end = if stopped { after } else { stored.envelope.end_offset() };
         if let Some(stored) = reduced(stored, &records, &kept, end) {
             bytes += stored.batch.bytes().len();
-            seen.push(stored);
+            filtered.push(stored);
         }
         if stopped {
             break;
@@ -320,7 +322,7 @@ fn view(
             break;
         }
     }
-    Ok((seen, after))
+    Ok((filtered, after))
 }
 
 /// The batch with only these records, up to `end`; None if there are none. A batch that keeps all its records
@@ -342,12 +344,14 @@ fn reduced(
     let last_delta = u32::try_from(span)
         .map_or(stored.envelope.last_delta, |last| last.min(stored.envelope.last_delta));
     let batch = records.retain_up_to(last_delta, |record| kept.contains(&record.offset_delta));
-    let envelope = stored.envelope.around(&batch);
+    let envelope = stored.envelope.for_batch(&batch);
     Some(StoredBatch { partition: stored.partition, envelope, batch })
 }
 
 fn message(
-    (topic, partition, offset): (&TopicName, u32, Offset),
+    topic: &TopicName,
+    partition: u32,
+    offset: Offset,
     stored: &StoredBatch,
     record: Record,
 ) -> Message {
@@ -388,7 +392,7 @@ mod tests {
     #[test]
     fn a_filtered_batch_is_served_as_sent_or_marked_as_rewritten() {
         let record = Record { value: Some("again ".repeat(50).into()), ..Record::default() };
-        let plain = RecordBatch::of(&vec![record; 3]).unwrap();
+        let plain = RecordBatch::from_records(&vec![record; 3]).unwrap();
         for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
             let stored = stored(plain.compress(compression));
             let records = stored.batch.decompressed(BATCH_BYTES_MAX).unwrap();
@@ -402,7 +406,8 @@ mod tests {
             assert_eq!(some.envelope.compression, Compression::None);
             assert!(some.envelope.rewritten && some.envelope.end_offset() == Offset(8));
             let read = some.envelope.check_batch(some.batch.bytes().clone()).unwrap();
-            let deltas: Vec<u32> = read.plain().unwrap().iter().map(|it| it.offset_delta).collect();
+            let deltas: Vec<u32> =
+                read.plain().unwrap().iter().map(|record| record.offset_delta).collect();
             assert_eq!(deltas, [0, 2]);
             // The filter has handled two of the three records: the third follows later.
             let part = reduced(&[0], 7).unwrap();

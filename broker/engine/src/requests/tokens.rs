@@ -26,8 +26,8 @@ pub struct NewToken {
     /// The token's rights.
     pub rights: Rights,
     /// When it expires, in milliseconds from now, if ever.
-    pub lasts_ms: Option<u64>,
-    /// For clients that sign their requests as those of AWS do.
+    pub ttl_ms: Option<u64>,
+    /// The access key for AWS-style request signing.
     pub access_key: Option<AccessKey>,
     /// Whether it may replace a valid token of this name.
     pub replace: bool,
@@ -80,17 +80,17 @@ impl Engine {
     /// Creates a token, or replaces that of the same name.
     ///
     /// # Errors
-    /// [`Error::TokenRefused`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key can't be
+    /// [`Error::TokenRejected`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
     /// stored; [`Error::ConfirmationRequired`].
     pub async fn create_token(&self, new: NewToken) -> Result<TokenDescription, Error> {
-        let NewToken { name, hash, rights, lasts_ms, access_key, replace } = new;
+        let NewToken { name, hash, rights, ttl_ms, access_key, replace } = new;
         let seal = |AccessKey { id, secret }: AccessKey| {
             let secret = self.seal(&purpose(&id), &secret)?;
             Ok::<_, Error>(AccessKeyRecord { id, secret })
         };
         let access_key = access_key.map(seal).transpose()?;
         let created_ts = self.services().clock.now();
-        let expires_ts = lasts_ms.map(|ms| created_ts.plus_ms(ms));
+        let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
         let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
         self.change_token(&name, |tokens| {
             let existing = tokens.by_name.get(&name);
@@ -103,8 +103,8 @@ impl Engine {
                 return Err(Error::ConfirmationRequired { consequence, flag: "--replace" });
             }
             if tokens.by_name.len() >= TOKENS_MAX && !tokens.by_name.contains_key(&name) {
-                let text = format!("there are {TOKENS_MAX} tokens; revoke one first");
-                return Err(Error::TokenRefused(text));
+                let text = format!("limit of {TOKENS_MAX} tokens reached; revoke one first");
+                return Err(Error::TokenRejected(text));
             }
             Ok(Some(token.clone()))
         })
@@ -115,7 +115,7 @@ impl Engine {
     /// Revokes a token. Its clients are disconnected.
     ///
     /// # Errors
-    /// [`Error::TokenRefused`] if there is none of this name.
+    /// [`Error::TokenRejected`] if there is none of this name.
     pub async fn revoke_token(&self, name: &TokenName) -> Result<(), Error> {
         self.change_token(name, |tokens| existing(tokens, name).map(|_| None)).await
     }
@@ -123,7 +123,7 @@ impl Engine {
     /// Replaces the grants and quotas of a token, and keeps its secret. Its clients are disconnected.
     ///
     /// # Errors
-    /// [`Error::TokenRefused`] if there is none of this name.
+    /// [`Error::TokenRejected`] if there is none of this name.
     pub async fn alter_token(&self, name: &TokenName, rights: &Rights) -> Result<(), Error> {
         self.change_token(name, |tokens| {
             Ok(Some(TokenRecord { rights: rights.clone(), ..existing(tokens, name)?.clone() }))
@@ -141,12 +141,12 @@ impl Engine {
         if let Some(why) = services.quarantine.tokens() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        let mut refused = Error::ShuttingDown;
+        let mut conflict = Error::ShuttingDown;
         for _ in 0..CATALOG_TRIES_MAX {
             let tokens = services.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
-            let batch = RecordBatch::of([&TokensRecord(name.clone(), token).encode()])?;
+            let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
             let end = Precondition::EndOffset { partition: PartitionId::TOKENS, end: tokens.end() };
             let commit = Commit {
                 appends: vec![Append::new(PartitionId::TOKENS, batch)],
@@ -155,12 +155,12 @@ impl Engine {
             };
             match services.commit(commit).await {
                 Ok(_) => return Ok(()),
-                // Another change was first.
-                Err(error @ Error::Refused(_)) => refused = error,
+                // A concurrent change won.
+                Err(error @ Error::Rejected(_)) => conflict = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(refused)
+        Err(conflict)
     }
 
     /// The tokens, by name.
@@ -193,7 +193,8 @@ impl Engine {
     /// [`Error::Secret`].
     pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
         let tokens = self.services().views.tokens();
-        let keys = tokens.by_name.values().filter_map(|it| Some((it, it.access_key.as_ref()?)));
+        let keys =
+            tokens.by_name.values().filter_map(|token| Some((token, token.access_key.as_ref()?)));
         let Some((token, key)) = keys.into_iter().find(|(_, key)| key.id == id) else {
             return Ok(None);
         };
@@ -209,7 +210,7 @@ impl Engine {
     }
 
     /// Waits until a token was revoked or replaced, or has expired.
-    pub async fn grant_ended(&self, grant: &Token) {
+    pub async fn token_invalidated(&self, grant: &Token) {
         let services = self.services();
         let mut changes = services.views.watch(PartitionId::TOKENS);
         loop {
@@ -276,7 +277,7 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
 
 fn existing<'a>(tokens: &'a Tokens, name: &TokenName) -> Result<&'a TokenRecord, Error> {
     let unknown = || {
-        Error::TokenRefused(format!("token {name} does not exist; `logmill token ls` lists them"))
+        Error::TokenRejected(format!("token {name} does not exist; `logmill token ls` lists them"))
     };
     Ok(tokens.by_name.get(name).ok_or_else(unknown)?)
 }
@@ -293,5 +294,5 @@ fn check(rights: &Rights) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::TokenRefused(problem))
+    Err(Error::TokenRejected(problem))
 }

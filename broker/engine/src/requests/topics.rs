@@ -65,12 +65,12 @@ impl Engine {
     pub async fn alter_topic(
         &self,
         name: &TopicName,
-        asked: &PolicyChange,
+        requested: &PolicyChange,
     ) -> Result<TopicDescription, Error> {
         self.services()
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
-                let policy = topic.policy.changed(asked)?;
+                let policy = topic.policy.changed(requested)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
@@ -202,8 +202,8 @@ impl Engine {
 impl Services {
     pub(crate) fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
         let topic = self.views.catalog().topic(name).cloned();
-        // One that is on its way here is not complete.
-        let topic = topic.filter(|it| !it.is_arriving());
+        // A topic that is still being moved here is incomplete.
+        let topic = topic.filter(|topic| !topic.is_arriving());
         topic.ok_or_else(|| self.quarantine.no_topic(name))
     }
 
@@ -267,8 +267,8 @@ impl Services {
             created_ts: topic.created_ts,
             policy: topic.policy,
             partitions: partitions.collect(),
-            shard: self.directory.shown_shard(),
-            webhook: topic.webhook.as_ref().map(|it| it.scheme),
+            shard: self.directory.cluster_shard(),
+            webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
         }
     }
 }
@@ -282,7 +282,7 @@ impl CatalogChange {
         partitions: u32,
         policy: TopicPolicy,
     ) {
-        let id = TopicId(TopicId::FIRST_USER + self.next_place(catalog));
+        let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
         let created_ts = crate::clock::now();
         let topic = TopicRecord {
             id,
@@ -297,7 +297,7 @@ impl CatalogChange {
     }
 
     /// The offset that the next record of this change will have in `_catalog`.
-    pub(crate) fn next_place(&self, catalog: &CatalogCopy) -> u64 {
+    pub(crate) fn next_offset(&self, catalog: &CatalogCopy) -> u64 {
         catalog.end().0 + self.catalog.len() as u64
     }
 }

@@ -29,7 +29,7 @@ impl Engine {
         partition: u32,
         offset: Offset,
     ) -> Result<Trace, Error> {
-        let services = self.shared_parts();
+        let services = self.shared_services();
         let source = services.partition(topic, partition)?;
         let (start, end) = (services.log.start_offset(source), services.log.end_offset(source));
         if !(start..end).contains(&offset) {
@@ -38,10 +38,12 @@ impl Engine {
         let catalog = services.views.catalog();
         let mut waiting = Vec::new();
         let mut consumers = Vec::new();
-        for (name, record) in catalog.deployments().filter(|(_, it)| it.world.has_lanes()) {
+        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             consumers.push((name.clone(), record.id));
             let lane = LaneId { deployment: record.id, source };
-            waiting.extend(services.views.cursor(lane).and_then(|it| it.waiting(name, offset)));
+            waiting.extend(
+                services.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)),
+            );
         }
         let search = Search { services: &services, catalog: &catalog, source, offset };
         let (attempts, is_whole) = search.run(&consumers).await?;
@@ -58,9 +60,9 @@ impl Engine {
     ) -> Result<Vec<TracedSource>, Error> {
         let mut sources = Vec::new();
         while sources.len() <= usize::from(HOPS_MAX)
-            && let Some((place, source)) = self.source(partition, offset).await?
+            && let Some((source_partition, source)) = self.source(partition, offset).await?
         {
-            (partition, offset) = (place, source.offset);
+            (partition, offset) = (source_partition, source.offset);
             sources.push(source);
         }
         Ok(sources)
@@ -76,23 +78,27 @@ impl Engine {
             Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
             batches => batches?.into_iter().next(),
         };
-        let Some(envelope) = stored.map(|it| it.envelope).filter(|it| it.hops > 0) else {
+        let Some(envelope) =
+            stored.map(|stored| stored.envelope).filter(|envelope| envelope.hops > 0)
+        else {
             return Ok(None);
         };
-        let commit = (envelope.csn, envelope.append_ts);
-        let Some(first) = written(services, partition, commit, 0).await? else { return Ok(None) };
+        let (csn, ts) = (envelope.csn, envelope.append_ts);
+        let Some(first) = find_in_commit(services, partition, csn, ts, 0).await? else {
+            return Ok(None);
+        };
         let catalog = services.views.catalog();
-        for (name, record) in catalog.deployments().filter(|(_, it)| it.world.has_lanes()) {
+        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
-            let Some(at) = written(services, decisions, commit, 0).await? else { continue };
+            let Some(at) = find_in_commit(services, decisions, csn, ts, 0).await? else { continue };
             let batches = services.read(decisions, at, 1).await?;
-            let stored = batches.iter().find_map(|it| it.batch.plain());
+            let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
                 let found = decisions.source_of(partition, first.distance_to(offset));
                 if let Some(offset) = found {
                     let (source, version) = (decisions.source, decisions.version);
-                    let topic = catalog.shown_topic(source.topic);
+                    let topic = catalog.display_topic(source.topic);
                     let (deployment, partition) = (name.clone(), source.index);
                     let traced = TracedSource { deployment, version, topic, partition, offset };
                     return Ok(Some((source, traced)));
@@ -124,7 +130,7 @@ impl Engine {
             let ts = stored.envelope.append_ts;
             for record in stored.batch.plain().iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
-                if query.version.is_some_and(|it| it != decisions.version) {
+                if query.version.is_some_and(|version| version != decisions.version) {
                     continue;
                 }
                 let (source, version) = (decisions.source, decisions.version);
@@ -135,7 +141,7 @@ impl Engine {
                     }
                     let offsets = (range.from.0..).take(range.count as usize).map(Offset);
                     page.decisions.extend(offsets.map(|offset| TracedDecision {
-                        topic: catalog.shown_topic(source.topic),
+                        topic: catalog.display_topic(source.topic),
                         partition: source.index,
                         offset,
                         version,
@@ -202,7 +208,7 @@ impl Search<'_> {
                     if entry.source != self.source {
                         continue;
                     }
-                    for found in entry.of(self.offset) {
+                    for found in entry.outcomes_at(self.offset) {
                         let deployment = deployment.clone();
                         attempts
                             .push(self.attempt(deployment, entry.version, stored, found).await?);
@@ -225,11 +231,11 @@ impl Search<'_> {
     ) -> Result<TracedAttempt, Error> {
         let (csn, ts) = (stored.envelope.csn, stored.envelope.append_ts);
         let mut outputs = Vec::new();
-        for (partition, place) in found.outputs {
+        for (partition, position) in found.outputs {
             let topic = self.catalog.topic_name(partition.topic).cloned();
             let http = partition.topic == TopicId::REQUESTS;
             let offset = match http || topic.is_some() {
-                true => written(self.services, partition, (csn, ts), place).await?,
+                true => find_in_commit(self.services, partition, csn, ts, position).await?,
                 false => None,
             };
             let record = match offset.filter(|_| http) {
@@ -237,7 +243,8 @@ impl Search<'_> {
                 None => None,
             };
             let request = record.map(|(_, record)| {
-                HttpOutput::of(&record).map_or_else(|problem| problem, |request| request.line())
+                HttpOutput::from_record(&record)
+                    .map_or_else(|problem| problem, |request| request.line())
             });
             let delayed = partition == PartitionId::SCHEDULES;
             outputs.push(TracedOutput {
@@ -255,12 +262,13 @@ impl Search<'_> {
     }
 }
 
-/// The offset of the `place`th record that a commit wrote to a partition; None if it was removed.
-pub(crate) async fn written(
+/// The offset of a commit's `position`th record in a partition; None if it was removed.
+pub(crate) async fn find_in_commit(
     services: &Services,
     partition: PartitionId,
-    (csn, ts): (Csn, Timestamp),
-    mut place: u64,
+    csn: Csn,
+    ts: Timestamp,
+    mut position: u64,
 ) -> Result<Option<Offset>, Error> {
     let mut next = services.log.offset_at(partition, ts).await?;
     let end = services.log.end_offset(partition);
@@ -276,10 +284,10 @@ pub(crate) async fn written(
                 continue;
             }
             let records = envelope.base_offset.distance_to(envelope.end_offset());
-            if place < records {
-                return Ok(envelope.base_offset.checked_add(place));
+            if position < records {
+                return Ok(envelope.base_offset.checked_add(position));
             }
-            place -= records;
+            position -= records;
         }
     }
     Ok(None)

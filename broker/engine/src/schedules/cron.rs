@@ -26,17 +26,17 @@ pub(super) struct DueEntry {
 
 impl ScheduleIds {
     /// The id that locks a cron entry.
-    pub(crate) fn of_cron(&self, name: &CronName) -> ScheduleId {
-        self.of_key(fingerprints::of_key(format!("cron/{name}").as_bytes()))
+    pub(crate) fn for_cron(&self, name: &CronName) -> ScheduleId {
+        self.for_key(fingerprints::from_key(format!("cron/{name}").as_bytes()))
     }
 }
 
 impl Deliverer {
     pub(super) fn due_entries(&self, services: &Services, now: Timestamp) -> Vec<DueEntry> {
         let (view, ids) = (services.views.schedules(), &services.schedule_ids);
-        let due = view.crons().iter().filter(|(_, it)| it.next_ts <= now);
+        let due = view.crons().iter().filter(|(_, cron)| cron.next_ts <= now);
         let entry = |(name, cron): (&CronName, &Arc<CronRecord>)| {
-            let id = ids.of_cron(name);
+            let id = ids.for_cron(name);
             let lock = (!self.is_skipped(id, now)).then(|| ids.locks.try_lock([id]))?;
             let is_locked = !lock.ids().is_empty();
             is_locked.then(|| DueEntry { name: name.clone(), cron: Arc::clone(cron), lock })
@@ -64,7 +64,7 @@ impl Deliverer {
                 Ok(()) => {}
                 Err(error @ (Error::ShuttingDown | Error::Unknown)) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%name, %error, "can't produce the record of a cron entry; trying again");
+                    tracing::warn!(%name, %error, "failed to produce a cron entry's record; will retry");
                     let ms =
                         if error.is_retryable() { SCHEDULE_RETRY_MS } else { SCHEDULE_SKIP_MS };
                     let until = now.plus_ms(ms);
@@ -83,20 +83,20 @@ impl DueEntry {
         now: Timestamp,
     ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
         let entry = &self.cron.entry;
-        let expression = Expression::of(entry)?;
+        let expression = Expression::new(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
         // An expression that is limited to a certain year may have no next occurrence.
         let next_ts = expression.after(now).unwrap_or(Timestamp(u64::MAX));
         let next = CronRecord { entry: entry.clone(), last_ts: Some(time), next_ts };
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
-        let change = Append::new(PartitionId::SCHEDULES, RecordBatch::of([&change])?);
+        let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
         let record = Record { create_ts: time, ..entry.record.clone() };
         let topic = engine.services().topic(&entry.topic)?;
         let partition = match &record.key {
             Some(key) => logmill_model::partition_of_key(key, topic.partitions),
             None => 0,
         };
-        let produced = vec![Produce::new(partition, RecordBatch::of([&record])?)];
+        let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
         engine.produce_with(&entry.topic, produced, vec![change]).await
     }
 }

@@ -23,23 +23,23 @@ pub(crate) struct Expression {
 
 impl Expression {
     /// # Errors
-    /// [`Error::ScheduleRefused`].
-    pub(crate) fn of(entry: &CronEntry) -> Result<Self, Error> {
+    /// [`Error::ScheduleRejected`].
+    pub(crate) fn new(entry: &CronEntry) -> Result<Self, Error> {
         let CronEntry { expression, timezone, .. } = entry;
-        let refused = |what: String| Error::ScheduleRefused(what);
+        let invalid = |what: String| Error::ScheduleRejected(what);
         if expression.len() > EXPRESSION_BYTES_MAX {
-            return Err(refused(format!(
-                "the cron expression has {} bytes, at most {EXPRESSION_BYTES_MAX} are allowed",
+            return Err(invalid(format!(
+                "cron expression must be at most {EXPRESSION_BYTES_MAX} bytes, got {}",
                 expression.len()
             )));
         }
         let cron = CronParser::new().parse(expression).map_err(|error| {
-            refused(format!(
-                "bad cron expression {expression:?}: {error}; use minute, hour, day, month and weekday, as in '*/5 * * * *'"
+            invalid(format!(
+                "invalid cron expression {expression:?}: {error}; use minute, hour, day, month and weekday, as in '*/5 * * * *'"
             ))
         })?;
         let zone = TimeZone::get(timezone).map_err(|_| {
-            refused(format!("unknown time zone {timezone:?}; use a name such as Europe/Vienna"))
+            invalid(format!("unknown time zone {timezone:?}; use a name such as Europe/Vienna"))
         })?;
         Ok(Self { cron, zone })
     }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     fn expression(expression: &str, timezone: &str) -> Result<Expression, Error> {
-        Expression::of(&CronEntry {
+        Expression::new(&CronEntry {
             name: "c".parse().unwrap(),
             topic: "t".parse().unwrap(),
             expression: expression.to_owned(),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_its_times_in_its_zone() {
+    fn occurrences_follow_the_time_zone() {
         for (text, zone, now, next) in [
             ("*/5 * * * *", "UTC", "2026-07-01T12:00:00Z", "2026-07-01T12:05:00Z"),
             ("*/5 * * * *", "UTC", "2026-07-01T12:04:59.999Z", "2026-07-01T12:05:00Z"),
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_that_never_comes_has_no_next_time() {
+    fn an_expression_that_never_fires_has_no_next_occurrence() {
         for never in ["0 0 30 2 *", "0 0 31 4,6 *"] {
             assert_eq!(expression(never, "UTC").unwrap().after(at("2026-07-01T12:00:00Z")), None);
         }
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn bad_expressions_and_zones_are_refused_with_an_example() {
+    fn invalid_expressions_and_zones_are_rejected_with_an_example() {
         let long = "1,".repeat(200);
-        for (text, zone, says) in [
+        for (text, zone, expected) in [
             ("", "UTC", "'*/5 * * * *'"),
             ("* * *", "UTC", "'*/5 * * * *'"),
             ("61 * * * *", "UTC", "'*/5 * * * *'"),
@@ -136,7 +136,7 @@ mod tests {
             ("* * * * *", "../../etc/passwd", "Europe/Vienna"),
         ] {
             let error = expression(text, zone).unwrap_err().to_string();
-            assert!(error.contains(says), "{text:?} {zone:?}: {error}");
+            assert!(error.contains(expected), "{text:?} {zone:?}: {error}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_model::internal::{SchedulePlace, ScheduleRecord, SchedulesRecord};
+use logmill_model::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_model::{
     Append, Commit, CommitClass, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
     TopicId, TopicName, partition_of_key,
@@ -29,8 +29,8 @@ pub(super) struct Group {
     pub(super) topic: TopicId,
     /// `None`: the topic was deleted.
     name: Option<TopicName>,
-    pub(super) places: Vec<SchedulePlace>,
-    /// Records that the log can't read, and why.
+    pub(super) places: Vec<ScheduleLocation>,
+    /// Records that the log cannot read, and why.
     pub(super) unreadable: Vec<(ScheduleId, String)>,
     /// Held until the commit is visible.
     _lock: Lock,
@@ -40,12 +40,13 @@ impl Group {
     /// Locks those of these records that are free; `None` if there are none.
     pub(super) fn lock(
         locks: &Arc<Locks>,
-        (topic, name): (TopicId, Option<TopicName>),
-        mut places: Vec<SchedulePlace>,
+        topic: TopicId,
+        name: Option<TopicName>,
+        mut places: Vec<ScheduleLocation>,
     ) -> Option<Self> {
-        let lock = locks.try_lock(places.iter().map(|it| it.id));
+        let lock = locks.try_lock(places.iter().map(|place| place.id));
         let mut locked = lock.ids().iter().peekable();
-        places.retain(|it| locked.next_if_eq(&&it.id).is_some());
+        places.retain(|place| locked.next_if_eq(&&place.id).is_some());
         (!places.is_empty()).then(|| Self {
             topic,
             name,
@@ -66,21 +67,21 @@ impl Group {
         let Some(name) = self.name.clone() else {
             let (records, topic) = (self.places.len(), self.topic);
             tracing::warn!(records, %topic, "deleting the delayed records of a deleted topic");
-            let ids = self.places.iter().map(|it| SchedulesRecord::Deleted(it.id).encode());
+            let ids = self.places.iter().map(|place| SchedulesRecord::Deleted(place.id).encode());
             let (appends, class) = (vec![deletion(ids)?], CommitClass::Housekeeping);
             services.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
         let partitions = services.topic(&name)?.partitions;
         let mut found = self.read(services).await?;
-        self.places.retain(|it| found.contains_key(&it.id));
+        self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {
             return Ok(Box::pin(async { Ok(()) }));
         }
         let mut parts = BTreeMap::<(u8, u32), Vec<Record>>::new();
-        for SchedulePlace { id, .. } in &self.places {
+        for ScheduleLocation { id, .. } in &self.places {
             let Some((schedule, record)) = found.remove(id) else { continue };
-            let given = schedule.partition.filter(|it| *it < partitions);
+            let given = schedule.partition.filter(|partition| *partition < partitions);
             let partition = given.unwrap_or_else(|| match &record.key {
                 Some(key) => partition_of_key(key, partitions),
                 None => u32::try_from(id.number() % u64::from(partitions)).unwrap_or(0),
@@ -91,17 +92,17 @@ impl Group {
         for ((hops, partition), records) in parts {
             let batches = batches(records)?.into_iter();
             match hops {
-                0 => produced.extend(batches.map(|it| Produce::new(partition, it))),
-                // The output of a module, which routers don't get.
-                hops => others.extend(batches.map(|it| Append {
+                0 => produced.extend(batches.map(|batch| Produce::new(partition, batch))),
+                // Module outputs bypass routers.
+                hops => others.extend(batches.map(|batch| Append {
                     hops,
-                    ..Append::new(PartitionId::new(self.topic, partition), it)
+                    ..Append::new(PartitionId::new(self.topic, partition), batch)
                 })),
             }
         }
-        let marks = self.places.iter().map(|it| match it.id.has_key() {
-            true => SchedulesRecord::Delivered(it.id, now).encode(),
-            false => SchedulesRecord::Deleted(it.id).encode(),
+        let marks = self.places.iter().map(|place| match place.id.has_key() {
+            true => SchedulesRecord::Delivered(place.id, now).encode(),
+            false => SchedulesRecord::Deleted(place.id).encode(),
         });
         others.push(deletion(marks)?);
         let durable = engine.produce_with(&name, produced, others).await?;
@@ -114,7 +115,7 @@ impl Group {
         services: &Services,
     ) -> Result<HashMap<ScheduleId, (ScheduleRecord, Record)>, Error> {
         let mut wanted: BTreeMap<Offset, ScheduleId> =
-            self.places.iter().map(|it| (it.offset, it.id)).collect();
+            self.places.iter().map(|place| (place.offset, place.id)).collect();
         let (mut found, mut bytes) = (HashMap::with_capacity(wanted.len()), 0);
         while let Some((&next, &id)) = wanted.first_key_value()
             && bytes < SCHEDULE_GROUP_BYTES
@@ -144,8 +145,9 @@ impl Group {
                     found.insert(id, ScheduleRecord::delayed(record.to_record(records.bytes()))?);
                 }
             }
-            let end = batches.last().map_or_else(|| next.next(), |it| it.envelope.end_offset());
-            while let Some(missing) = wanted.first_entry().filter(|it| *it.key() < end) {
+            let end =
+                batches.last().map_or_else(|| next.next(), |stored| stored.envelope.end_offset());
+            while let Some(missing) = wanted.first_entry().filter(|entry| *entry.key() < end) {
                 let why = format!("offset {} of _schedules is missing", missing.key());
                 self.unreadable.push((missing.remove(), why));
             }
@@ -156,5 +158,5 @@ impl Group {
 
 fn deletion(records: impl Iterator<Item = Record>) -> Result<Append, Error> {
     let records: Vec<Record> = records.collect();
-    Ok(Append::new(PartitionId::SCHEDULES, RecordBatch::of(&records)?))
+    Ok(Append::new(PartitionId::SCHEDULES, RecordBatch::from_records(&records)?))
 }

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::Options;
-use crate::clock::{Clock, Hands};
+use crate::clock::{Clock, MockClock};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -24,19 +24,19 @@ const DEADLINE: Duration = Duration::from_secs(60);
 struct Machine {
     storage: FaultyStorage,
     directory: TempDir,
-    hands: Hands,
+    mock_clock: MockClock,
 }
 
 impl Machine {
     fn new() -> Self {
         let (storage, directory) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
-        Self { storage, directory, hands: Hands::new() }
+        Self { storage, directory, mock_clock: MockClock::new() }
     }
 
     async fn start(&self) -> Engine {
         let settings = Settings { journal_file_bytes: 64 << 10, ..Settings::default() };
         let log = JournalStore::new(Arc::new(self.storage.clone()), settings);
-        self.open(log, Clock::of(Box::new(self.hands.clone()))).await
+        self.open(log, Clock::new(Box::new(self.mock_clock.clone()))).await
     }
 
     /// Starts with the real disk and clock.
@@ -86,8 +86,8 @@ async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
         next = last.envelope.end_offset();
         for stored in &batches {
             let records = stored.batch.plain().unwrap();
-            all.extend(records.iter().map(|it| {
-                let value = String::from_utf8(it.value.unwrap().to_vec()).unwrap();
+            all.extend(records.iter().map(|record| {
+                let value = String::from_utf8(record.value.unwrap().to_vec()).unwrap();
                 (value, stored.envelope.append_ts)
             }));
         }
@@ -110,17 +110,17 @@ async fn a_record_is_delivered_at_its_time_also_after_a_restart_and_not_before()
     create(&engine, "t").await;
     let late = delay(&engine, "t", "late", 2 * MINUTE).await;
     let early = delay(&engine, "t", "early", MINUTE).await;
-    assert_eq!(early.deliver_ts, machine.hands.now().plus_ms(MINUTE));
-    machine.hands.pass(MINUTE - 1);
+    assert_eq!(early.deliver_ts, machine.mock_clock.now().plus_ms(MINUTE));
+    machine.mock_clock.pass(MINUTE - 1);
     engine.shutdown().await.unwrap();
 
     let engine = machine.start().await;
     delay(&engine, "t", "now", 0).await;
     assert_eq!(wait_for(&engine, "t", 1).await, ["now"]);
     assert_eq!(engine.delayed_record(late.id).await.unwrap().schedule, late);
-    machine.hands.pass(1);
+    machine.mock_clock.pass(1);
     assert_eq!(wait_for(&engine, "t", 2).await, ["now", "early"]);
-    machine.hands.pass(MINUTE);
+    machine.mock_clock.pass(MINUTE);
     assert_eq!(wait_for(&engine, "t", 3).await, ["now", "early", "late"]);
     assert!(delivered(&engine, "t").await[2].1 >= late.deliver_ts);
     assert_eq!(engine.schedules(10, |_| true).total, 0);
@@ -137,7 +137,7 @@ async fn a_canceled_record_is_not_delivered_and_a_delivered_one_not_canceled() {
     let second = delay(&engine, "t", "second", MINUTE).await;
     assert!(engine.cancel_schedule(first.id).await.unwrap());
     assert!(!engine.cancel_schedule(first.id).await.unwrap());
-    machine.hands.pass(MINUTE);
+    machine.mock_clock.pass(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["second"]);
     assert!(!engine.cancel_schedule(second.id).await.unwrap());
     engine.shutdown().await.unwrap();
@@ -158,12 +158,12 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
     let (one, two) = (both.0.unwrap(), both.1.unwrap());
     assert_eq!((one.id, one.duplicate != two.duplicate), (two.id, true));
     assert!(!engine.schedule(keyed("other", MINUTE)).await.unwrap().duplicate);
-    machine.hands.pass(MINUTE);
+    machine.mock_clock.pass(MINUTE);
     wait_for(&engine, "t", 1).await;
     engine.shutdown().await.unwrap();
     let engine = machine.start().await;
     assert!(engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
-    machine.hands.pass(10 * MINUTE);
+    machine.mock_clock.pass(10 * MINUTE);
     assert!(!engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
     assert_eq!(wait_for(&engine, "t", 2).await, ["v", "v"]);
     engine.shutdown().await.unwrap();
@@ -185,7 +185,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
     engine.delete_topic(&topic("gone")).await.unwrap();
-    machine.hands.pass(MINUTE);
+    machine.mock_clock.pass(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
     let more = logmill_model::PolicyChange {
@@ -193,14 +193,14 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
         ..Default::default()
     };
     engine.alter_topic(&topic("full"), &more).await.unwrap();
-    machine.hands.pass(SCHEDULE_RETRY_MS);
+    machine.mock_clock.pass(SCHEDULE_RETRY_MS);
     assert_eq!(wait_for(&engine, "full", 2).await, ["a", "b"]);
     assert_eq!(engine.services().views.schedules().len(), 0);
     engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_time_of_a_cron_entry_has_one_record_and_a_long_stop_has_one() {
+async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     let machine = Machine::new();
     let engine = machine.start().await;
     create(&engine, "t").await;
@@ -218,18 +218,18 @@ async fn each_time_of_a_cron_entry_has_one_record_and_a_long_stop_has_one() {
     let first = created.next[0];
     assert_eq!(created.next[1], first.plus_ms(MINUTE));
     for count in 1..=3 {
-        machine.hands.pass(MINUTE);
+        machine.mock_clock.pass(MINUTE);
         wait_for(&engine, "t", count).await;
     }
     engine.shutdown().await.unwrap();
-    machine.hands.pass(100 * MINUTE);
+    machine.mock_clock.pass(100 * MINUTE);
     let engine = machine.start().await;
     wait_for(&engine, "t", 4).await;
     let cron = engine.crons().remove(0);
     assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
     engine.delete_cron(&cron.entry.name).await.unwrap();
-    machine.hands.pass(5 * MINUTE);
+    machine.mock_clock.pass(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
     engine.shutdown().await.unwrap();
@@ -254,7 +254,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
                     Ok(_) => drop(expected.insert(value, 1)),
                     Err(_) => drop(perhaps.insert(value, 1)),
                 }
-                machine.hands.pass(3);
+                machine.mock_clock.pass(3);
             }
             // An error: the storage has stopped.
             let _ = engine.shutdown().await;
@@ -262,7 +262,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
             machine.storage.power_cut(seed * 100 + round);
         }
         let engine = machine.start().await;
-        machine.hands.pass(MINUTE);
+        machine.mock_clock.pass(MINUTE);
         let views = &engine.services().views;
         let mut changes = views.watch(PartitionId::SCHEDULES);
         let waiting = changes.wait_for(|_| views.schedules().len() == 0);
@@ -275,7 +275,9 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
         for value in expected.keys() {
             assert!(found.contains_key(value), "seed {seed}: {value} is lost");
         }
-        assert!(found.keys().all(|it| expected.contains_key(it) || perhaps.contains_key(it)));
+        assert!(
+            found.keys().all(|value| expected.contains_key(value) || perhaps.contains_key(value))
+        );
         engine.shutdown().await.unwrap();
     }
 }
@@ -284,7 +286,8 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
 async fn slowest_ack(engine: &Engine, waiting: impl Future<Output = Vec<String>>) -> u64 {
     let (mut waiting, mut slowest) = (pin!(waiting), 0);
     loop {
-        let (started, batch) = (Instant::now(), RecordBatch::of([&Record::default()]).unwrap());
+        let (started, batch) =
+            (Instant::now(), RecordBatch::from_records([&Record::default()]).unwrap());
         let acked = async { engine.produce(&topic("other"), 0, batch).await.unwrap().await };
         let is_over = tokio::select! {
             _ = &mut waiting => true,
@@ -306,7 +309,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let engine = machine.start_for_real().await;
     create(&engine, "t").await;
     create(&engine, "other").await;
-    let services = engine.shared_parts();
+    let services = engine.shared_services();
     let target = services.partition(&topic("t"), 0).unwrap().topic;
     let commit = async |dues: Vec<Timestamp>| {
         let records = dues.into_iter().map(|due| {
@@ -314,16 +317,16 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
             let schedule = ScheduleRecord { due, topic: target, partition: None, hops: 0 };
             schedule.encode(services.schedule_ids.next(), &record)
         });
-        let batch = RecordBatch::of(&records.collect::<Vec<_>>()).unwrap();
+        let batch = RecordBatch::from_records(&records.collect::<Vec<_>>()).unwrap();
         let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
         services.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     };
     let tomorrow = services.clock.now().plus_ms(24 * 60 * MINUTE);
     for first in (0..WAITING).step_by(5000) {
-        commit((first..first + 5000).map(|it| tomorrow.plus_ms(it)).collect()).await;
+        commit((first..first + 5000).map(|ms| tomorrow.plus_ms(ms)).collect()).await;
     }
     let begin = services.clock.now().plus_ms(1000);
-    commit((0..DUE).map(|it| begin.plus_ms(it)).collect()).await;
+    commit((0..DUE).map(|ms| begin.plus_ms(ms)).collect()).await;
     let before = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize / 2)).await;
     drop(services);
     engine.shutdown().await.unwrap();

@@ -22,7 +22,7 @@ pub(crate) async fn run(
             Ok(_) => interval,
             Err(Error::ShuttingDown | Error::Unknown) => return,
             Err(error) => {
-                tracing::warn!(%error, "can't delete expired internal records; trying again later");
+                tracing::warn!(%error, "failed to delete expired internal records; will retry");
                 interval
             }
         };
@@ -52,7 +52,7 @@ pub(crate) async fn pass(services: &Services) -> Result<usize, Error> {
     };
     let mut deleted = 0;
     for (partition, records) in services.views.expired(&start_of) {
-        let append = Append::new(partition, RecordBatch::of(&records)?);
+        let append = Append::new(partition, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
         services.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         deleted += records.len();

@@ -27,7 +27,7 @@ pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
             match engine.delete_group(group, None).await {
                 Ok(()) => tracing::info!(%group, "deleted the offsets of an idle group"),
                 Err(Error::GroupInUse(_) | Error::UnknownGroup(_)) => {}
-                Err(error) => tracing::warn!(%group, %error, "can't delete an idle group"),
+                Err(error) => tracing::warn!(%group, %error, "failed to delete an idle group"),
             }
         }
     }

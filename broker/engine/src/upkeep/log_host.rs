@@ -13,10 +13,10 @@ impl LogHost for Services {
         let class = CommitClass::Housekeeping;
         let change = CatalogChange { segments, class, ..CatalogChange::default() };
         Box::pin(async move {
-            let commit = change.into_commit(Offset::ZERO).map_err(refused)?;
+            let commit = change.into_commit(Offset::ZERO).map_err(rejected)?;
             self.commit(commit).await.map(drop).map_err(|error| match error {
                 Error::Unknown | Error::ShuttingDown => NotCommitted::Unknown,
-                error => refused(error),
+                error => rejected(error),
             })
         })
     }
@@ -25,7 +25,7 @@ impl LogHost for Services {
         Box::pin(async {
             match self.sequencer.checkpoint().await {
                 Ok(Outcome::Committed(_)) => Ok(()),
-                Ok(Outcome::Refused(refusal)) => Err(refused(refusal)),
+                Ok(Outcome::Rejected(rejection)) => Err(rejected(rejection)),
                 Ok(Outcome::Unknown) | Err(_) => Err(NotCommitted::Unknown),
             }
         })
@@ -53,6 +53,6 @@ impl LogHost for Services {
     }
 }
 
-fn refused(why: impl ToString) -> NotCommitted {
-    NotCommitted::Refused(why.to_string())
+fn rejected(why: impl ToString) -> NotCommitted {
+    NotCommitted::Rejected(why.to_string())
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use logmill_log::Log;
 use logmill_model::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Refusal,
+    Append, Commit, CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Rejection,
     Timestamp, TopicId, TopicPolicy, World,
 };
 use tokio::sync::watch;
@@ -41,13 +41,13 @@ pub(crate) async fn run(
     let mut policies = services.policies.subscribe();
     loop {
         policies.mark_unchanged();
-        services.clock.keep_boot_time();
+        services.clock.save_boot_time();
         let wait = match retention.pass(&services).await {
-            Ok(Pass::Whole) => interval,
-            Ok(Pass::Part) => Duration::ZERO,
+            Ok(Pass::Complete) => interval,
+            Ok(Pass::Partial) => Duration::ZERO,
             Err(Error::ShuttingDown | Error::Unknown) => return,
             Err(error) => {
-                tracing::warn!(%error, "retention failed; trying again later");
+                tracing::warn!(%error, "retention failed; will retry");
                 interval
             }
         };
@@ -64,9 +64,9 @@ pub(crate) async fn run(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pass {
     /// Every partition starts where its policy requires.
-    Whole,
+    Complete,
     /// There are more starts to move than fit one commit.
-    Part,
+    Partial,
 }
 
 /// State that is kept between passes. A restart may lose it.
@@ -74,122 +74,128 @@ pub(crate) enum Pass {
 pub(crate) struct Retention {
     /// When the age of a topic's records was last checked, and for which retention time. The key is the first
     /// partition that the check covers.
-    aged: HashMap<PartitionId, (Timestamp, u64)>,
+    last_checked: HashMap<PartitionId, (Timestamp, u64)>,
 }
 
 impl Retention {
     /// Moves the start of each partition that has expired records.
     pub(crate) async fn pass(&mut self, services: &Arc<Services>) -> Result<Pass, Error> {
         let (catalog, now) = (services.views.catalog(), services.clock.confirmed_now());
-        let limited = self.limited(services, &catalog, now);
-        if limited.is_empty() {
-            return Ok(Pass::Whole);
+        let rules = self.rules(services, &catalog, now);
+        if rules.is_empty() {
+            return Ok(Pass::Complete);
         }
-        let starts = starts(&*services.log, &limited).await;
+        let starts = starts(&*services.log, &rules).await;
         if starts.is_empty() {
-            return Ok(Pass::Whole);
+            return Ok(Pass::Complete);
         }
-        let committed = services.commit(commit_of(&starts)?).await;
+        let committed = services.commit(trim_commit(&starts)?).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
-            self.aged.clear();
+            self.last_checked.clear();
         }
         match committed {
-            Ok(_) if starts.len() == STARTS_MAX => Ok(Pass::Part),
+            Ok(_) if starts.len() == STARTS_MAX => Ok(Pass::Partial),
             // A topic was deleted in the meantime.
-            Ok(_) | Err(Error::Refused(Refusal::NoSuchPartition(_))) => Ok(Pass::Whole),
+            Ok(_) | Err(Error::Rejected(Rejection::NoSuchPartition(_))) => Ok(Pass::Complete),
             Err(error) => Err(error),
         }
     }
 
-    /// The partitions with a limit to check now.
-    fn limited(&mut self, services: &Services, catalog: &Catalog, now: Timestamp) -> Vec<Limited> {
-        let mut limited: Vec<Limited> =
-            catalog.topics().map(|(_, topic)| self.of_topic(topic, now)).collect();
+    /// The rules to check in this pass.
+    fn rules(
+        &mut self,
+        services: &Services,
+        catalog: &Catalog,
+        now: Timestamp,
+    ) -> Vec<RetentionRule> {
+        let mut rules: Vec<RetentionRule> =
+            catalog.topics().map(|(_, topic)| self.topic_rule(topic, now)).collect();
         for (name, deployment) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
             let window_ms = version.settings.idempotency_window_ms;
-            limited.extend(self.of_claims(deployment, window_ms, now));
+            rules.extend(self.claims_rule(deployment, window_ms, now));
             let on = version.settings.on.iter().filter_map(|topic| catalog.topic(topic));
-            limited.extend(self.of_decisions(deployment, on.map(|topic| &**topic), now));
-            limited.extend(self.of_requests(services, deployment, now));
+            rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), now));
+            rules.extend(self.requests_rule(services, deployment, now));
         }
-        limited.push(Limited {
+        rules.push(RetentionRule {
             topic: TopicId::AUDIT,
             partitions: 0..1,
             cutoff: None,
             bytes: Some(AUDIT_BYTES),
-            of: None,
+            sources: None,
             before: None,
         });
-        let is_there: HashSet<PartitionId> = limited.iter().map(Limited::first).collect();
-        self.aged.retain(|first, _| is_there.contains(first));
-        limited.retain(|it| it.cutoff.is_some() || it.bytes.is_some() || it.of.is_some());
-        limited
+        let existing: HashSet<PartitionId> = rules.iter().map(RetentionRule::first).collect();
+        self.last_checked.retain(|first, _| existing.contains(first));
+        rules
+            .retain(|rule| rule.cutoff.is_some() || rule.bytes.is_some() || rule.sources.is_some());
+        rules
     }
 
-    fn of_topic(&mut self, topic: &TopicRecord, now: Timestamp) -> Limited {
+    fn topic_rule(&mut self, topic: &TopicRecord, now: Timestamp) -> RetentionRule {
         let cutoff =
             self.cutoff(PartitionId::new(topic.id, 0), topic.policy.retention_time_ms, now);
-        Limited { cutoff, ..Limited::new(topic, &topic.policy, now) }
+        RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
     }
 
     /// Decisions are kept as long as the records that they are about.
-    fn of_decisions<'a>(
+    fn decisions_rule<'a>(
         &mut self,
         deployment: &DeploymentRecord,
         on: impl Iterator<Item = &'a TopicRecord>,
         now: Timestamp,
-    ) -> Option<Limited> {
+    ) -> Option<RetentionRule> {
         let decisions = PartitionId::decisions_of(deployment.id)?;
         if !deployment.world.has_lanes() {
             return None;
         }
         let is_due = self.cutoff(decisions, Some(DECISIONS_CHECK_MS), now).is_some();
         let sources: Vec<PartitionId> = on.flat_map(|topic| topic.partition_ids()).collect();
-        Some(Limited {
+        Some(RetentionRule {
             topic: decisions.topic,
             partitions: decisions.index..decisions.index.saturating_add(1),
             cutoff: None,
             bytes: None,
-            of: is_due.then_some(sources),
+            sources: is_due.then_some(sources),
             before: None,
         })
     }
 
-    fn of_claims(
+    fn claims_rule(
         &mut self,
         deployment: &DeploymentRecord,
         window_ms: u64,
         now: Timestamp,
-    ) -> Option<Limited> {
+    ) -> Option<RetentionRule> {
         let claims = PartitionId::claims_of(deployment.id)?;
-        let is_one = deployment.world == World::Consumer;
-        is_one.then(|| Limited {
+        let is_consumer = deployment.world == World::Consumer;
+        is_consumer.then(|| RetentionRule {
             topic: claims.topic,
             partitions: claims.index..claims.index.saturating_add(1),
             cutoff: self.cutoff(claims, Some(window_ms), now),
             bytes: None,
-            of: None,
+            sources: None,
             before: None,
         })
     }
 
-    /// HTTP requests are kept until they are answered, and the recent ones for traces and replays.
-    fn of_requests(
+    /// HTTP requests are kept until they complete, and recent ones for traces and replays.
+    fn requests_rule(
         &mut self,
         services: &Services,
         deployment: &DeploymentRecord,
         now: Timestamp,
-    ) -> Option<Limited> {
+    ) -> Option<RetentionRule> {
         let (lane, cursor) = services.views.requests_lane(deployment.id)?;
         self.cutoff(lane.source, Some(DECISIONS_CHECK_MS), now)?;
-        Some(Limited {
+        Some(RetentionRule {
             topic: lane.source.topic,
             partitions: lane.source.index..lane.source.index.saturating_add(1),
             cutoff: Some(services.state_since()),
             bytes: Some(SENT_REQUESTS_BYTES),
-            of: None,
+            sources: None,
             before: Some(cursor.low_watermark()),
         })
     }
@@ -203,18 +209,18 @@ impl Retention {
     ) -> Option<Timestamp> {
         let due_ms = |keep_ms: u64| (keep_ms / AGE_CHECKS).min(AGE_CHECK_MS_MAX);
         let keep_ms = keep_ms.filter(|keep_ms| {
-            self.aged.get(&first).is_none_or(|(last, kept_ms)| {
+            self.last_checked.get(&first).is_none_or(|(last, kept_ms)| {
                 kept_ms != keep_ms || *last > now || last.ms_until(now) >= due_ms(*keep_ms)
             })
         })?;
-        self.aged.insert(first, (now, keep_ms));
+        self.last_checked.insert(first, (now, keep_ms));
         Some(now.minus_ms(keep_ms))
     }
 }
 
 /// The records to retain in a range of a topic's partitions.
 #[derive(Debug)]
-struct Limited {
+struct RetentionRule {
     topic: TopicId,
     partitions: Range<u32>,
     /// Records that were appended at this time or later.
@@ -222,18 +228,18 @@ struct Limited {
     /// At least this many bytes of each partition.
     bytes: Option<u64>,
     /// Records at least as new as the oldest record of these partitions.
-    of: Option<Vec<PartitionId>>,
+    sources: Option<Vec<PartitionId>>,
     /// Records from this offset on, regardless of the other limits.
     before: Option<Offset>,
 }
 
 /// The partitions to trim and their new starts, at most as many as fit one commit.
-async fn starts(log: &dyn Log, limited: &[Limited]) -> Vec<(PartitionId, Offset)> {
+async fn starts(log: &dyn Log, rules: &[RetentionRule]) -> Vec<(PartitionId, Offset)> {
     let mut starts = Vec::new();
-    for it in limited {
-        for index in it.partitions.clone() {
-            let partition = PartitionId::new(it.topic, index);
-            if let Some(start) = it.start(log, partition).await {
+    for rule in rules {
+        for index in rule.partitions.clone() {
+            let partition = PartitionId::new(rule.topic, index);
+            if let Some(start) = rule.start(log, partition).await {
                 starts.push((partition, start));
             }
             if starts.len() == STARTS_MAX {
@@ -252,8 +258,8 @@ pub(crate) async fn removed_by(
 ) -> u64 {
     let log = &*services.log;
     let now = services.clock.now();
-    let current = Limited::new(topic, &topic.policy, now);
-    let proposed = Limited::new(topic, policy, now);
+    let current = RetentionRule::new(topic, &topic.policy, now);
+    let proposed = RetentionRule::new(topic, policy, now);
     let mut records = 0;
     for partition in topic.partition_ids() {
         let Some(end) = proposed.start(log, partition).await else { continue };
@@ -264,14 +270,14 @@ pub(crate) async fn removed_by(
     records
 }
 
-impl Limited {
+impl RetentionRule {
     fn new(topic: &TopicRecord, policy: &TopicPolicy, now: Timestamp) -> Self {
         Self {
             topic: topic.id,
             partitions: 0..topic.partitions,
             cutoff: policy.retention_time_ms.map(|ms| now.minus_ms(ms)),
             bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
-            of: None,
+            sources: None,
             before: None,
         }
     }
@@ -282,34 +288,38 @@ impl Limited {
 
     /// The partition's new start, if it must move.
     async fn start(&self, log: &dyn Log, partition: PartitionId) -> Option<Offset> {
-        let now = log.start_offset(partition);
-        let young = match self.cutoff {
+        let current = log.start_offset(partition);
+        let by_age = match self.cutoff {
             Some(cutoff) => match log.retained_since(partition, cutoff).await {
                 Ok(offset) => Some(offset),
                 Err(error) => {
-                    tracing::warn!(%partition, %error, "can't check the age of the partition's records");
+                    tracing::warn!(%partition, %error, "failed to check the age of records");
                     None
                 }
             },
             None => None,
         };
-        let enough = match self.bytes {
+        let by_size = match self.bytes {
             Some(bytes) if log.partition_bytes(partition) > bytes => {
                 log.retained_from(partition, bytes).await.inspect_err(report(partition)).ok()
             }
             _ => None,
         };
-        let about = match &self.of {
-            Some(sources) => about(log, partition, sources).await,
+        let by_sources = match &self.sources {
+            Some(sources) => start_from_sources(log, partition, sources).await,
             None => None,
         };
-        let start = young.max(enough).max(about)?;
-        Some(self.before.map_or(start, |before| start.min(before))).filter(|start| *start > now)
+        let start = by_age.max(by_size).max(by_sources)?;
+        Some(self.before.map_or(start, |before| start.min(before))).filter(|start| *start > current)
     }
 }
 
-/// The first offset at least as new as the oldest record of these partitions; None if they can't be read.
-async fn about(log: &dyn Log, partition: PartitionId, sources: &[PartitionId]) -> Option<Offset> {
+/// The first offset at least as new as the oldest record of these partitions; `None` if they cannot be read.
+async fn start_from_sources(
+    log: &dyn Log,
+    partition: PartitionId,
+    sources: &[PartitionId],
+) -> Option<Offset> {
     let mut oldest = None::<Timestamp>;
     for source in sources {
         let ends = log.ends(*source);
@@ -318,7 +328,7 @@ async fn about(log: &dyn Log, partition: PartitionId, sources: &[PartitionId]) -
         }
         let batches = log.read(*source, ends.start, 1).await.inspect_err(report(partition)).ok()?;
         let appended = batches.first()?.envelope.append_ts;
-        oldest = Some(oldest.map_or(appended, |it| it.min(appended)));
+        oldest = Some(oldest.map_or(appended, |oldest| oldest.min(appended)));
     }
     match oldest {
         Some(oldest) => log.offset_at(partition, oldest).await.inspect_err(report(partition)).ok(),
@@ -328,15 +338,15 @@ async fn about(log: &dyn Log, partition: PartitionId, sources: &[PartitionId]) -
 
 /// Logs why a partition keeps its start for now.
 fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
-    move |error| tracing::warn!(%partition, %error, "can't apply retention")
+    move |error| tracing::warn!(%partition, %error, "failed to apply retention")
 }
 
-fn commit_of(starts: &[(PartitionId, Offset)]) -> Result<Commit, Error> {
+fn trim_commit(starts: &[(PartitionId, Offset)]) -> Result<Commit, Error> {
     let record = |(id, offset): &(PartitionId, Offset)| {
         SegmentsRecord::Start(*id, Some(StartRecord { offset: *offset })).encode()
     };
     let records: Vec<Record> = starts.iter().map(record).collect();
-    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::of(&records)?);
+    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
     Ok(Commit { appends: vec![append], class: CommitClass::Housekeeping, ..Commit::default() })
 }
 

@@ -37,7 +37,7 @@ impl SnapshotTask {
             let mut written_at = 0;
             let mut due = read_bytes >= SNAPSHOT_LOG_BYTES;
             loop {
-                if due && task.keep().await {
+                if due && task.save().await {
                     written_at = task.services.log.stats().bytes;
                 }
                 tokio::select! {
@@ -51,14 +51,14 @@ impl SnapshotTask {
     }
 
     /// Writes a snapshot of the current state; returns whether it was written.
-    pub(crate) async fn keep(&self) -> bool {
+    pub(crate) async fn save(&self) -> bool {
         let (task, runtime) = (self.clone(), Handle::current());
         // Encoding millions of records would block other tasks.
-        let keep = move || runtime.block_on(task.keep_now());
-        tokio::task::spawn_blocking(keep).await.unwrap_or(false)
+        let save = move || runtime.block_on(task.save_now());
+        tokio::task::spawn_blocking(save).await.unwrap_or(false)
     }
 
-    async fn keep_now(&self) -> bool {
+    async fn save_now(&self) -> bool {
         // The next start must find the lost records again, and a snapshot would hide them.
         if self.services.quarantine.has_losses() {
             return false;
@@ -68,12 +68,12 @@ impl SnapshotTask {
             Ok(Some(snapshot)) => snapshot,
             Ok(None) => return false,
             Err(error) => {
-                tracing::warn!(%error, "can't take a snapshot; the next start takes longer");
+                tracing::warn!(%error, "failed to take a snapshot; the next startup will be slower");
                 return false;
             }
         };
         if let Err(error) = write(&*self.objects, &snapshot).await {
-            tracing::warn!(%error, "can't write a snapshot; the next start takes longer");
+            tracing::warn!(%error, "failed to write a snapshot; the next startup will be slower");
             return false;
         }
         true

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use logmill_model::internal::{
-    CatalogRecord, DeploymentRecord, Moving, PlaceRecord, PlacedName, TopicRecord, VersionRecord,
+    CatalogRecord, DeploymentRecord, Moving, PlacedName, PlacementRecord, TopicRecord,
+    VersionRecord,
 };
 use logmill_model::{
-    CATALOG_LOSS, CATALOG_PRICE, DeploymentId, DeploymentName, LaneId, ModuleDigest, PartitionId,
-    Record, RecordRef, ShardId, TopicId, TopicName,
+    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, LaneId, ModuleDigest,
+    PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
 };
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
@@ -33,8 +34,8 @@ pub(crate) struct Catalog {
     sealed: HashSet<TopicId>,
     deployments: BTreeMap<DeploymentName, Arc<DeploymentRecord>>,
     versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
-    /// What other shards have.
-    places: BTreeMap<PlacedName, PlaceRecord>,
+    /// The placement of names in other shards.
+    places: BTreeMap<PlacedName, PlacementRecord>,
 }
 
 /// A topic that groups read.
@@ -84,12 +85,14 @@ impl Catalog {
             }
             CatalogRecord::Deployment(name, deployment) => {
                 let old = match deployment {
-                    Some(it) => self.deployments.insert(name.clone(), Arc::new(it.clone())),
+                    Some(deployment) => {
+                        self.deployments.insert(name.clone(), Arc::new(deployment.clone()))
+                    }
                     None => self.deployments.remove(name),
                 };
                 match (old, deployment) {
-                    (Some(old), Some(it)) if old.id == it.id => None,
-                    (_, Some(it)) => Some(LogChange::Created(it.partition_ids().collect())),
+                    (Some(old), Some(new)) if old.id == new.id => None,
+                    (_, Some(new)) => Some(LogChange::Created(new.partition_ids().collect())),
                     (Some(old), None) => Some(LogChange::Deleted(old.partition_ids().collect())),
                     (None, None) => None,
                 }
@@ -97,7 +100,7 @@ impl Catalog {
             CatalogRecord::Version(name, number, version) => {
                 let key = (name.clone(), *number);
                 match version {
-                    Some(it) => self.versions.insert(key, Arc::new(it.clone())),
+                    Some(version) => self.versions.insert(key, Arc::new(version.clone())),
                     None => self.versions.remove(&key),
                 };
                 None
@@ -121,25 +124,24 @@ impl Catalog {
         let topics = self
             .topics
             .iter()
-            .map(|(name, it)| CatalogRecord::Topic(name.clone(), Some((**it).clone())));
-        let deployments = self
-            .deployments
-            .iter()
-            .map(|(name, it)| CatalogRecord::Deployment(name.clone(), Some((**it).clone())));
-        let versions = self.versions.iter().map(|((name, number), it)| {
-            CatalogRecord::Version(name.clone(), *number, Some((**it).clone()))
+            .map(|(name, topic)| CatalogRecord::Topic(name.clone(), Some((**topic).clone())));
+        let deployments = self.deployments.iter().map(|(name, deployment)| {
+            CatalogRecord::Deployment(name.clone(), Some((**deployment).clone()))
+        });
+        let versions = self.versions.iter().map(|((name, number), version)| {
+            CatalogRecord::Version(name.clone(), *number, Some((**version).clone()))
         });
         let places = self.places.iter();
-        let places = places.map(|(name, it)| CatalogRecord::Place(name.clone(), Some(*it)));
+        let places = places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(*place)));
         topics.chain(deployments).chain(versions).chain(places)
     }
 
-    /// The place of a topic or deployment in another shard.
-    pub(crate) fn place(&self, name: &PlacedName) -> Option<&PlaceRecord> {
+    /// The placement of a topic or deployment in another shard.
+    pub(crate) fn place(&self, name: &PlacedName) -> Option<&PlacementRecord> {
         self.places.get(name)
     }
 
-    pub(crate) fn places(&self) -> &BTreeMap<PlacedName, PlaceRecord> {
+    pub(crate) fn places(&self) -> &BTreeMap<PlacedName, PlacementRecord> {
         &self.places
     }
 
@@ -170,8 +172,9 @@ impl Catalog {
 
     /// All partitions except those of internal topics that always exist.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        let of_topics = self.topics.values().flat_map(|it| it.partition_ids());
-        of_topics.chain(self.deployments.values().flat_map(|it| it.partition_ids()))
+        let topic_partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
+        topic_partitions
+            .chain(self.deployments.values().flat_map(|deployment| deployment.partition_ids()))
     }
 
     pub(crate) fn topic_name(&self, id: TopicId) -> Option<&TopicName> {
@@ -179,14 +182,14 @@ impl Catalog {
     }
 
     /// The name of a topic, or its ID if the name is unknown.
-    pub(crate) fn shown_topic(&self, id: TopicId) -> String {
+    pub(crate) fn display_topic(&self, id: TopicId) -> String {
         self.topic_name(id).map_or_else(|| id.to_string(), ToString::to_string)
     }
 
     /// Converts a read error to one that names the topic.
-    pub(crate) fn unread(&self, error: logmill_log::Error) -> Error {
-        let name = |topic| self.shown_topic(topic);
-        CorruptRange::of(error, name).map_or_else(Error::from, Error::CorruptRange)
+    pub(crate) fn read_error(&self, error: logmill_log::Error) -> Error {
+        let name = |topic| self.display_topic(topic);
+        CorruptRange::from_log_error(error, name).map_or_else(Error::from, Error::CorruptRange)
     }
 
     /// The size at which a partition of the topic rejects records, in bytes; `None` if it never does.
@@ -248,7 +251,7 @@ impl Catalog {
 
     /// The modules that versions use.
     pub(crate) fn modules(&self) -> HashSet<ModuleDigest> {
-        let versions = self.versions.values().filter(|it| it.settings.world.has_module());
+        let versions = self.versions.values().filter(|version| version.settings.world.has_module());
         versions.map(|version| version.digest).collect()
     }
 
@@ -266,7 +269,7 @@ impl Catalog {
                 self.active_version(name).is_some_and(|version| {
                     let settings = &version.settings;
                     settings.on.contains(topic)
-                        || settings.outputs().any(|it| it == topic)
+                        || settings.outputs().any(|output| output == topic)
                         || (settings.world.has_lanes() && settings.dlq == *topic)
                 })
             })
@@ -302,7 +305,7 @@ impl View for Catalog {
 
     fn explain(lost: &CorruptRange) -> String {
         format!(
-            "corrupt: {lost}: {CATALOG_LOSS}; restore the data directory from a backup, or put the original file back; `logmill inspect repair --accept-loss` {CATALOG_PRICE}"
+            "corrupt: {lost}: {CATALOG_LOSS}; restore the data directory from a backup, or restore the original file; `logmill inspect repair --accept-loss` {CATALOG_REPAIR_EFFECT}"
         )
     }
 }

@@ -39,7 +39,7 @@ impl LaneCursor {
     }
 
     /// The position of a lane whose cursor records are all lost.
-    fn unknown((parked_records, leases): OpenRecords) -> Self {
+    fn unknown(parked_records: ParkedRecords, leases: Leases) -> Self {
         let (failed, counts) = (None, Counts::default());
         let record = CursorRecord {
             generation: 0,
@@ -63,7 +63,10 @@ impl LaneCursor {
         let mut in_source =
             self.parked_records.iter().filter(|(_, parked_record)| parked_record.place.is_none());
         let parked = in_source.next().map(|(offset, _)| *offset);
-        let leased = self.leased().filter(|it| it.record.place.is_none()).map(|it| it.offset);
+        let leased = self
+            .leased()
+            .filter(|leased| leased.record.place.is_none())
+            .map(|leased| leased.offset);
         leased.chain(parked).min().unwrap_or(self.record.next)
     }
 
@@ -74,8 +77,11 @@ impl LaneCursor {
 
     /// The redriven dead letters that have no outcome yet.
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
-        let leased = self.leased().map(|it| &it.record);
-        self.parked_records.values().chain(leased).filter_map(|it| it.place.as_deref().copied())
+        let leased = self.leased().map(|leased| &leased.record);
+        self.parked_records
+            .values()
+            .chain(leased)
+            .filter_map(|record| record.place.as_deref().copied())
     }
 
     /// Number of records that await a retry, or are blocked by one that does.
@@ -99,26 +105,26 @@ impl LaneCursor {
     /// The state of a record that has no outcome, because the deployment has not fetched it yet or
     /// has parked it.
     pub(crate) fn waiting(&self, deployment: &DeploymentName, offset: Offset) -> Option<Waiting> {
-        let leased = self.leased().find(|it| it.offset == offset);
+        let leased = self.leased().find(|leased| leased.offset == offset);
         let open_record = self.parked_records.get(&offset).or_else(|| Some(&leased?.record));
         if open_record.is_none() && offset < self.record.next {
             return None;
         }
         let failed = open_record.and_then(|open_record| open_record.failed.as_ref());
         let deployment = deployment.clone();
-        let attempts = failed.map_or(0, |it| it.attempts);
-        let retry_at = leased.map(|it| it.until).or_else(|| Some(failed?.retry_at));
+        let attempts = failed.map_or(0, |failed| failed.attempts);
+        let retry_at = leased.map(|leased| leased.until).or_else(|| Some(failed?.retry_at));
         Some(Waiting { deployment, attempts, retry_at })
     }
 }
 
 /// Requires that a lane's cursor is still this one, or that the lane has none.
-pub(crate) fn stands_at(lane: LaneId, cursor: Option<&CursorRecord>) -> Precondition {
+pub(crate) fn revision_precondition(lane: LaneId, cursor: Option<&CursorRecord>) -> Precondition {
     Precondition::Revision { key: CursorsRecord::key_of(lane), revision: revision_of(cursor) }
 }
 
 fn revision_of(cursor: Option<&CursorRecord>) -> Revision {
-    cursor.map_or((0, 0), |it| (it.generation, it.revision))
+    cursor.map_or((0, 0), |cursor| (cursor.generation, cursor.revision))
 }
 
 /// The cursors of all lanes.
@@ -190,8 +196,8 @@ impl Cursors {
     pub(crate) fn expect_lanes(&mut self, catalog: &Catalog) {
         for (lane, _) in lanes_in(catalog) {
             if !self.by_lane.contains_key(&lane) {
-                let open_records = self.orphans.remove(&lane).unwrap_or_default();
-                self.by_lane.insert(lane, LaneCursor::unknown(open_records));
+                let (parked_records, leases) = self.orphans.remove(&lane).unwrap_or_default();
+                self.by_lane.insert(lane, LaneCursor::unknown(parked_records, leases));
             }
         }
     }
@@ -201,13 +207,13 @@ impl Cursors {
     pub(crate) fn orphans(
         &self,
     ) -> impl Iterator<Item = (CursorsRecord, Vec<RecordPosition>)> + '_ {
-        let place = |it: &ParkedRecord| it.place.as_deref().copied();
+        let place = |record: &ParkedRecord| record.place.as_deref().copied();
         self.orphans.iter().flat_map(move |(lane, (parked_records, leases))| {
-            let parked = parked_records.iter().map(move |(at, it)| {
-                (CursorsRecord::Parked(*lane, *at, None), place(it).into_iter().collect())
+            let parked = parked_records.iter().map(move |(at, record)| {
+                (CursorsRecord::Parked(*lane, *at, None), place(record).into_iter().collect())
             });
             let leased = leases.iter().map(move |(id, lease)| {
-                let places = lease.0.iter().filter_map(|it| place(&it.record)).collect();
+                let places = lease.0.iter().filter_map(|leased| place(&leased.record)).collect();
                 (CursorsRecord::Leased(*lane, *id, None), places)
             });
             parked.chain(leased)
@@ -279,7 +285,7 @@ impl View for Cursors {
 
     fn explain(lost: &CorruptRange) -> String {
         format!(
-            "corrupt: {lost}; {ADVICE}; the lane then continues from its last known cursor, and handles later records again"
+            "corrupt: {lost}; {ADVICE}; the lane then resumes from its last known cursor and reprocesses later records"
         )
     }
 }
@@ -288,7 +294,7 @@ impl View for Cursors {
 fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
     catalog.deployments().flat_map(|(name, deployment)| {
         let version = catalog.active_version(name);
-        let version = version.filter(|it| it.settings.world.has_lanes());
+        let version = version.filter(|version| version.settings.world.has_lanes());
         version.into_iter().flat_map(|version| {
             let lanes = catalog.lanes(deployment.id, &version.settings.on);
             lanes.into_iter().map(|lane| (lane, version.settings.order))
@@ -366,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parked_records_of_an_ended_lane_can_be_deleted() {
+    fn the_parked_records_of_a_deleted_lane_can_be_deleted() {
         let ended = [CursorsRecord::Cursor(LANE, None)];
         let all: Vec<_> = with_parked_records().into_iter().chain(ended).collect();
         let ended = folded(&all);

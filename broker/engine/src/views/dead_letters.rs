@@ -49,9 +49,9 @@ impl DeadLetterIndex {
     }
 
     /// The status of a dead letter.
-    pub(crate) fn status(&self, place: RecordPosition) -> DeadLetterStatus {
-        let block = self.blocks.get(&key_of(place));
-        block.map_or(DeadLetterStatus::Open, |block| block.marks.status(place.offset))
+    pub(crate) fn status(&self, position: RecordPosition) -> DeadLetterStatus {
+        let block = self.blocks.get(&key_of(position));
+        block.map_or(DeadLetterStatus::Open, |block| block.marks.status(position.offset))
     }
 
     /// Number of dead letters of a partition, in `from..to`, that are not open.
@@ -79,10 +79,11 @@ impl ViewCopy<DeadLetterIndex> {
         status: DeadLetterStatus,
     ) -> Result<Marking, Error> {
         let mut changed = BTreeMap::<(PartitionId, u64), DeadLetterMarks>::new();
-        for place in dead_letters {
-            let key = key_of(place);
-            let known = || self.blocks.get(&key).map(|it| it.marks.clone()).unwrap_or_default();
-            changed.entry(key).or_insert_with(known).set(place.offset, status);
+        for position in dead_letters {
+            let key = key_of(position);
+            let known =
+                || self.blocks.get(&key).map(|block| block.marks.clone()).unwrap_or_default();
+            changed.entry(key).or_insert_with(known).set(position.offset, status);
         }
         let new = changed.keys().filter(|key| !self.blocks.contains_key(*key)).count();
         if self.blocks.len() + new > DEAD_LETTER_BLOCKS_MAX {
@@ -106,7 +107,7 @@ impl ViewCopy<DeadLetterIndex> {
         dead_letters: impl IntoIterator<Item = RecordPosition>,
     ) -> Result<Option<Marking>, Error> {
         let is_redriven =
-            |place: &RecordPosition| self.status(*place) == DeadLetterStatus::Redriven;
+            |position: &RecordPosition| self.status(*position) == DeadLetterStatus::Redriven;
         let redriven: Vec<RecordPosition> = dead_letters.into_iter().filter(is_redriven).collect();
         let marking = || self.mark(redriven.iter().copied(), DeadLetterStatus::Open);
         (!redriven.is_empty()).then(marking).transpose()
@@ -148,8 +149,8 @@ impl View for DeadLetterIndex {
     }
 }
 
-fn key_of(place: RecordPosition) -> (PartitionId, u64) {
-    (place.partition, DeadLetterMarks::block_of(place.offset))
+fn key_of(position: RecordPosition) -> (PartitionId, u64) {
+    (position.partition, DeadLetterMarks::block_of(position.offset))
 }
 
 #[cfg(test)]
@@ -160,7 +161,7 @@ mod tests {
 
     const DEAD: PartitionId = PartitionId::new(TopicId(20), 0);
 
-    fn place(offset: u64) -> RecordPosition {
+    fn position(offset: u64) -> RecordPosition {
         RecordPosition { partition: DEAD, offset: Offset(offset) }
     }
 
@@ -170,7 +171,7 @@ mod tests {
         offsets: &[u64],
         status: DeadLetterStatus,
     ) {
-        let marking = dead_letters.mark(offsets.iter().map(|at| place(*at)), status).unwrap();
+        let marking = dead_letters.mark(offsets.iter().map(|at| position(*at)), status).unwrap();
         apply_marking(dead_letters, marking);
     }
 
@@ -198,7 +199,7 @@ mod tests {
             (9000, DeadLetterStatus::Purged),
             (90_000, DeadLetterStatus::Open),
         ] {
-            assert_eq!(dead_letters.status(place(offset)), status, "{offset}");
+            assert_eq!(dead_letters.status(position(offset)), status, "{offset}");
         }
         for (from, to, count) in
             [(0, 10_000, 5), (4, 10_000, 4), (4, 4096, 2), (4, 4097, 3), (9000, 9001, 1), (5, 5, 0)]
@@ -214,10 +215,10 @@ mod tests {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
         marked(&mut dead_letters, &[1, 3, 5000], DeadLetterStatus::Redriven);
         marked(&mut dead_letters, &[2], DeadLetterStatus::Purged);
-        assert!(dead_letters.reopen([place(2), place(4)]).unwrap().is_none());
-        let reopened = dead_letters.reopen([2, 3, 4, 5000].map(place)).unwrap().unwrap();
+        assert!(dead_letters.reopen([position(2), position(4)]).unwrap().is_none());
+        let reopened = dead_letters.reopen([2, 3, 4, 5000].map(position)).unwrap().unwrap();
         apply_marking(&mut dead_letters, reopened);
-        let status = [1, 2, 3, 4, 5000].map(|at| dead_letters.status(place(at)));
+        let status = [1, 2, 3, 4, 5000].map(|at| dead_letters.status(position(at)));
         let [open, purged] = [DeadLetterStatus::Open, DeadLetterStatus::Purged];
         assert_eq!(status, [DeadLetterStatus::Redriven, purged, open, open, open]);
     }
@@ -235,15 +236,15 @@ mod tests {
     }
 
     #[test]
-    fn marks_beyond_the_memory_limit_are_refused() {
+    fn marks_beyond_the_memory_limit_are_rejected() {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
         for block in 0..DEAD_LETTER_BLOCKS_MAX as u64 {
             let marks = Some(DeadLetterMarks::default());
             dead_letters.view_mut().apply(&DeadLettersRecord { partition: DEAD, block, marks });
         }
-        let beyond = place(DEAD_LETTER_BLOCKS_MAX as u64 * DeadLetterMarks::BLOCK_OFFSETS);
-        let refused = dead_letters.mark([place(1), beyond], DeadLetterStatus::Purged);
-        assert!(matches!(refused, Err(Error::LettersFull)), "{refused:?}");
+        let beyond = position(DEAD_LETTER_BLOCKS_MAX as u64 * DeadLetterMarks::BLOCK_OFFSETS);
+        let rejected = dead_letters.mark([position(1), beyond], DeadLetterStatus::Purged);
+        assert!(matches!(rejected, Err(Error::LettersFull)), "{rejected:?}");
         marked(&mut dead_letters, &[1], DeadLetterStatus::Purged);
     }
 
@@ -252,8 +253,8 @@ mod tests {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
         marked(&mut dead_letters, &[1, 5000, 9000], DeadLetterStatus::Purged);
         let blocks = |stale: Vec<DeadLettersRecord>| -> Vec<u64> {
-            assert!(stale.iter().all(|it| it.marks.is_none()));
-            stale.iter().map(|it| it.block).collect()
+            assert!(stale.iter().all(|record| record.marks.is_none()));
+            stale.iter().map(|record| record.block).collect()
         };
         for (start, stale) in [
             (Some(0), &[][..]),

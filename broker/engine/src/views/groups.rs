@@ -28,7 +28,8 @@ impl Groups {
 impl Groups {
     /// Groups that have committed nothing for this long.
     pub(crate) fn idle(&self, now: Timestamp, idle_ms: u64) -> impl Iterator<Item = &GroupName> {
-        let is_idle = move |it: &CommittedRecord| it.committed_ts.ms_until(now) > idle_ms;
+        let is_idle =
+            move |committed: &CommittedRecord| committed.committed_ts.ms_until(now) > idle_ms;
         let groups = self.by_name.iter();
         groups.filter(move |(_, offsets)| offsets.values().all(is_idle)).map(|(name, _)| name)
     }
@@ -94,7 +95,7 @@ mod tests {
         assert_eq!(groups.committed(&name, partition(17)), Some(&committed));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
         assert_eq!((idle(11), idle(12)), (0, 1));
-        let exists = |it: PartitionId| (it.topic == TopicId(18)).then_some(Offset::ZERO);
+        let exists = |id: PartitionId| (id.topic == TopicId(18)).then_some(Offset::ZERO);
         let expired = groups.expired(&exists);
         assert_eq!(expired, [GroupsRecord(name.clone(), partition(17), None).encode()]);
         for topic in [17, 18] {

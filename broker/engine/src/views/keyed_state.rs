@@ -125,10 +125,10 @@ impl SharedKeyedState {
     /// Waits until the changes up to this revision of the cursor are applied, so that a reader who
     /// has seen an output of a record also sees the state that the record has set. The wait is
     /// short, because a lane that is not running does not report its revision.
-    pub(crate) async fn checkpointed_csn(&self, revision: u64) {
+    pub(crate) async fn wait_for_revision(&self, revision: u64) {
         let mut applied = self.revision.subscribe();
         // After a timeout, the reader gets the state as it is.
-        let _ = timeout(APPLY_WAIT_MAX, applied.wait_for(|it| *it >= revision)).await;
+        let _ = timeout(APPLY_WAIT_MAX, applied.wait_for(|applied| *applied >= revision)).await;
     }
 }
 

@@ -13,7 +13,7 @@ use logmill_model::internal::{ProducerRecord, ProducersRecord};
 use logmill_model::limits::{KAFKA_EPOCHS, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS};
 use logmill_model::{
     Csn, Envelope, Error, PartitionId, ProducerIdentity, ProducerName, ProducerStamp, RecordRef,
-    Refusal, SequencedBatch, Timestamp, TopicId,
+    Rejection, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::catalog::Catalog;
@@ -111,7 +111,7 @@ impl Producers {
         self.expire(time);
         let known = name.as_ref().and_then(|name| self.by_name.get(name).copied());
         let id = known.unwrap_or(new_id);
-        let epoch = self.by_id.get(&id).map_or(0, |it| it.epoch).saturating_add(1);
+        let epoch = self.by_id.get(&id).map_or(0, |producer| producer.epoch).saturating_add(1);
         self.remove(id);
         self.insert(id, Producer::new(epoch, name, time));
         self.evict(id);
@@ -130,24 +130,24 @@ impl Producers {
     }
 
     /// Checks a batch of `count` records against the earlier ones. Changes nothing.
-    pub(crate) fn standing(
+    pub(crate) fn check_sequence(
         &self,
         stamp: ProducerStamp,
         count: u32,
         partition: PartitionId,
         time: Timestamp,
-    ) -> Result<SequenceCheck<'_>, Refusal> {
+    ) -> Result<SequenceCheck<'_>, Rejection> {
         let ProducerStamp { id, epoch, first_sequence } = stamp;
-        let known = self.by_id.get(&id).filter(|it| !it.is_expired(time));
-        let producer = known.ok_or(Refusal::UnknownProducer(id))?;
+        let known = self.by_id.get(&id).filter(|producer| !producer.is_expired(time));
+        let producer = known.ok_or(Rejection::UnknownProducer(id))?;
         let sequences = producer.partitions.get(&partition);
-        let current = sequences.map_or(producer.epoch, |it| it.epoch);
+        let current = sequences.map_or(producer.epoch, |sequences| sequences.epoch);
         if epoch < current {
-            return Err(Refusal::Fenced { producer: id, epoch, current });
+            return Err(Rejection::Fenced { producer: id, epoch, current });
         }
         let is_kafka = epoch >= KAFKA_EPOCHS;
         let gap = |last| {
-            Err(Refusal::SequenceGap { producer: id, partition, sequence: first_sequence, last })
+            Err(Rejection::SequenceGap { producer: id, partition, sequence: first_sequence, last })
         };
         if epoch > current {
             return match sequences {
@@ -156,15 +156,15 @@ impl Producers {
                 None if is_kafka => Ok(SequenceCheck::Next),
                 // They restart at 0 after a rejection, but resend in-flight batches in any order.
                 Some(_) if is_kafka => gap(None),
-                _ => Err(Refusal::UnknownProducer(id)),
+                _ => Err(Rejection::UnknownProducer(id)),
             };
         }
         let next = sequences.map_or(0, Sequences::next);
         if is_next(first_sequence, next) {
             return Ok(SequenceCheck::Next);
         }
-        let known = sequences.and_then(|it| it.find(first_sequence, count));
-        let is_forgotten = known.is_some_and(|it| it.duplicates.len() > KEPT_DUPLICATES_MAX);
+        let known = sequences.and_then(|sequences| sequences.find(first_sequence, count));
+        let is_forgotten = known.is_some_and(|batch| batch.duplicates.len() > KEPT_DUPLICATES_MAX);
         if let Some(known) = known.filter(|_| !is_forgotten) {
             return Ok(SequenceCheck::Known(known));
         }
@@ -172,7 +172,7 @@ impl Producers {
         // batch that arrives later was therefore not stored.
         let was_stored = !is_kafka && first_sequence < sequences.map_or(0, Sequences::oldest);
         if is_forgotten || was_stored {
-            return Err(Refusal::ExpiredDuplicate {
+            return Err(Rejection::ExpiredDuplicate {
                 producer: id,
                 partition,
                 sequence: first_sequence,
@@ -229,30 +229,32 @@ impl Producers {
 
     /// Producers that sent something after `now` count as having sent it now.
     pub(crate) fn correct_time(&mut self, now: Timestamp) {
-        self.by_id.values_mut().for_each(|it| it.last_time = now.min(it.last_time));
+        self.by_id
+            .values_mut()
+            .for_each(|producer| producer.last_time = now.min(producer.last_time));
     }
 
     /// Removes producers that were idle for too long.
     fn expire(&mut self, time: Timestamp) {
-        let expired = self.by_id.iter().filter(|(_, it)| it.is_expired(time));
+        let expired = self.by_id.iter().filter(|(_, producer)| producer.is_expired(time));
         let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
         expired.into_iter().for_each(|id| self.forget(id));
     }
 
     /// Frees memory if the table is full, by removing the producers that were idle for longest,
-    /// except `not`.
-    fn evict(&mut self, not: u64) {
+    /// except `except`.
+    fn evict(&mut self, except: u64) {
         if self.bytes <= self.bytes_max {
             return;
         }
         let mut idle: Vec<(Timestamp, u64)> =
-            self.by_id.iter().map(|(id, it)| (it.last_time, *id)).collect();
+            self.by_id.iter().map(|(id, producer)| (producer.last_time, *id)).collect();
         idle.sort_unstable();
         for (_, id) in idle {
             if self.bytes <= self.bytes_max - self.bytes_max / EVICTED_PART {
                 return;
             }
-            if id != not {
+            if id != except {
                 self.forget(id);
             }
         }

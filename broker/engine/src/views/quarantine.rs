@@ -81,18 +81,19 @@ impl Quarantine {
 
     /// The error for a topic that is not in the catalog.
     pub(crate) fn no_topic(&self, name: &TopicName) -> Error {
-        self.unsure("topic", name).unwrap_or_else(|| Error::UnknownTopic(name.clone()))
+        self.existence_unknown("topic", name).unwrap_or_else(|| Error::UnknownTopic(name.clone()))
     }
 
     /// The error for a deployment that is not in the catalog.
     pub(crate) fn no_deployment(&self, name: &DeploymentName) -> Error {
-        self.unsure("deployment", name).unwrap_or_else(|| Error::UnknownDeployment(name.clone()))
+        self.existence_unknown("deployment", name)
+            .unwrap_or_else(|| Error::UnknownDeployment(name.clone()))
     }
 
-    fn unsure(&self, kind: &str, name: &dyn std::fmt::Display) -> Option<Error> {
+    fn existence_unknown(&self, kind: &str, name: &dyn std::fmt::Display) -> Option<Error> {
         self.everything()?;
         Some(Error::Quarantined(format!(
-            "can't tell whether {kind} {name} exists: the catalog is corrupt; run `logmill status` for details"
+            "cannot determine whether {kind} {name} exists: the catalog is corrupt; run `logmill status` for details"
         )))
     }
 }
@@ -115,7 +116,7 @@ mod tests {
     }
 
     /// The quarantine after a loss in one topic. The newest record of lane 0 is before the loss.
-    fn of_loss<V: View + Default>(topic: TopicId) -> Quarantine {
+    fn after_loss<V: View + Default>(topic: TopicId) -> Quarantine {
         let (from, to) = (Offset(3), Offset(5));
         let first = CorruptRange {
             topic: topic.to_string(),
@@ -135,7 +136,7 @@ mod tests {
 
     #[test]
     fn only_lanes_whose_newest_cursor_may_be_lost_are_halted() {
-        let quarantine = of_loss::<Cursors>(TopicId::CURSORS);
+        let quarantine = after_loss::<Cursors>(TopicId::CURSORS);
         assert!(quarantine.lane(lane(0)).unwrap().starts_with("corrupt: _cursors/0 is"));
         assert_eq!((quarantine.lane(lane(1)), quarantine.everything()), (None, None));
         assert!(quarantine.has_losses());
@@ -144,16 +145,16 @@ mod tests {
 
     #[test]
     fn a_loss_in_the_catalog_halts_all_deployments() {
-        let quarantine = of_loss::<Catalog>(TopicId::CATALOG);
+        let quarantine = after_loss::<Catalog>(TopicId::CATALOG);
         let why = quarantine.everything().unwrap();
-        let says = ["journal/a.journal", "may be missing completely", "repair"];
-        assert!(says.iter().all(|it| why.contains(it)), "{why}");
+        let expected = ["journal/a.journal", "may be missing completely", "repair"];
+        assert!(expected.iter().all(|part| why.contains(part)), "{why}");
         let (topic, deployment) = ("t".parse().unwrap(), "d".parse().unwrap());
         for error in [quarantine.no_topic(&topic), quarantine.no_deployment(&deployment)] {
-            let says = error.to_string();
-            assert!(says.ends_with("run `logmill status` for details"), "{says}");
+            let text = error.to_string();
+            assert!(text.ends_with("run `logmill status` for details"), "{text}");
         }
-        let quarantine = of_loss::<Segments>(TopicId::SEGMENTS);
+        let quarantine = after_loss::<Segments>(TopicId::SEGMENTS);
         assert_eq!((quarantine.everything(), quarantine.dead_letters()), (None, None));
         assert!(matches!(quarantine.no_topic(&topic), Error::UnknownTopic(_)));
         assert!(matches!(quarantine.no_deployment(&deployment), Error::UnknownDeployment(_)));
@@ -161,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_loss_in_the_marks_of_dead_letters_halts_them_alone() {
-        let quarantine = of_loss::<DeadLetterIndex>(TopicId::DEAD_LETTERS);
+        let quarantine = after_loss::<DeadLetterIndex>(TopicId::DEAD_LETTERS);
         assert!(quarantine.dead_letters().unwrap().contains("repair"));
         assert_eq!(quarantine.everything(), None);
     }

@@ -27,7 +27,9 @@ impl Recovered {
     /// # Errors
     /// [`Error::Quarantined`] if part of the topic is lost.
     pub(crate) fn require_all<V: View>(&self) -> Result<(), Error> {
-        self.losses.as_ref().map_or(Ok(()), |it| Err(Error::Quarantined(V::explain(&it.first))))
+        self.losses
+            .as_ref()
+            .map_or(Ok(()), |losses| Err(Error::Quarantined(V::explain(&losses.first))))
     }
 }
 
@@ -42,37 +44,40 @@ pub(crate) async fn recover<V: View>(
     snapshot: &[RecordBatch],
     view: &mut V,
 ) -> Result<Recovered, Error> {
+    let (partition, from) = from;
     let mut recovered = Recovered::default();
-    let (losses, read_bytes) = each::<V>(log, from, snapshot, |at, record| {
-        if let Some((key, Some(revision))) = V::revision(&record) {
-            recovered.revisions.insert(key, revision);
-        }
-        if let Some(LogChange::StartsAt(partition, start)) = view.fold(at, record) {
-            recovered.starts.push((partition, start));
-        }
-    })
-    .await?;
+    let (losses, read_bytes) =
+        for_each_record::<V>(log, partition, from, snapshot, |at, record| {
+            if let Some((key, Some(revision))) = V::revision(&record) {
+                recovered.revisions.insert(key, revision);
+            }
+            if let Some(LogChange::StartsAt(partition, start)) = view.fold(at, record) {
+                recovered.starts.push((partition, start));
+            }
+        })
+        .await?;
     recovered.read_bytes = read_bytes;
-    recovered.losses = examine::<V>(log, from, snapshot, losses).await?;
+    recovered.losses = analyze_losses::<V>(log, partition, from, snapshot, losses).await?;
     Ok(recovered)
 }
 
 /// Reads the partition again, to find the owners whose records may be lost.
-async fn examine<V: View>(
+async fn analyze_losses<V: View>(
     log: &dyn Log,
-    from: (PartitionId, Offset),
+    partition: PartitionId,
+    from: Offset,
     snapshot: &[RecordBatch],
     losses: Vec<CorruptRange>,
 ) -> Result<Option<TopicLosses>, Error> {
     let Some(first) = losses.first().cloned() else { return Ok(None) };
-    let ranges: Vec<Range<Offset>> = losses.iter().map(|it| it.from..it.to).collect();
+    let ranges: Vec<Range<Offset>> = losses.iter().map(|loss| loss.from..loss.to).collect();
     let mut lost =
         TopicLosses { first, ranges, stale: Default::default(), skipped: Default::default() };
     let mut newest = BTreeMap::<RevisionKey, (Offset, Revision)>::new();
-    each::<V>(log, from, snapshot, |at, record| {
+    for_each_record::<V>(log, partition, from, snapshot, |at, record| {
         let Some((key, revision)) = V::revision(&record) else { return };
         let (last, before) = newest.get(&key).copied().unwrap_or_default();
-        let is_between = |it: &Range<Offset>| last < it.end && it.end <= at.offset;
+        let is_between = |range: &Range<Offset>| last < range.end && range.end <= at.offset;
         let is_next = revision.is_none_or(|(_, number)| number == 0 || number == before.1 + 1);
         if !is_next && lost.ranges.iter().any(is_between) {
             lost.skipped.insert(key.clone());
@@ -80,15 +85,16 @@ async fn examine<V: View>(
         newest.insert(key, (at.offset, revision.unwrap_or(before)));
     })
     .await?;
-    let end = lost.ranges.iter().map(|it| it.end).max().unwrap_or_default();
+    let end = lost.ranges.iter().map(|range| range.end).max().unwrap_or_default();
     lost.stale = newest.into_iter().filter(|(_, (at, _))| *at < end).map(|(key, _)| key).collect();
     Ok(Some(lost))
 }
 
 /// Visits each record; returns the losses, and the number of bytes read.
-async fn each<V: View>(
+async fn for_each_record<V: View>(
     log: &dyn Log,
-    (partition, next): (PartitionId, Offset),
+    partition: PartitionId,
+    next: Offset,
     snapshot: &[RecordBatch],
     mut visit: impl FnMut(AppendPoint, V::Record),
 ) -> Result<(Vec<CorruptRange>, u64), Error> {
@@ -104,7 +110,7 @@ async fn each<V: View>(
     };
     let at_snapshot = AppendPoint { offset: next, time: Timestamp::ZERO };
     snapshot.iter().try_for_each(|batch| visit(at_snapshot, batch, true))?;
-    let (mut reader, mut bytes) = (PartitionReader::new(log, (partition, next)), 0);
+    let (mut reader, mut bytes) = (PartitionReader::new(log, partition, next), 0);
     while let Some(batches) = reader.next().await? {
         for stored in batches {
             bytes += stored.bytes() as u64;
@@ -125,7 +131,7 @@ pub(crate) struct PartitionReader<'a> {
 }
 
 impl<'a> PartitionReader<'a> {
-    pub(crate) fn new(log: &'a dyn Log, (partition, next): (PartitionId, Offset)) -> Self {
+    pub(crate) fn new(log: &'a dyn Log, partition: PartitionId, next: Offset) -> Self {
         Self { log, partition, next, losses: Vec::new() }
     }
 
@@ -145,7 +151,7 @@ impl<'a> PartitionReader<'a> {
                     self.next = after;
                 }
                 Err(error) => {
-                    let range = CorruptRange::of(error, |topic| topic.to_string())?;
+                    let range = CorruptRange::from_log_error(error, |topic| topic.to_string())?;
                     self.next = range.to;
                     self.losses.push(range);
                 }

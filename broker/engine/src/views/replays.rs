@@ -48,7 +48,7 @@ impl Replays {
     /// The id of the next replay in this shard. The newest one is never forgotten.
     pub(crate) fn next_id(&self, shard: ShardId) -> ReplayId {
         let last = self.by_id.last_key_value();
-        last.map_or_else(|| ReplayId::first_of(shard), |(last, _)| ReplayId(last.0 + 1))
+        last.map_or_else(|| ReplayId::first_in(shard), |(last, _)| ReplayId(last.0 + 1))
     }
 
     pub(crate) fn get(&self, id: ReplayId) -> Option<(&Arc<ReplayRecord>, &Replay)> {
@@ -58,7 +58,7 @@ impl Replays {
 
     /// All replays, oldest first.
     pub(crate) fn all(&self) -> impl Iterator<Item = (ReplayId, &Arc<ReplayRecord>, &Replay)> {
-        self.by_id.iter().filter_map(|(id, it)| Some((*id, it.record.as_ref()?, &**it)))
+        self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.record.as_ref()?, &**replay)))
     }
 
     /// A live replay of a deployment that has yet to handle some records of this range.
@@ -67,7 +67,8 @@ impl Replays {
         deployment: DeploymentId,
         ReplayRange { source, from, to }: ReplayRange,
     ) -> Option<ReplayId> {
-        let overlaps = |it: &ReplayRange| it.source == source && it.from.max(from) < it.to.min(to);
+        let overlaps =
+            |range: &ReplayRange| range.source == source && range.from.max(from) < range.to.min(to);
         let mut live = self.all().filter(|(_, record, _)| {
             record.deployment == deployment
                 && record.mode == ReplayMode::Live
@@ -88,7 +89,10 @@ impl Replays {
 
 impl Replay {
     fn deletions(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
-        let progress = self.progress.keys().map(move |it| ReplaysRecord::Progress(id, *it, None));
+        let progress = self
+            .progress
+            .keys()
+            .map(move |partition| ReplaysRecord::Progress(id, *partition, None));
         let differences = self.differences.keys();
         let differences =
             differences.map(move |(at, offset)| ReplaysRecord::Difference(id, *at, *offset, None));
@@ -96,8 +100,8 @@ impl Replay {
     }
 }
 
-/// Requires that nobody else has committed progress on a partition since.
-pub(crate) fn stands_at(
+/// Requires that a partition's progress has not changed since `progress`.
+pub(crate) fn revision_precondition(
     id: ReplayId,
     partition: PartitionId,
     progress: Option<&ReplayProgressRecord>,
@@ -107,7 +111,7 @@ pub(crate) fn stands_at(
 }
 
 fn revision_of(progress: Option<&ReplayProgressRecord>) -> Revision {
-    progress.map_or((0, 0), |it| (1, it.revision))
+    progress.map_or((0, 0), |progress| (1, progress.revision))
 }
 
 impl View for Replays {
@@ -123,7 +127,9 @@ impl View for Replays {
         | ReplaysRecord::Difference(id, ..)) = record;
         let replay = Arc::make_mut(self.by_id.entry(id).or_default());
         match record {
-            ReplaysRecord::Replay(_, record) => replay.record = record.map(|it| Arc::new(*it)),
+            ReplaysRecord::Replay(_, record) => {
+                replay.record = record.map(|record| Arc::new(*record))
+            }
             ReplaysRecord::Progress(_, at, Some(progress)) => {
                 replay.progress.insert(at, Arc::new(progress));
             }
@@ -216,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_oldest_replays_that_have_ended_are_forgotten_and_ids_never_repeat() {
+    fn only_the_oldest_finished_replays_are_deleted_and_ids_never_repeat() {
         let mut replays = Replays::default();
         assert_eq!(replays.next_id(ShardId(0)), ReplayId(1));
         with(&mut replays, 1, ReplayState::Running, ReplayMode::DryRun);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use logmill_model::internal::{CronRecord, SchedulePlace, SchedulesRecord};
+use logmill_model::internal::{CronRecord, ScheduleLocation, SchedulesRecord};
 use logmill_model::{CronName, Error, Offset, Record, RecordRef, ScheduleId, Timestamp, TopicId};
 
 use super::view::{AppendPoint, LogChange, View};
@@ -43,9 +43,9 @@ impl Schedules {
         self.queues.keys().copied()
     }
 
-    /// The records that wait for a topic, the next one first.
-    pub(crate) fn of_topic(&self, topic: TopicId) -> impl Iterator<Item = SchedulePlace> + '_ {
-        let place = move |(&(due, id), &offset)| SchedulePlace { id, due, topic, offset };
+    /// A topic's pending records, ordered by due time.
+    pub(crate) fn pending(&self, topic: TopicId) -> impl Iterator<Item = ScheduleLocation> + '_ {
+        let place = move |(&(due, id), &offset)| ScheduleLocation { id, due, topic, offset };
         self.queues.get(&topic).into_iter().flatten().map(place)
     }
 
@@ -54,11 +54,11 @@ impl Schedules {
         self.queues.get(&topic).map_or(0, BTreeMap::len)
     }
 
-    /// A record that waits.
-    pub(crate) fn get(&self, id: ScheduleId) -> Option<SchedulePlace> {
+    /// Looks up a pending record.
+    pub(crate) fn get(&self, id: ScheduleId) -> Option<ScheduleLocation> {
         let &(topic, due) = self.by_id.get(&id)?;
         let offset = *self.queues.get(&topic)?.get(&(due, id))?;
-        Some(SchedulePlace { id, due, topic, offset })
+        Some(ScheduleLocation { id, due, topic, offset })
     }
 
     /// When a record with an idempotency key was delivered, if the key is still retained.
@@ -72,7 +72,7 @@ impl Schedules {
         &self.crons
     }
 
-    fn insert(&mut self, SchedulePlace { id, due, topic, offset }: SchedulePlace) {
+    fn insert(&mut self, ScheduleLocation { id, due, topic, offset }: ScheduleLocation) {
         self.remove(id);
         self.by_id.insert(id, (topic, due));
         self.queues.entry(topic).or_default().insert((due, id), offset);
@@ -106,10 +106,17 @@ impl View for Schedules {
     fn fold(&mut self, at: AppendPoint, record: SchedulesRecord) -> Option<LogChange> {
         self.time = self.time.max(at.time);
         match record {
-            SchedulesRecord::Schedule(id, it) => {
-                self.insert(SchedulePlace { id, due: it.due, topic: it.topic, offset: at.offset });
+            SchedulesRecord::Schedule(id, schedule) => {
+                self.insert(ScheduleLocation {
+                    id,
+                    due: schedule.due,
+                    topic: schedule.topic,
+                    offset: at.offset,
+                });
             }
-            SchedulesRecord::Places(places) => places.into_iter().for_each(|it| self.insert(it)),
+            SchedulesRecord::Places(places) => {
+                places.into_iter().for_each(|place| self.insert(place))
+            }
             SchedulesRecord::Deleted(id) => self.remove(id),
             SchedulesRecord::Delivered(id, time) => {
                 self.remove(id);
@@ -127,16 +134,16 @@ impl View for Schedules {
     }
 
     fn newest(&self) -> Vec<Record> {
-        let places: Vec<SchedulePlace> =
-            self.topics().flat_map(|topic| self.of_topic(topic)).collect();
-        let places = places.chunks(PLACES_MAX).map(|it| SchedulesRecord::Places(it.to_vec()));
+        let places: Vec<ScheduleLocation> =
+            self.topics().flat_map(|topic| self.pending(topic)).collect();
+        let places = places.chunks(PLACES_MAX).map(|chunk| SchedulesRecord::Places(chunk.to_vec()));
         let delivered = self.delivered.iter();
         let delivered = delivered.map(|(id, time)| SchedulesRecord::Delivered(*id, *time));
-        let cron = |(name, it): (&CronName, &Arc<CronRecord>)| {
-            SchedulesRecord::Cron(name.clone(), Some(Box::new((**it).clone())))
+        let cron = |(name, cron): (&CronName, &Arc<CronRecord>)| {
+            SchedulesRecord::Cron(name.clone(), Some(Box::new((**cron).clone())))
         };
         let crons = self.crons.iter().map(cron);
-        places.chain(delivered).chain(crons).map(|it| it.encode()).collect()
+        places.chain(delivered).chain(crons).map(|record| record.encode()).collect()
     }
 
     /// The idempotency keys that were kept for long enough.
@@ -173,8 +180,8 @@ mod tests {
     }
 
     fn waiting(view: &Schedules) -> Vec<(u64, u64)> {
-        let all = view.topics().flat_map(|topic| view.of_topic(topic));
-        all.map(|it| (it.id.number(), it.offset.0)).collect()
+        let all = view.topics().flat_map(|topic| view.pending(topic));
+        all.map(|place| (place.id.number(), place.offset.0)).collect()
     }
 
     #[test]
@@ -193,7 +200,7 @@ mod tests {
         fold(&mut view, 5, SchedulesRecord::Delivered(id(2), Timestamp(70)));
         assert_eq!((waiting(&view), view.len()), (vec![(1, 3)], 1));
         assert_eq!(view.topics().collect::<Vec<_>>(), [TopicId(17)]);
-        assert_eq!(view.get(id(1)).map(|it| it.due), Some(Timestamp(30)));
+        assert_eq!(view.get(id(1)).map(|place| place.due), Some(Timestamp(30)));
         assert_eq!(view.get(id(2)), None);
     }
 
@@ -212,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_where_the_records_are() {
+    fn a_snapshot_preserves_record_offsets() {
         let mut view = Schedules::default();
-        (0..2500).for_each(|it| fold(&mut view, it, schedule(it, 9000 - it, 16 + it % 3)));
+        (0..2500).for_each(|n| fold(&mut view, n, schedule(n, 9000 - n, 16 + n % 3)));
         fold(&mut view, 2500, SchedulesRecord::Delivered(id(7), Timestamp(5)));
         let newest = view.newest();
         assert_eq!(newest.len(), 4);
         let mut restored = Schedules::default();
-        let batch = RecordBatch::of(&newest).unwrap().plain().unwrap();
+        let batch = RecordBatch::from_records(&newest).unwrap().plain().unwrap();
         for record in &batch {
             fold(&mut restored, 9999, Schedules::decode(record).unwrap());
         }

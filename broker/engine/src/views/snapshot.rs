@@ -33,7 +33,7 @@ pub(crate) async fn load(objects: &dyn Objects) -> Option<Snapshot> {
     match objects.get(PATH).await {
         Ok(bytes) => Snapshot::decode(bytes?),
         Err(error) => {
-            tracing::warn!(%error, path = PATH, "can't read the snapshot; it will be rebuilt");
+            tracing::warn!(%error, path = PATH, "failed to read the snapshot; it will be rebuilt");
             None
         }
     }
@@ -41,38 +41,39 @@ pub(crate) async fn load(objects: &dyn Objects) -> Option<Snapshot> {
 
 impl Snapshot {
     /// Whether the snapshot matches a log that was just opened.
-    pub(crate) async fn is_of(&self, log: &dyn Log, cluster: ClusterId) -> bool {
-        let mut is_of = self.cluster == cluster;
+    pub(crate) async fn matches_log(&self, log: &dyn Log, cluster: ClusterId) -> bool {
+        let mut is_match = self.cluster == cluster;
         for partition in &self.partitions {
-            is_of = is_of && stands(log, partition).await;
+            is_match = is_match && has_newest_entry(log, partition).await;
         }
-        if !is_of {
+        if !is_match {
             tracing::info!(path = PATH, "the snapshot does not match the log; it will be rebuilt");
         }
-        is_of
+        is_match
     }
 
     /// The topics and deployments in the snapshot.
     pub(crate) fn catalog(&self) -> Vec<CatalogRecord> {
-        let catalog = self.partitions.iter().filter(|it| it.partition == PartitionId::CATALOG);
-        let plain = catalog.flat_map(|it| &it.batches).filter_map(RecordBatch::plain);
+        let catalog =
+            self.partitions.iter().filter(|snapshot| snapshot.partition == PartitionId::CATALOG);
+        let plain = catalog.flat_map(|snapshot| &snapshot.batches).filter_map(RecordBatch::plain);
         let decoded = |record: RecordRef<'_>| CatalogRecord::decode(record.key, record.value).ok();
         plain.flat_map(|records| records.iter().filter_map(decoded).collect::<Vec<_>>()).collect()
     }
 
     /// The newest entry in the snapshot.
-    pub(crate) fn known_entry(&self) -> Option<ExpectedEntry> {
-        let entries = self.partitions.iter().filter_map(|it| it.newest);
+    pub(crate) fn expected_entry(&self) -> Option<ExpectedEntry> {
+        let entries = self.partitions.iter().filter_map(|snapshot| snapshot.newest);
         let csn = entries.map(|entry| entry.csn).max()?;
         let evidence = format!(
-            "{PATH} was written after entry {csn} (remove it if the journal is older on purpose)"
+            "{PATH} was written after entry {csn} (remove it if the journal is intentionally older)"
         );
         Some(ExpectedEntry { cluster: self.cluster, csn, evidence })
     }
 }
 
 /// Whether the log has the newest entry of this part of a snapshot.
-async fn stands(log: &dyn Log, partition: &PartitionSnapshot) -> bool {
+async fn has_newest_entry(log: &dyn Log, partition: &PartitionSnapshot) -> bool {
     match (partition.newest, before(partition.next)) {
         (None, None) => partition.batches.is_empty(),
         (Some(entry), Some(last)) => {
@@ -96,7 +97,7 @@ pub(crate) async fn capture(
 ) -> Result<Option<Snapshot>, Error> {
     let mut partitions = Vec::new();
     for (partition, next, records) in views.newest() {
-        match part(log, partition, next, &records).await? {
+        match capture_partition(log, partition, next, &records).await? {
             Some(part) => partitions.push(part),
             None => return Ok(None),
         }
@@ -104,7 +105,7 @@ pub(crate) async fn capture(
     Ok(Some(Snapshot { cluster, partitions }))
 }
 
-async fn part(
+async fn capture_partition(
     log: &dyn Log,
     partition: PartitionId,
     next: Offset,

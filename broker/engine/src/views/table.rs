@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use logmill_log::Log;
 use logmill_model::{
-    Append, Error, Offset, PartitionId, Record, RecordBatch, Refusal, Revision, RevisionKey,
+    Append, Error, Offset, PartitionId, Record, RecordBatch, Rejection, Revision, RevisionKey,
     TopicId,
 };
 
@@ -89,14 +89,14 @@ macro_rules! views {
             /// read.
             ///
             /// # Errors
-            /// [`Refusal::Invalid`].
-            pub(crate) fn decode(append: &Append) -> Result<Option<Self>, Refusal> {
+            /// [`Rejection::Invalid`].
+            pub(crate) fn decode(append: &Append) -> Result<Option<Self>, Rejection> {
                 let Append { partition, batch, .. } = append;
                 let decoded = match *partition {
-                    $(PartitionId::$ID => decode::<$View>(batch).map(|it| Some(Self::$View(it))),)*
+                    $(PartitionId::$ID => decode::<$View>(batch).map(|records| Some(Self::$View(records))),)*
                     _ => return Ok(None),
                 };
-                let invalid = |error: Error| Refusal::Invalid { partition: *partition, what: error.to_string() };
+                let invalid = |error: Error| Rejection::Invalid { partition: *partition, what: error.to_string() };
                 decoded.map_err(invalid)
             }
 
@@ -114,7 +114,7 @@ macro_rules! views {
             /// Applies a durable append; returns the changes that it makes to the log.
             pub(super) fn fold(&self, append: InternalAppend) -> Vec<LogChange> {
                 let InternalAppend { at, end, records } = append;
-                match records { $(InternalRecords::$View(it) => self.$view.fold(at, end, it),)* }
+                match records { $(InternalRecords::$View(records) => self.$view.fold(at, end, records),)* }
             }
 
             /// Recovers all views.

@@ -17,7 +17,7 @@ pub(crate) struct Tokens {
 impl Tokens {
     /// Finds the token with this hash. `None` finds the token for anonymous clients.
     pub(crate) fn find(&self, hash: Option<&[u8; 32]>) -> Option<(&TokenName, &Arc<TokenRecord>)> {
-        self.by_name.iter().find(|(_, it)| it.hash.as_ref() == hash)
+        self.by_name.iter().find(|(_, token)| token.hash.as_ref() == hash)
     }
 }
 

@@ -175,9 +175,9 @@ impl<V: View + Clone> DurableView<V> {
     where
         V: Default,
     {
-        let snapshot = snapshots.iter().find(|it| it.partition == partition);
-        let next = snapshot.map_or_else(|| log.start_offset(partition), |it| it.next);
-        let batches = snapshot.map_or(&[][..], |it| &it.batches);
+        let snapshot = snapshots.iter().find(|snapshot| snapshot.partition == partition);
+        let next = snapshot.map_or_else(|| log.start_offset(partition), |snapshot| snapshot.next);
+        let batches = snapshot.map_or(&[][..], |snapshot| &snapshot.batches);
         let mut view = V::default();
         let recovered = recover(log, (partition, next), batches, &mut view).await?;
         let copy = ViewCopy { view, end: log.end_offset(partition) };

@@ -8,19 +8,19 @@ use logmill_model::Timestamp;
 
 /// A time source that stands still until it is advanced.
 #[derive(Clone)]
-pub(crate) struct Hands(Arc<AtomicU64>);
+pub(crate) struct MockClock(Arc<AtomicU64>);
 
-impl Hands {
+impl MockClock {
     pub(crate) fn new() -> Self {
         Self(Arc::new(AtomicU64::new(1_000_000)))
     }
 
-    pub(crate) fn pass(&self, ms: u64) {
+    pub(crate) fn advance(&self, ms: u64) {
         self.0.fetch_add(ms, Ordering::SeqCst);
     }
 }
 
-impl TimeSource for Hands {
+impl TimeSource for MockClock {
     fn wall(&self) -> Timestamp {
         Timestamp(self.0.load(Ordering::SeqCst))
     }

@@ -5,13 +5,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 use logmill_service::admission::Admission;
 
-async fn ask(address: SocketAddr, path: &str) -> String {
+async fn get(address: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
@@ -19,12 +19,12 @@ async fn only_monitors_are_served_before_the_log_is_open() {
     let (_phase, phase) = watch::channel(logmill_service::Phase::Serving);
     let server = super::super::HttpServer::open("127.0.0.1:0".parse().unwrap(), phase);
     let server = server.await.unwrap();
-    assert!(ask(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
-    let unready = ask(server.address, "/readyz").await;
+    assert!(get(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
+    let unready = get(server.address, "/readyz").await;
     assert!(unready.starts_with("HTTP/1.1 503"), "{unready}");
     assert!(unready.ends_with("not ready: the log is being recovered\n"), "{unready}");
-    assert!(ask(server.address, "/metrics").await.starts_with("HTTP/1.1 200"));
-    assert!(ask(server.address, "/nothing").await.starts_with("HTTP/1.1 404"));
+    assert!(get(server.address, "/metrics").await.starts_with("HTTP/1.1 200"));
+    assert!(get(server.address, "/nothing").await.starts_with("HTTP/1.1 404"));
     server.close().await;
 }
 
@@ -32,10 +32,10 @@ const MOMENT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
-async fn a_visit_ends_in_time_or_when_there_are_too_many() {
-    Visitors::new(1, MOMENT).admit(Place::default()).await;
+async fn visitor_times_out_or_is_evicted() {
+    Visitors::new(1, MOMENT).admit(Slot::default()).await;
     let mut visitors = Visitors::new(2, LONG);
-    let mut visit = || Box::pin(visitors.admit(Place::default()));
+    let mut visit = || Box::pin(visitors.admit(Slot::default()));
     let (first, mut second, _third) = (visit(), visit(), visit());
     first.await;
     assert!(timeout(MOMENT, &mut second).await.is_err(), "it is not the oldest");
@@ -44,13 +44,13 @@ async fn a_visit_ends_in_time_or_when_there_are_too_many() {
 }
 
 #[tokio::test]
-async fn a_client_stays_and_leaves_its_place_to_other_visitors() {
+async fn admitted_client_is_not_evicted() {
     let mut visitors = Visitors::new(1, MOMENT);
-    let place = Place::default();
-    let mut client = Box::pin(visitors.admit(Arc::clone(&place)));
+    let slot = Slot::default();
+    let mut client = Box::pin(visitors.admit(Arc::clone(&slot)));
     let permit = Admission::new(2).admit([127, 0, 0, 1].into()).unwrap();
-    place.set(permit).unwrap();
+    slot.set(permit).unwrap();
     assert!(timeout(2 * MOMENT, &mut client).await.is_err());
-    visitors.admit(Place::default()).await;
+    visitors.admit(Slot::default()).await;
     assert!(timeout(MOMENT, &mut client).await.is_err());
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use logmill_console::{Broker, Event, History, ReadRecord, ReadRecords, Refusal, Visitor};
+use logmill_console::{Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, Visitor};
 use logmill_model::{
     BatchBuilder, DeadLetterEdit, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
 };
@@ -30,12 +30,12 @@ impl ConsoleBroker {
 
 #[async_trait]
 impl Broker for ConsoleBroker {
-    async fn dispatch(&self, request: Request) -> Result<Response, Refusal> {
-        self.caller.dispatch(request).await.map_err(refusal)
+    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse> {
+        self.caller.dispatch(request).await.map_err(rejection)
     }
 
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, Refusal> {
-        self.caller.broadcast(request).await.map_err(refusal)
+    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
+        self.caller.broadcast(request).await.map_err(rejection)
     }
 
     async fn read(
@@ -44,9 +44,9 @@ impl Broker for ConsoleBroker {
         partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, Refusal> {
-        let reader = self.caller.reader(topic).map_err(refusal)?;
-        let mut scan = Scan::new(reader.offset(partition, from).await.map_err(refusal)?, max);
+    ) -> Result<ReadRecords, ErrorResponse> {
+        let reader = self.caller.reader(topic).map_err(rejection)?;
+        let mut scan = Scan::new(reader.offset(partition, from).await.map_err(rejection)?, max);
         let mut records = Vec::new();
         let take = |offset, append_ts, record: Record| {
             let bytes = BatchBuilder::encoded_bytes(&record);
@@ -54,7 +54,7 @@ impl Broker for ConsoleBroker {
             Ok(bytes)
         };
         let mut memory = self.caller.peer().responses.permit();
-        scan.read(&reader, partition, &mut memory, take).await.map_err(refusal)?;
+        scan.read(&reader, partition, &mut memory, take).await.map_err(rejection)?;
         Ok(ReadRecords { records, next: scan.next, start: scan.start, end: scan.end })
     }
 
@@ -63,19 +63,19 @@ impl Broker for ConsoleBroker {
         topic: &TopicName,
         partition: Option<u32>,
         record: Record,
-    ) -> Result<RecordSource, Refusal> {
+    ) -> Result<RecordSource, ErrorResponse> {
         let publish = async {
             let writer = self.caller.writer(topic)?;
             writer
                 .publish(Batches::new(&[record], partition, writer.partitions(partition).await?)?)
                 .await
         };
-        let Published { partition, offset, .. } = publish.await.map_err(refusal)?[0];
+        let Published { partition, offset, .. } = publish.await.map_err(rejection)?[0];
         Ok(RecordSource { topic: topic.to_string(), partition, offset })
     }
 
-    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, Refusal> {
-        self.caller.call(ops::DlqEdit { edit, value }).await.map_err(refusal)
+    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse> {
+        self.caller.call(ops::DlqEdit { edit, value }).await.map_err(rejection)
     }
 
     fn warnings(&self) -> Vec<Event> {
@@ -95,9 +95,9 @@ impl Broker for ConsoleBroker {
     }
 }
 
-fn refusal(mut fault: Fault) -> Refusal {
+fn rejection(mut fault: Fault) -> ErrorResponse {
     if fault.code == ErrorCode::OtherShard {
         fault.text += "; the Cluster page links to the broker that owns it";
     }
-    Failure::from(fault).into_refusal()
+    Failure::from(fault).into_error_response()
 }

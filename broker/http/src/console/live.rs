@@ -31,7 +31,7 @@ pub(super) async fn follow(
     request: Request,
     next: Next,
 ) -> Response {
-    let accepted = request.headers().get(ACCEPT).and_then(|it| it.to_str().ok());
+    let accepted = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
     if request.method() != Method::GET || accepted != Some(EVENT_STREAM) {
         return next.run(request).await;
     }
@@ -39,10 +39,10 @@ pub(super) async fn follow(
     head.headers.insert(ACCEPT, HeaderValue::from_static("text/html"));
     // Status 204 stops the browser from reconnecting.
     let none = || StatusCode::NO_CONTENT.into_response();
-    let Ok(place) = Arc::clone(&endpoint.followed).try_acquire_owned() else { return none() };
+    let Ok(permit) = Arc::clone(&endpoint.live_pages).try_acquire_owned() else { return none() };
     let Some(first) = content(&next, &head).await else { return none() };
     let (last, first) = (String::new(), Some(first));
-    let follower = Follower { endpoint, next, head, last, first, _place: place };
+    let follower = Follower { endpoint, next, head, last, first, _permit: permit };
     let changes = stream::unfold(follower, |mut follower| async move {
         let event = follower.change().await?;
         Some((Ok::<_, Infallible>(event), follower))
@@ -58,7 +58,7 @@ struct Follower {
     last: String,
     /// Sent immediately, because the page may have changed since it was loaded.
     first: Option<String>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Follower {

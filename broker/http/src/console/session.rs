@@ -22,8 +22,8 @@ use crate::client::Visitor;
 use crate::{Endpoint, Failure, Started};
 
 const PURPOSE: &str = "console session";
-/// How long a session lasts, in milliseconds: a day.
-const LASTS_MS: u64 = 24 * 3_600_000;
+/// The session lifetime: one day.
+const SESSION_TTL_MS: u64 = 24 * 3_600_000;
 
 /// Middleware that authenticates the user, or redirects to the sign-in page.
 pub(super) async fn require(
@@ -36,7 +36,7 @@ pub(super) async fn require(
     let started = endpoint.started();
     let visitor = visitor.speaking(Protocol::Console);
     let headers = request.headers();
-    let token = token_of(&started.session_key, headers, clock::now());
+    let token = session_token(&started.session_key, headers, clock::now());
     let client = match &token {
         Some(token) => visitor.sign_in_as(token).await,
         None => visitor.sign_in(headers).await,
@@ -48,7 +48,7 @@ pub(super) async fn require(
         }
         Err(failure) if headers.contains_key(AUTHORIZATION) => return failure.into_response(),
         Err(_) if request.method() == Method::GET => {
-            let to = uri.path_and_query().map_or("/", |it| it.as_str());
+            let to = uri.path_and_query().map_or("/", |path| path.as_str());
             let to: String = form_urlencoded::byte_serialize(to.as_bytes()).collect();
             return Redirect::to(&format!("/sign-in?to={to}")).into_response();
         }
@@ -59,7 +59,7 @@ pub(super) async fn require(
         is_read_only: is_read_only(started, &visitor),
         has_session: token.is_some(),
         is_administrator: client.principal().is_administrator(),
-        notice: Notice::of(headers),
+        notice: Notice::from_headers(headers),
     };
     let has_notice = person.notice.is_some();
     let pages: Arc<dyn Pages> = Arc::new(ConsoleBroker::new(client, person, endpoint.history()));
@@ -114,16 +114,15 @@ pub(super) async fn sign_in(
         })?,
     };
     if signed_in.is_none() {
-        let text =
-            "This broker doesn't know the token: it may have expired, or belong to another broker.";
+        let text = "Unknown token. It may have expired or belong to another broker.";
         return Ok((StatusCode::UNAUTHORIZED, sign_in_page(&to, Some(text))).into_response());
     }
-    let until = clock::now().plus_ms(LASTS_MS);
+    let until = clock::now().plus_ms(SESSION_TTL_MS);
     let sealed = started.session_key.seal(PURPOSE, &Secret::new(format!("{until} {token}")));
     let sealed = sealed.map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
     let session = BASE64_URL_SAFE_NO_PAD.encode(sealed.sealed);
-    let cookie = cookie(&headers, &session, LASTS_MS / 1000, visitor.is_private());
-    Ok(redirect(path_of(&to), &cookie))
+    let cookie = cookie(&headers, &session, SESSION_TTL_MS / 1000, visitor.is_private());
+    Ok(redirect(local_path(&to), &cookie))
 }
 
 pub(super) async fn sign_out(
@@ -139,7 +138,7 @@ fn redirect(to: &str, cookie: &str) -> Response {
 
 /// The cookie name includes the port, because browsers share cookies between all ports of a host.
 fn cookie_name(headers: &HeaderMap) -> String {
-    let host = headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let host = headers.get(HOST).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
     let is_port = port.bytes().all(|byte| byte.is_ascii_digit());
     format!("logmill-session-{}", if is_port { port } else { "" })
@@ -151,8 +150,8 @@ fn cookie(headers: &HeaderMap, value: &str, seconds: u64, is_private: bool) -> S
     format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
 }
 
-/// A path of this host, whatever a link says.
-fn path_of(to: &str) -> &str {
+/// Restricts a redirect target to a path on this host.
+fn local_path(to: &str) -> &str {
     let is_path = to.starts_with('/')
         && !to.starts_with("//")
         && !to.contains('\\')
@@ -160,8 +159,8 @@ fn path_of(to: &str) -> &str {
     if is_path { to } else { "/" }
 }
 
-/// The token of a session that has not ended.
-fn token_of(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
+/// Returns the token of an unexpired session.
+fn session_token(key: &SecretsKey, headers: &HeaderMap, now: Timestamp) -> Option<String> {
     let session = logmill_console::cookie(headers, &cookie_name(headers))?;
     let sealed = BASE64_URL_SAFE_NO_PAD.decode(session).ok()?.into();
     let opened = key.open(PURPOSE, &SealedSecret { key_id: key.id().to_owned(), sealed }).ok()?;
@@ -176,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_has_its_token_until_it_ends_and_only_here() {
+    fn session_is_valid_until_expiry_and_only_with_its_key() {
         let (key, other) = (SecretsKey::new(&[1; 32]), SecretsKey::new(&[2; 32]));
         let sealed = key.seal(PURPOSE, &Secret::new("1000 t0ken")).unwrap();
         let session = BASE64_URL_SAFE_NO_PAD.encode(&sealed.sealed);
@@ -186,19 +185,19 @@ mod tests {
             let host = (HOST, "[::1]:7461".parse().unwrap());
             HeaderMap::from_iter([host, (COOKIE, session.parse().unwrap())])
         };
-        let token = |key, value: &str, now| token_of(key, &headers(value), Timestamp(now));
+        let token = |key, value: &str, now| session_token(key, &headers(value), Timestamp(now));
         assert_eq!(token(&key, &session, 999).as_deref(), Some("t0ken"));
         assert_eq!(token(&key, &session, 1000), None);
         assert_eq!(token(&other, &session, 999), None);
         assert_eq!(token(&key, "t0ken", 999), None);
-        assert_eq!(token_of(&key, &HeaderMap::new(), Timestamp(0)), None);
+        assert_eq!(session_token(&key, &HeaderMap::new(), Timestamp(0)), None);
     }
 
     #[test]
-    fn signing_in_leads_to_no_other_host() {
-        assert_eq!(path_of("/topics/a?from=1"), "/topics/a?from=1");
+    fn sign_in_never_redirects_to_another_host() {
+        assert_eq!(local_path("/topics/a?from=1"), "/topics/a?from=1");
         for bad in ["", "https://evil.example", "//evil.example", "/\\evil.example", "/a\r\nb: c"] {
-            assert_eq!(path_of(bad), "/", "{bad}");
+            assert_eq!(local_path(bad), "/", "{bad}");
         }
     }
 }

@@ -32,12 +32,12 @@ pub(super) fn binary(headers: &HeaderMap, body: &Bytes) -> Result<Record, Failur
     for (name, value) in headers {
         let Some(name) = name.as_str().strip_prefix("ce-") else { continue };
         let value = percent_decode(value.as_bytes()).decode_utf8();
-        let value = value.map_err(|_| bad(format!("attribute {name} is not UTF-8")))?;
+        let value = value.map_err(|_| bad(format!("attribute {name} must be UTF-8")))?;
         if attributes.insert(name.into(), value.into_owned()).is_some() {
-            return Err(bad(format!("attribute {name} is given twice")));
+            return Err(bad(format!("duplicate attribute {name}")));
         }
     }
-    let kind = headers.get(CONTENT_TYPE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    let kind = headers.get(CONTENT_TYPE).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     record(attributes, kind, Some(body.clone()))
 }
 
@@ -71,7 +71,9 @@ fn event(mut members: Members<'_>) -> Result<Record, Failure> {
             let bytes = serde_json::from_str::<logmill_model::BytesJson>(&json);
             Some(bytes.map_err(|error| bad(format!("data_base64: {error}")))?.0)
         }
-        (Some(_), Some(_)) => return Err(bad("it has data twice".to_owned())),
+        (Some(_), Some(_)) => {
+            return Err(bad("data and data_base64 are mutually exclusive".to_owned()));
+        }
     };
     let kind = kind.map(Bytes::from);
     let kind = kind.or_else(|| data.as_ref().map(|_| Bytes::from_static(b"application/json")));
@@ -99,11 +101,11 @@ fn record(
     }
     let version = &attributes["specversion"];
     if version != "1.0" {
-        return Err(bad(format!("its specversion is {version}, not 1.0")));
+        return Err(bad(format!("specversion must be 1.0, got {version}")));
     }
     let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     if let Some(name) = attributes.keys().find(|name| !is_name(name)) {
-        return Err(bad(format!("attribute {name:?} has other characters than a-z and 0-9")));
+        return Err(bad(format!("attribute {name:?} must contain only a-z and 0-9")));
     }
     let key = attributes.remove(PARTITION_KEY).map(Bytes::from);
     let idempotency_key = format!("{} {}", attributes["source"], attributes["id"]);
@@ -116,8 +118,8 @@ fn record(
     Ok(Record { key, value, headers, ..Record::default() })
 }
 
-fn bad(what: String) -> Failure {
-    Failure::bad(format!("not a CloudEvent: {what}"))
+fn bad(reason: String) -> Failure {
+    Failure::bad(format!("not a CloudEvent: {reason}"))
 }
 
 #[cfg(test)]
@@ -167,8 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_event_is_refused() {
-        for (bad, says) in [
+    fn invalid_events_are_rejected() {
+        for (bad, expected) in [
             ("[]", "not a CloudEvent"),
             (r#"{"specversion":"1.0","id":"1","type":"t"}"#, "source is missing"),
             (r#"{"specversion":"0.3","id":"1","type":"t","source":"s"}"#, "0.3"),
@@ -179,11 +181,11 @@ mod tests {
             ),
             (
                 r#"{"specversion":"1.0","id":"1","type":"t","source":"s","data":1,"data_base64":""}"#,
-                "twice",
+                "mutually exclusive",
             ),
         ] {
             let text = format!("{:?}", structured(bad.as_bytes()).unwrap_err());
-            assert!(text.contains(says), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 }

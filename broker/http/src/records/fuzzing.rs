@@ -12,6 +12,6 @@ use super::produce::Decoded;
 pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<RecordBatch>> {
     match Decoded::new(head, body, Vec::new(), 3, Timestamp(1)).ok()? {
         Decoded::Records { batches, .. } => Some(batches.iter().cloned().collect()),
-        Decoded::Delayed { record, .. } => Some(vec![RecordBatch::of([&record]).ok()?]),
+        Decoded::Delayed { record, .. } => Some(vec![RecordBatch::from_records([&record]).ok()?]),
     }
 }

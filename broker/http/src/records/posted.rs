@@ -44,8 +44,9 @@ pub(super) enum Form {
 }
 
 impl Form {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
-        let kind = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
+        let kind =
+            headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match kind.as_str() {
             "application/x-ndjson" => Self::Lines,
@@ -89,7 +90,8 @@ impl Parameters {
                 "partition" => read.partition = Some(number("partition", &value)?),
                 "key" => read.key = Some(value.into_owned().into()),
                 "key-from" => {
-                    read.key_from = Some(value.parse().map_err(|what: String| Failure::bad(what))?)
+                    read.key_from =
+                        Some(value.parse().map_err(|reason: String| Failure::bad(reason))?)
                 }
                 "header" => match value.split_once('=') {
                     Some((name, value)) if !name.is_empty() => {
@@ -97,7 +99,7 @@ impl Parameters {
                     }
                     _ => {
                         return Err(Failure::bad(format!(
-                            "bad header {value:?}; use header=NAME=VALUE"
+                            "invalid header {value:?}; use header=NAME=VALUE"
                         )));
                     }
                 },
@@ -107,21 +109,21 @@ impl Parameters {
                         "false" | "0" => false,
                         _ => {
                             return Err(Failure::bad(format!(
-                                "bad tombstone {value:?}; use true or false"
+                                "invalid tombstone {value:?}; use true or false"
                             )));
                         }
                     }
                 }
                 _ => {
                     let text = format!(
-                        "unknown parameter {name:?}; there are partition, key, key-from, header and tombstone"
+                        "unknown parameter {name:?}; expected partition, key, key-from, header or tombstone"
                     );
                     return Err(Failure::bad(text));
                 }
             }
         }
         if read.key.is_some() && read.key_from.is_some() {
-            return Err(Failure::bad("the request has both key and key-from; choose one"));
+            return Err(Failure::bad("key and key-from are mutually exclusive"));
         }
         Ok(read)
     }
@@ -138,7 +140,7 @@ impl Parameters {
         for name in Header::CONTROLS {
             let in_query = self.headers.iter().filter(|header| header.name == name).count();
             if in_query + headers.get_all(name).iter().count() > 1 {
-                return Err(Failure::bad(format!("the header {name} is given twice")));
+                return Err(Failure::bad(format!("duplicate header {name}")));
             }
         }
         for name in [TTL_HEADER, DeliverAt::HEADER] {
@@ -157,7 +159,8 @@ pub(super) fn read(
     body: &Bytes,
     now: Timestamp,
 ) -> Result<Posted, Failure> {
-    let (form, parameters) = (Form::of(headers), Parameters::read(query)?.with_headers(headers)?);
+    let (form, parameters) =
+        (Form::from_headers(headers), Parameters::read(query)?.with_headers(headers)?);
     let mut records = match form {
         Form::Value if parameters.is_tombstone && !body.is_empty() => {
             return Err(Failure::bad("a tombstone has no value; send an empty body"));
@@ -178,21 +181,21 @@ pub(super) fn read(
         return Err(Failure::bad("the request has no records"));
     }
     let idempotency_key =
-        headers.get(IDEMPOTENCY_KEY).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+        headers.get(IDEMPOTENCY_KEY).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     let key = match &parameters.key_from {
-        Some(pointer) => pointed(pointer, body)?,
+        Some(pointer) => extract_key(pointer, body)?,
         None => parameters.key.clone(),
     };
-    let is_for_one = idempotency_key.is_some()
+    let has_per_record_options = idempotency_key.is_some()
         || parameters.headers.iter().any(|header| header.name == IDEMPOTENCY_KEY)
         || key.is_some()
         || parameters.key_from.is_some()
         || parameters.is_tombstone;
-    if form.is_list() && is_for_one {
-        let text = "a list has its keys, tombstones and idempotency keys in its records; remove them from the request";
+    if form.is_list() && has_per_record_options {
+        let text = "a list must set keys, tombstones and idempotency keys on each record; remove them from the request";
         return Err(Failure::bad(text));
     }
-    let trace = headers.get(TRACE).map(|it| Bytes::copy_from_slice(it.as_bytes()));
+    let trace = headers.get(TRACE).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     let shared = parameters
         .headers
         .iter()
@@ -207,7 +210,7 @@ pub(super) fn read(
         record.key = key.clone().or_else(|| record.key.take());
         record.headers.extend(parameters.headers.iter().cloned());
         if let Some(key) = &idempotency_key {
-            record.headers.retain(|it| it.name != IDEMPOTENCY_KEY);
+            record.headers.retain(|header| header.name != IDEMPOTENCY_KEY);
             record.headers.push(Header::new(IDEMPOTENCY_KEY, key.clone()));
         }
         if let Some(trace) = trace.as_ref().filter(|_| record.header(TRACE).is_none()) {
@@ -220,10 +223,10 @@ pub(super) fn read(
     Ok(Posted { records, partition: parameters.partition, is_list: form.is_list() })
 }
 
-/// The key that a pointer finds in the body; None if it is missing or null, as on the command line.
-fn pointed(pointer: &Pointer, body: &[u8]) -> Result<Option<Bytes>, Failure> {
+/// Extracts the key at `pointer`. Returns `None` if it is missing or null, like the CLI.
+fn extract_key(pointer: &Pointer, body: &[u8]) -> Result<Option<Bytes>, Failure> {
     let found = serde_json::from_slice(body).and_then(|document| pointer.bytes(document));
-    found.map_err(|error| Failure::bad(format!("key-from needs a JSON body: {error}")))
+    found.map_err(|error| Failure::bad(format!("key-from requires a JSON body: {error}")))
 }
 
 fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
@@ -231,7 +234,7 @@ fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
     let lines = lines.filter(|(line, _)| !line.trim_ascii().is_empty());
     let read = lines.map(|(line, number)| {
         record_from_json(line)
-            .map_err(|error| Failure::bad(format!("line {number} is no record: {error}")))
+            .map_err(|error| Failure::bad(format!("line {number} is not a valid record: {error}")))
     });
     read.collect()
 }
@@ -280,12 +283,12 @@ mod tests {
     }
 
     #[test]
-    fn the_records_of_a_request_belong_to_its_trace_unless_they_have_their_own() {
+    fn records_inherit_the_request_trace_unless_they_have_one() {
         let all = [("content-type", "application/x-ndjson"), ("traceparent", "a")];
         let lines = "{\"value\":\"1\"}\n{\"value\":\"2\",\"headers\":[[\"traceparent\",\"b\"]]}";
         let posted = read_all(&all, "", lines).unwrap();
-        let traces = posted.records.iter().map(|it| it.headers.clone());
-        let expected = ["a", "b"].map(|it| vec![Header::new("traceparent", it)]);
+        let traces = posted.records.iter().map(|record| record.headers.clone());
+        let expected = ["a", "b"].map(|trace| vec![Header::new("traceparent", trace)]);
         assert_eq!(traces.collect::<Vec<_>>(), expected);
     }
 
@@ -309,20 +312,20 @@ mod tests {
             (None, Timestamp(5))
         );
         assert_eq!(posted.records[1].headers, [Header::new("a", "b")]);
-        for (all, query, body, says) in [
+        for (all, query, body, expected) in [
             (&[kind][..], "", "{\"value\":\"1\"}\nx", "line 2"),
             (&[kind], "", "\n\n", "no records"),
             (&[kind], "key=k", "{\"value\":\"1\"}", "a list"),
             (&[kind, ("idempotency-key", "1")], "", "{\"value\":\"1\"}", "a list"),
-            (&[], "partition=x", "", "bad partition"),
-            (&[], "partition=-1", "", "bad partition"),
+            (&[], "partition=x", "", "invalid partition"),
+            (&[], "partition=-1", "", "invalid partition"),
             (&[], "header=x", "", "NAME=VALUE"),
             (&[], "key-from=/a", "x", "JSON"),
             (&[], "kye=x", "", "unknown parameter"),
             (&[], "tombstone", "v", "no value"),
         ] {
             let error = read_all(all, query, body).unwrap_err();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::posted::Form;
-use super::{posted, topic_of};
+use super::{parse_topic, posted};
 use crate::Failure;
 use crate::body::{receive, receive_signed};
 use crate::client::Visitor;
@@ -30,17 +30,17 @@ pub(super) async fn produce(
     Path(topic): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
-    let topic = topic_of(&topic)?;
+    let topic = parse_topic(&topic)?;
     let (mut head, body) = request.into_parts();
     // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = is_signed(&head.headers) && !head.headers.contains_key(AUTHORIZATION);
-    let max = Form::of(&head.headers).bytes_max();
+    let max = Form::from_headers(&head.headers).bytes_max();
     let (caller, signed, (body, mut memory)) = if is_signed {
         // Reported after the body, so that the sender is ready to read a redirect.
         let shard = visitor.locate(Some(&topic)).await;
         let authenticate = |body: &[u8]| {
             let shard = shard?;
-            let verify = |scheme, key: &_| verify((scheme, key), &head.headers, body, shard.now());
+            let verify = |scheme, key: &_| verify(scheme, key, &head.headers, body, shard.now());
             Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
         };
         let ((caller, delivery), received) =
@@ -128,7 +128,10 @@ impl Decoded {
         now: Timestamp,
     ) -> Result<Self, Failure> {
         let mut posted = posted::read(&head.headers, head.uri.query(), body, now)?;
-        posted.records.iter_mut().for_each(|it| drop(it.headers.splice(0..0, signed.clone())));
+        posted
+            .records
+            .iter_mut()
+            .for_each(|record| drop(record.headers.splice(0..0, signed.clone())));
         if let ([record], false) = (&mut posted.records[..], posted.is_list)
             && let Some(deliver) = DeliverAt::take(&mut record.headers)?
         {

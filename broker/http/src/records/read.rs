@@ -16,7 +16,7 @@ use logmill_service::{MemoryPermit, Permission, Scan};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::time::{Instant, timeout_at};
 
-use super::{number, parameters, topic_of};
+use super::{number, parameters, parse_topic};
 use crate::Failure;
 use crate::client::Visitor;
 use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
@@ -26,14 +26,14 @@ const END: HeaderName = HeaderName::from_static("logmill-end-offset");
 
 /// The query parameters of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Wanted {
+struct ReadQuery {
     partition: Option<u32>,
     from: StartPosition,
     records_max: usize,
     wait: Duration,
 }
 
-impl Wanted {
+impl ReadQuery {
     fn read(query: Option<&str>) -> Result<Self, Failure> {
         let (from, wait) = (StartPosition::Earliest, Duration::ZERO);
         let mut read = Self { partition: None, from, records_max: HTTP_RESPONSE_RECORDS.1, wait };
@@ -45,14 +45,15 @@ impl Wanted {
                     read.records_max = number::<usize>("max", &value)?.min(HTTP_RESPONSE_RECORDS.0)
                 }
                 "wait" => {
-                    let bad =
-                        || Failure::bad(format!("bad wait {value:?}; use a duration, as in 30s"));
+                    let bad = || {
+                        Failure::bad(format!("invalid wait {value:?}; use a duration such as 30s"))
+                    };
                     let wait = parse_duration(&value).ok_or_else(bad)?;
                     read.wait = Duration::from_millis(wait).min(HTTP_WAIT_MAX);
                 }
                 _ => {
                     let text = format!(
-                        "unknown parameter {name:?}; there are partition, from, max and wait"
+                        "unknown parameter {name:?}; expected partition, from, max or wait"
                     );
                     return Err(Failure::bad(text));
                 }
@@ -69,13 +70,13 @@ pub(super) async fn read(
     RawQuery(query): RawQuery,
 ) -> Result<Response, Failure> {
     let caller = visitor.sign_in(&headers).await?;
-    let (topic, wanted) = (topic_of(&topic)?, Wanted::read(query.as_deref())?);
-    // Before a redirect reveals where the topic is.
+    let (topic, params) = (parse_topic(&topic)?, ReadQuery::read(query.as_deref())?);
+    // Authorize first, because a redirect reveals the topic's location.
     caller.authorize("fetch", &Permission::Topic(Right::Consume, &topic))?;
     visitor.locate(Some(&topic)).await?;
     let reader = caller.reader(&topic)?;
     let partitions = reader.partitions().await?;
-    let partition = match wanted.partition {
+    let partition = match params.partition {
         Some(partition) => partition,
         None if partitions == 1 => 0,
         None => {
@@ -84,9 +85,9 @@ pub(super) async fn read(
             return Err(Failure::bad(text));
         }
     };
-    let from = reader.offset(partition, wanted.from).await?;
-    let deadline = Instant::now() + wanted.wait;
-    let (mut scan, mut text) = (Scan::new(from, wanted.records_max), Vec::new());
+    let from = reader.offset(partition, params.from).await?;
+    let deadline = Instant::now() + params.wait;
+    let (mut scan, mut text) = (Scan::new(from, params.records_max), Vec::new());
     let mut memory = visitor.peer.responses.permit();
     loop {
         // Subscribe before reading, so that no append is missed.
@@ -101,7 +102,7 @@ pub(super) async fn read(
             Ok(text.len() - before)
         };
         scan.read(&reader, partition, &mut memory, take).await?;
-        if scan.records > 0 || wanted.records_max == 0 || Instant::now() >= deadline {
+        if scan.records > 0 || params.records_max == 0 || Instant::now() >= deadline {
             break;
         }
         // A long poll holds no memory.
@@ -116,17 +117,17 @@ pub(super) async fn read(
         (NEXT, offset(scan.next)),
         (END, offset(scan.end)),
     ];
-    // Its memory is free when it was sent.
-    let held = Held { text, _memory: memory };
-    Ok((headers, Bytes::from_owner(held)).into_response())
+    // The memory is released once the body has been sent.
+    let body = ChargedBody { text, _memory: memory };
+    Ok((headers, Bytes::from_owner(body)).into_response())
 }
 
-struct Held {
+struct ChargedBody {
     text: Vec<u8>,
     _memory: MemoryPermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ChargedBody {
     fn as_ref(&self) -> &[u8] {
         &self.text
     }
@@ -137,21 +138,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_query_wants_is_bounded() {
+    fn query_parameters_are_validated_and_clamped() {
         let read =
-            |query: &str| Wanted::read(Some(query)).map_err(|failure| format!("{failure:?}"));
+            |query: &str| ReadQuery::read(Some(query)).map_err(|failure| format!("{failure:?}"));
         let all = read("partition=1&from=-5m&max=99999999&wait=1d").unwrap();
         let from = StartPosition::Ago(300_000);
         let (records_max, wait) = (HTTP_RESPONSE_RECORDS.0, HTTP_WAIT_MAX);
-        assert_eq!(all, Wanted { partition: Some(1), from, records_max, wait });
-        for (bad, says) in [
-            ("from=x", "bad position"),
-            ("max=-1", "bad max"),
+        assert_eq!(all, ReadQuery { partition: Some(1), from, records_max, wait });
+        for (bad, expected) in [
+            ("from=x", "invalid position"),
+            ("max=-1", "invalid max"),
             ("wait=5", "use a duration"),
             ("group=g", "unknown parameter"),
         ] {
             let text = read(bad).unwrap_err();
-            assert!(text.contains(says), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 }

@@ -25,18 +25,18 @@ pub(super) fn decompress(method: i16, bytes: Bytes, bytes_max: usize) -> Result<
         LZ4 => read_all(lz4_flex::frame::FrameDecoder::new(compressed), bytes_max),
         ZSTD => {
             let decoder = zstd::stream::read::Decoder::with_buffer(compressed);
-            read_all(decoder.map_err(|_| BROKEN)?, bytes_max)
+            read_all(decoder.map_err(|_| CORRUPT)?, bytes_max)
         }
         _ => Err(BadBatch::Unsupported("unknown compression")),
     }
 }
 
-const BROKEN: BadBatch = BadBatch::Corrupt("it can't be decompressed");
+const CORRUPT: BadBatch = BadBatch::Corrupt("decompression failed");
 
 fn read_all(decoder: impl Read, bytes_max: usize) -> Result<Bytes, BadBatch> {
     let mut read = Vec::new();
     let limit = bytes_max as u64 + 1;
-    decoder.take(limit).read_to_end(&mut read).map_err(|_| BROKEN)?;
+    decoder.take(limit).read_to_end(&mut read).map_err(|_| CORRUPT)?;
     if read.len() > bytes_max { Err(BadBatch::TooLarge) } else { Ok(read.into()) }
 }
 
@@ -46,10 +46,10 @@ fn snappy(compressed: &[u8], bytes_max: usize) -> Result<Bytes, BadBatch> {
         snappy_block(compressed, bytes_max, &mut read)?;
         return Ok(read.into());
     };
-    let (mut read, mut blocks) = (Vec::new(), blocks.get(8..).ok_or(BROKEN)?);
+    let (mut read, mut blocks) = (Vec::new(), blocks.get(8..).ok_or(CORRUPT)?);
     while let Some((length, rest)) = blocks.split_first_chunk::<4>() {
         let length = u32::from_be_bytes(*length) as usize;
-        let block = rest.get(..length).ok_or(BROKEN)?;
+        let block = rest.get(..length).ok_or(CORRUPT)?;
         snappy_block(block, bytes_max, &mut read)?;
         blocks = &rest[length..];
     }
@@ -57,13 +57,13 @@ fn snappy(compressed: &[u8], bytes_max: usize) -> Result<Bytes, BadBatch> {
 }
 
 fn snappy_block(block: &[u8], bytes_max: usize, into: &mut Vec<u8>) -> Result<(), BadBatch> {
-    let length = snap::raw::decompress_len(block).map_err(|_| BROKEN)?;
+    let length = snap::raw::decompress_len(block).map_err(|_| CORRUPT)?;
     let start = into.len();
     if start + length > bytes_max {
         return Err(BadBatch::TooLarge);
     }
     into.resize(start + length, 0);
-    snap::raw::Decoder::new().decompress(block, &mut into[start..]).map_err(|_| BROKEN)?;
+    snap::raw::Decoder::new().decompress(block, &mut into[start..]).map_err(|_| CORRUPT)?;
     Ok(())
 }
 
@@ -109,7 +109,7 @@ mod tests {
             assert_eq!(decompress(method.abs(), small.clone(), limit), Err(BadBatch::TooLarge));
             for end in 0..small.len().min(200) {
                 let cut = decompress(method.abs(), small.slice(..end), bytes.len());
-                assert!(cut.is_err() || cut.is_ok_and(|it| it.len() < bytes.len()));
+                assert!(cut.is_err() || cut.is_ok_and(|output| output.len() < bytes.len()));
             }
         }
     }

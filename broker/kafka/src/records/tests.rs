@@ -45,15 +45,15 @@ fn records() -> impl Strategy<Value = Vec<Record>> {
 proptest! {
     /// Null keys, tombstones, repeated headers and times survive in both directions.
     #[test]
-    fn a_batch_is_the_same_after_both_directions(records in records()) {
-        let batch = RecordBatch::of(&records).unwrap();
+    fn batch_round_trips(records in records()) {
+        let batch = RecordBatch::from_records(&records).unwrap();
         let read = read_batch(&written(&batch), Timestamp(1)).unwrap();
         prop_assert_eq!(read, Produced { batches: vec![batch], producer: None });
     }
 
     #[test]
-    fn a_changed_batch_is_refused(records in records(), at: prop::sample::Index, bit in 0..8_u32) {
-        let mut bytes = written(&RecordBatch::of(&records).unwrap()).to_vec();
+    fn corrupt_batch_is_rejected(records in records(), at: prop::sample::Index, bit in 0..8_u32) {
+        let mut bytes = written(&RecordBatch::from_records(&records).unwrap()).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         // The base offset and the leader epoch are the broker's.
@@ -62,8 +62,8 @@ proptest! {
 
     /// The checksum is valid, so the records are parsed.
     #[test]
-    fn any_records_are_read_or_refused(count: i32, attributes in 0..8_i16, body: Vec<u8>) {
-        let mut bytes = written(&RecordBatch::of(&[Record::default()]).unwrap()).to_vec();
+    fn decoding_never_panics(count: i32, attributes in 0..8_i16, body: Vec<u8>) {
+        let mut bytes = written(&RecordBatch::from_records(&[Record::default()]).unwrap()).to_vec();
         bytes.truncate(HEADER_BYTES);
         bytes.extend(body);
         let length = u32::try_from(bytes.len() - 12).unwrap();
@@ -78,14 +78,15 @@ proptest! {
 
 #[test]
 fn an_empty_batch_is_rejected() {
-    let refused = read_batch(&written(&RecordBatch::of(&[]).unwrap()), Timestamp(1));
-    assert!(matches!(refused, Err(BadBatch::Invalid(_))), "{refused:?}");
+    let result = read_batch(&written(&RecordBatch::from_records(&[]).unwrap()), Timestamp(1));
+    assert!(matches!(result, Err(BadBatch::Invalid(_))), "{result:?}");
 }
 
 #[test]
 fn a_reserved_header_name_becomes_data() {
-    let batch =
-        |header| RecordBatch::of([&Record { headers: vec![header], ..Record::default() }]).unwrap();
+    let batch = |header| {
+        RecordBatch::from_records([&Record { headers: vec![header], ..Record::default() }]).unwrap()
+    };
     let bytes = written(&batch(Header::new("logmill-attempt", "1")));
     let produced = read_batch(&bytes, Timestamp(1)).unwrap();
     assert_eq!(produced.batches, [batch(Header::data("logmill-attempt", "1"))]);
@@ -101,8 +102,8 @@ fn a_batch_with_too_many_bytes_or_records_is_stored_in_several_parts() {
     };
     for (first, rest, record) in [(2, 1, record(900_000)), (1 << 16, 3, record(0))] {
         let parts = [vec![record.clone(); first], vec![record; rest]];
-        let parts = parts.map(|records| RecordBatch::of(&records).unwrap());
-        // Both as one batch of the client.
+        let parts = parts.map(|records| RecordBatch::from_records(&records).unwrap());
+        // Join both into one Kafka batch.
         let mut bytes = written(&parts[0]).to_vec();
         bytes.extend(&written(&parts[1])[HEADER_BYTES..]);
         let length = u32::try_from(bytes.len() - 12).unwrap();
@@ -122,7 +123,7 @@ fn a_batch_has_golden_bytes() {
         headers: vec![Header::new("h", &b"v"[..])],
         create_ts: Timestamp(1000),
     };
-    let bytes = written(&RecordBatch::of([&record]).unwrap());
+    let bytes = written(&RecordBatch::from_records([&record]).unwrap());
     let expected = [
         &[0, 0, 0, 0, 0, 0, 0, 40, 0, 0, 0, 61, 0, 0, 0, 0, 2][..],
         &bytes[17..21],

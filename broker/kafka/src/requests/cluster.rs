@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_model::{Right, ShardId, TopicName};
-use logmill_service::TopicPlace;
+use logmill_service::TopicPlacement;
 use tokio::time::Instant;
 
 use super::{NO_EPOCH, NO_OPERATIONS};
@@ -19,8 +19,8 @@ use crate::messages::{
 };
 use crate::session::{self, Session};
 
-/// How long a new topic of another shard may take to be known here.
-const NEWS_WAIT: Duration = Duration::from_millis(1500);
+/// How long to wait for a new topic of another shard to become visible here.
+const PROPAGATION_WAIT: Duration = Duration::from_millis(1500);
 /// The memory for the metadata of a partition before it is encoded.
 const PARTITION_BYTES: usize = 160;
 
@@ -37,9 +37,10 @@ pub(crate) async fn metadata(
         }
         Some(names) => {
             let mut places = Vec::new();
-            // Each once, however often it is named.
-            let names: BTreeSet<String> = names.into_iter().filter_map(|it| it.name).collect();
-            let until = Instant::now() + NEWS_WAIT;
+            // Deduplicate the names.
+            let names: BTreeSet<String> =
+                names.into_iter().filter_map(|topic| topic.name).collect();
+            let until = Instant::now() + PROPAGATION_WAIT;
             for name in names {
                 // Before version 4, missing topics are always created.
                 let place = locate(session, &name, version < 4 || request.creates, until).await;
@@ -53,12 +54,16 @@ pub(crate) async fn metadata(
     session.reserve(partitions * PARTITION_BYTES).await;
     let nodes = session.nodes();
     let describe = |(name, place)| match place {
-        Ok(place) => described(&nodes, name, place),
+        Ok(place) => topic_metadata(&nodes, name, place),
         Err(error) => TopicMetadata { error, name, ..TopicMetadata::default() },
     };
     let topics = places.into_iter().map(describe).collect();
-    let node =
-        |it: session::Node| Node { id: it.id, host: it.host, port: it.port.into(), rack: None };
+    let node = |node: session::Node| Node {
+        id: node.id,
+        host: node.host,
+        port: node.port.into(),
+        rack: None,
+    };
     MetadataResponse {
         throttle_ms: 0,
         controller: owner(&nodes, ShardId::FIRST),
@@ -75,7 +80,7 @@ async fn locate(
     name: &str,
     creates: bool,
     until: Instant,
-) -> Result<TopicPlace, i16> {
+) -> Result<TopicPlacement, i16> {
     let Ok(topic) = name.parse::<TopicName>() else { return Err(INVALID_TOPIC) };
     if !session.is_authenticated() {
         session.peer.authentication_failed(&session.home);
@@ -87,14 +92,14 @@ async fn locate(
 
 /// Returns the ID of the broker that owns a shard, or −1.
 fn owner(nodes: &[session::Node], shard: ShardId) -> i32 {
-    nodes.iter().find(|it| it.shards.contains(&shard)).map_or(-1, |it| it.id)
+    nodes.iter().find(|node| node.shards.contains(&shard)).map_or(-1, |node| node.id)
 }
 
-/// A topic, which the owner of its shard leads.
-fn described(
+/// Describes a topic, with its shard's owner as the leader.
+fn topic_metadata(
     nodes: &[session::Node],
     name: String,
-    TopicPlace { partitions, shard, id, .. }: TopicPlace,
+    TopicPlacement { partitions, shard, id, .. }: TopicPlacement,
 ) -> TopicMetadata {
     let leader = owner(nodes, shard);
     let error = if leader < 0 { LEADER_NOT_AVAILABLE } else { NONE };
@@ -123,7 +128,7 @@ pub(crate) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     const GROUP: i8 = 0;
-    let refused = |error, text: &str| FindCoordinatorResponse {
+    let reject = |error, text: &str| FindCoordinatorResponse {
         error,
         text: Some(text.to_owned()),
         id: -1,
@@ -131,18 +136,19 @@ pub(crate) async fn find_coordinator(
         ..FindCoordinatorResponse::default()
     };
     if request.kind != GROUP {
-        // Only errors of authorization end the search of clients. With this one, they show the text.
-        let text = "Logmill has no transactions; use an idempotent producer";
-        return refused(CLUSTER_AUTHORIZATION_FAILED, text);
+        // Only authorization errors stop clients from retrying. With this one, they show the
+        // message.
+        let text = "Logmill does not support transactions; use an idempotent producer";
+        return reject(CLUSTER_AUTHORIZATION_FAILED, text);
     }
     if !session.caller().principal().has(Right::Consume) {
-        return refused(GROUP_AUTHORIZATION_FAILED, "the token has no right to consume any topic");
+        return reject(GROUP_AUTHORIZATION_FAILED, "the token has no right to consume any topic");
     }
     let mut nodes = session.nodes().into_iter();
     let Some(session::Node { id, host, port, .. }) =
-        nodes.find(|it| it.shards.contains(&ShardId::FIRST))
+        nodes.find(|node| node.shards.contains(&ShardId::FIRST))
     else {
-        return refused(COORDINATOR_NOT_AVAILABLE, "no broker owns the groups at the moment");
+        return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the group coordinator");
     };
     let port = port.into();
     FindCoordinatorResponse { error: NONE, id, host, port, ..FindCoordinatorResponse::default() }
@@ -154,10 +160,10 @@ pub(crate) async fn describe_cluster(
     _: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let nodes = session.nodes();
-    let node = |it: session::Node| ClusterNode {
-        id: it.id,
-        host: it.host,
-        port: it.port.into(),
+    let node = |node: session::Node| ClusterNode {
+        id: node.id,
+        host: node.host,
+        port: node.port.into(),
         rack: None,
     };
     DescribeClusterResponse {

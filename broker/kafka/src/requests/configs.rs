@@ -13,7 +13,7 @@ use logmill_model::{KafkaCleanup, Right, TopicName, TopicPolicy};
 use logmill_service::{Permission, ops};
 
 use super::topics::parse_topic;
-use crate::error::{INVALID_CONFIG, INVALID_REQUEST, NONE, Refused, refused};
+use crate::error::{ApiError, INVALID_CONFIG, INVALID_REQUEST, NONE, reject};
 use crate::messages::{
     AlterConfigsRequest, AlterConfigsResponse, ConfigOperation, ConfigResource,
     DescribeConfigsRequest, DescribeConfigsResponse, DescribedConfig, DescribedResource,
@@ -35,7 +35,7 @@ const DELETE: i8 = 1;
 
 /// Kafka's other topic settings, which applications such as Kafka Streams set on their own.
 /// Source: <https://kafka.apache.org/documentation/#topicconfigs>.
-const WITHOUT_EFFECT: &str = "
+const IGNORED_CONFIGS: &str = "
     compression.type compression.gzip.level compression.lz4.level compression.zstd.level
     delete.retention.ms file.delete.delay.ms flush.messages flush.ms
     follower.replication.throttled.replicas index.interval.bytes
@@ -93,8 +93,9 @@ impl Cleanup {
     }
 }
 
-fn configs_of(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
-    let unlimited = |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |it| it.to_string());
+fn to_configs(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
+    let unlimited =
+        |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |value| value.to_string());
     let Cleanup { compacts, deletes, time_ms, bytes } = policy.into();
     let cleanup = match (compacts, deletes) {
         (true, true) => "compact,delete",
@@ -110,13 +111,13 @@ fn configs_of(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
     ]
 }
 
-/// The policy after these changes; None resets a value.
-pub(super) fn policy_of<'a>(
+/// Applies config changes to a policy. `None` resets a value.
+pub(super) fn apply_configs<'a>(
     policy: TopicPolicy,
     configs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
-) -> Result<TopicPolicy, Refused> {
+) -> Result<TopicPolicy, ApiError> {
     let mut cleanup = Cleanup::from(&policy);
-    let mut without_effect = BTreeSet::new();
+    let mut ignored = BTreeSet::new();
     for (name, value) in configs {
         let invalid = |expected: &str| {
             (
@@ -139,14 +140,14 @@ pub(super) fn policy_of<'a>(
             }
             "retention.ms" => cleanup.time_ms = limit()?,
             "retention.bytes" => cleanup.bytes = limit()?,
-            _ if WITHOUT_EFFECT.split_whitespace().any(|known| known == name) => {
-                without_effect.insert(name);
+            _ if IGNORED_CONFIGS.split_whitespace().any(|known| known == name) => {
+                ignored.insert(name);
             }
             _ => return Err((INVALID_CONFIG, Some(format!("unknown topic setting {name:?}")))),
         }
     }
-    if !without_effect.is_empty() {
-        tracing::warn!(settings = ?without_effect, "these Kafka topic settings have no effect");
+    if !ignored.is_empty() {
+        tracing::warn!(settings = ?ignored, "these Kafka topic settings have no effect");
     }
     cleanup.apply(policy).check().map_err(|error| (INVALID_CONFIG, Some(error.to_string())))
 }
@@ -156,12 +157,13 @@ pub(crate) async fn describe_configs(
     _: i16,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    let resources = request.resources.into_iter().map(|it| describe(session, it)).collect();
+    let resources =
+        request.resources.into_iter().map(|resource| describe(session, resource)).collect();
     DescribeConfigsResponse { throttle_ms: 0, resources }
 }
 
-fn policy(session: &Session, topic: &TopicName) -> Result<TopicPolicy, Refused> {
-    Ok(session.caller().topic(topic).map_err(refused(INVALID_REQUEST))?.policy)
+fn policy(session: &Session, topic: &TopicName) -> Result<TopicPolicy, ApiError> {
+    Ok(session.caller().topic(topic).map_err(reject(INVALID_REQUEST))?.policy)
 }
 
 fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
@@ -176,9 +178,9 @@ fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
         Ok(policy) => (NONE, None, Some(policy)),
         Err((error, text)) => (error, text, None),
     };
-    let all = policy.iter().flat_map(configs_of);
-    let wanted =
-        all.filter(|(name, ..)| keys.as_ref().is_none_or(|keys| keys.iter().any(|it| it == name)));
+    let all = policy.iter().flat_map(to_configs);
+    let wanted = all
+        .filter(|(name, ..)| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| key == name)));
     let configs = wanted.map(|(name, value, is_set)| DescribedConfig {
         name: name.to_owned(),
         value: Some(value),
@@ -196,12 +198,14 @@ pub(crate) async fn alter_configs(
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
     let mut resources = Vec::new();
-    for it in request.resources {
-        let configs: Vec<_> = it.configs.into_iter().map(|it| (it.name, it.value)).collect();
-        // What is not given is reset.
-        let altered = alter(session, it.kind, &it.name, true, &configs, request.is_dry_run).await;
+    for resource in request.resources {
+        let configs: Vec<_> =
+            resource.configs.into_iter().map(|config| (config.name, config.value)).collect();
+        // Omitted configs are reset.
+        let altered =
+            alter(session, resource.kind, &resource.name, true, &configs, request.is_dry_run).await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
-        resources.push(ResourceResult { error, text, kind: it.kind, name: it.name });
+        resources.push(ResourceResult { error, text, kind: resource.kind, name: resource.name });
     }
     AlterConfigsResponse { throttle_ms: 0, resources }
 }
@@ -212,21 +216,24 @@ pub(crate) async fn incremental_alter_configs(
     request: IncrementalAlterConfigsRequest,
 ) -> AlterConfigsResponse {
     let mut resources = Vec::new();
-    for it in request.resources {
-        let change = |it: ConfigOperation| match it.operation {
-            SET => Ok((it.name, it.value)),
-            DELETE => Ok((it.name, None)),
-            _ => Err((INVALID_CONFIG, Some(format!("set {} as a whole", it.name)))),
+    for resource in request.resources {
+        let change = |config: ConfigOperation| match config.operation {
+            SET => Ok((config.name, config.value)),
+            DELETE => Ok((config.name, None)),
+            _ => {
+                Err((INVALID_CONFIG, Some(format!("{} supports only SET and DELETE", config.name))))
+            }
         };
-        let changes: Result<Vec<_>, Refused> = it.configs.into_iter().map(change).collect();
+        let changes: Result<Vec<_>, ApiError> = resource.configs.into_iter().map(change).collect();
         let altered = match changes {
             Ok(changes) => {
-                alter(session, it.kind, &it.name, false, &changes, request.is_dry_run).await
+                alter(session, resource.kind, &resource.name, false, &changes, request.is_dry_run)
+                    .await
             }
-            Err(refused) => Err(refused),
+            Err(error) => Err(error),
         };
         let (error, text) = altered.err().unwrap_or((NONE, None));
-        resources.push(ResourceResult { error, text, kind: it.kind, name: it.name });
+        resources.push(ResourceResult { error, text, kind: resource.kind, name: resource.name });
     }
     AlterConfigsResponse { throttle_ms: 0, resources }
 }
@@ -238,7 +245,7 @@ async fn alter(
     resets: bool,
     configs: &[(String, Option<String>)],
     is_dry_run: bool,
-) -> Result<(), Refused> {
+) -> Result<(), ApiError> {
     if kind != TOPIC {
         return Err((INVALID_REQUEST, Some("only topics can be configured".to_owned())));
     }
@@ -246,14 +253,14 @@ async fn alter(
     let caller = session.caller();
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
-        .map_err(refused(INVALID_CONFIG))?;
+        .map_err(reject(INVALID_CONFIG))?;
     let before = policy(session, &topic)?;
     let base = match resets {
         true => Cleanup::from(&TopicPolicy::default()).apply(before),
         false => before,
     };
     let configs = configs.iter().map(|(name, value)| (&name[..], value.as_deref()));
-    let policy = policy_of(base, configs)?;
+    let policy = apply_configs(base, configs)?;
     if is_dry_run {
         return Ok(());
     }
@@ -265,5 +272,5 @@ async fn alter(
         accepts_moved_keys: false,
         confirmed: true,
     };
-    caller.call(alter).await.map(drop).map_err(refused(INVALID_CONFIG))
+    caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))
 }

@@ -50,10 +50,10 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
         timeout_at(until.max(Instant::now() + GATHER_WAIT), caller.ready_to_read()).await.is_ok();
     let bytes_max = if is_ready { bytes_max } else { 0 };
     loop {
-        // Before reading, so that no record is missed.
-        let mut ends = watched(&readers, &request);
+        // Subscribe before reading, so that no record is missed.
+        let mut ends = watch_ends(&readers, &request);
         let (mut topics, mut left, mut is_failed) = (Vec::new(), bytes_max, false);
-        let mut has_some = false;
+        let mut has_records = false;
         let mut records = 0;
         let mut bytes_read = 0;
         if ends.iter().any(|(from, end)| signed(end.borrow().0) > *from) {
@@ -62,21 +62,21 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
         for (FetchTopic { name, partitions }, found) in request.topics.iter().zip(&readers) {
             let mut fetched = Vec::new();
             for partition in partitions {
-                let answer = match &found {
+                let response = match &found {
                     Ok(reader) => {
-                        read(reader, partition, left, is_ready && !has_some, &mut records).await
+                        read(reader, partition, left, is_ready && !has_records, &mut records).await
                     }
-                    Err(error) => refused(partition, *error),
+                    Err(error) => partition_error(partition, *error),
                 };
-                let bytes = answer.records.as_ref().map_or(0, Bytes::len);
-                (left, has_some) = (left.saturating_sub(bytes), has_some || bytes > 0);
+                let bytes = response.records.as_ref().map_or(0, Bytes::len);
+                (left, has_records) = (left.saturating_sub(bytes), has_records || bytes > 0);
                 bytes_read += bytes;
-                is_failed |= answer.error != NONE;
-                fetched.push(answer);
+                is_failed |= response.error != NONE;
+                fetched.push(response);
             }
             topics.push(FetchedTopic { name: name.clone(), partitions: fetched });
         }
-        match has_some {
+        match has_records {
             true => session.reserve(bytes_max - left).await,
             false => session.release_response().await,
         }
@@ -98,7 +98,7 @@ fn reader(caller: &Caller, name: &str) -> Result<TopicReader, i16> {
 }
 
 /// The requested offset and the end of each partition.
-fn watched(
+fn watch_ends(
     readers: &[Result<TopicReader, i16>],
     request: &FetchRequest,
 ) -> Vec<(i64, watch::Receiver<Offset>)> {
@@ -119,8 +119,8 @@ async fn any_changed(ends: &mut [(i64, watch::Receiver<Offset>)]) {
         |end| -> Change<'_> { Box::pin(async move { drop(watch::Receiver::changed(end).await) }) };
     let mut changes: Vec<Change<'_>> = ends.iter_mut().map(|(_, end)| changed(end)).collect();
     poll_fn(|context| {
-        let mut polled = changes.iter_mut().map(|it| it.as_mut().poll(context));
-        if polled.any(|it| it.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
+        let mut polled = changes.iter_mut().map(|change| change.as_mut().poll(context));
+        if polled.any(|poll| poll.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
@@ -133,7 +133,7 @@ async fn read(
     count: &mut usize,
 ) -> FetchedPartition {
     let Ok(offset) = u64::try_from(partition.offset) else {
-        return refused(partition, OFFSET_OUT_OF_RANGE);
+        return partition_error(partition, OFFSET_OUT_OF_RANGE);
     };
     let wanted = usize::try_from(partition.max_bytes).unwrap_or(0);
     // The first batch is sent regardless of size, so that consumers always make progress.
@@ -151,7 +151,7 @@ async fn read(
                     Ok(plain) => records::write_batch(&mut bytes, &stored.envelope, &plain),
                     // Serve the batches before the corrupt one.
                     Err(_) if !bytes.is_empty() => break,
-                    Err(_) => return refused(partition, error::CORRUPT_MESSAGE),
+                    Err(_) => return partition_error(partition, error::CORRUPT_MESSAGE),
                 }
                 *count += stored.batch.record_count() as usize;
             }
@@ -166,11 +166,11 @@ async fn read(
                 records: Some(bytes.freeze()),
             }
         }
-        Err(error) => refused(partition, error::code(error)),
+        Err(error) => partition_error(partition, error::code(error)),
     }
 }
 
-fn refused(partition: &FetchPartition, error: i16) -> FetchedPartition {
+fn partition_error(partition: &FetchPartition, error: i16) -> FetchedPartition {
     FetchedPartition {
         partition: partition.partition,
         error,
@@ -194,7 +194,7 @@ pub(crate) async fn list_offsets(
         let mut listed = Vec::new();
         for ListOffsetsPartition { partition, time, .. } in partitions {
             let offset = match &found {
-                Ok(reader) => offset_of(reader, partition, time).await,
+                Ok(reader) => find_offset(reader, partition, time).await,
                 Err(error) => Err(*error),
             };
             let (error, offset) = offset.map_or_else(|error| (error, -1), |offset| (NONE, offset));
@@ -208,7 +208,7 @@ pub(crate) async fn list_offsets(
 }
 
 /// The offset of the first record appended at this time or later; −1 if there is none yet.
-async fn offset_of(reader: &TopicReader, partition: i32, time: i64) -> Result<i64, i16> {
+async fn find_offset(reader: &TopicReader, partition: i32, time: i64) -> Result<i64, i16> {
     let position = match time {
         LATEST | NEWEST => StartPosition::Latest,
         EARLIEST => StartPosition::Earliest,

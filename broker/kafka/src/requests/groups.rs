@@ -67,7 +67,7 @@ pub(crate) async fn join_group(
             .collect(),
         session: session_time,
         rebalance: if version == 0 { session_time } else { duration(request.rebalance_ms) },
-        asks_for_id: version >= 4,
+        requires_member_id: version >= 4,
     };
     let joined = match open_group(session, "group.join", &request.group) {
         Ok(group) => group.join(join).await.map_err(|error| {
@@ -210,7 +210,7 @@ pub(crate) async fn describe_groups(
             ..DescribedGroup::default()
         };
         groups.push(match found.await {
-            Ok(Some(group)) => described(base, group),
+            Ok(Some(group)) => describe(base, group),
             Ok(None) => DescribedGroup { state: "Dead".to_owned(), ..base },
             Err(error) => DescribedGroup { error, ..base },
         });
@@ -219,21 +219,21 @@ pub(crate) async fn describe_groups(
     DescribeGroupsResponse { throttle_ms: 0, groups }
 }
 
-fn described(nothing: DescribedGroup, group: ClassicGroup) -> DescribedGroup {
-    let members = group.members.into_iter().map(|it| DescribedMember {
-        id: it.id,
-        instance: it.instance,
-        client: it.client,
+fn describe(base: DescribedGroup, group: ClassicGroup) -> DescribedGroup {
+    let members = group.members.into_iter().map(|member| DescribedMember {
+        id: member.id,
+        instance: member.instance,
+        client: member.client,
         host: String::new(),
-        metadata: it.metadata,
-        assignment: it.assignment,
+        metadata: member.metadata,
+        assignment: member.assignment,
     });
     DescribedGroup {
         state: state(group.state),
         protocol_type: group.protocol_type,
         protocol: group.protocol,
         members: members.collect(),
-        ..nothing
+        ..base
     }
 }
 

@@ -25,20 +25,21 @@ pub(crate) async fn offset_commit(
 ) -> OffsetCommitResponse {
     let group = open_group(session, "group.commit", &request.group);
     let (mut offsets, mut topics) = (Vec::new(), Vec::new());
-    for it in request.topics {
+    for requested in request.topics {
         let found = group.as_ref().map_err(|error| *error).and_then(|group| {
-            let topic = it.name.parse().map_err(|_| error::INVALID_TOPIC)?;
+            let topic = requested.name.parse().map_err(|_| error::INVALID_TOPIC)?;
             Ok((group.partitions(&topic).map_err(error::code)?, topic))
         });
-        let check = |it: OffsetCommitPartition| {
-            let offset =
-                found.clone().and_then(|(partitions, topic)| checked(partitions, topic, &it));
+        let check = |partition: OffsetCommitPartition| {
+            let offset = found
+                .clone()
+                .and_then(|(partitions, topic)| validate(partitions, topic, &partition));
             let error = offset.as_ref().err().copied().unwrap_or(NONE);
             offsets.extend(offset);
-            PartitionResult { partition: it.partition, error }
+            PartitionResult { partition: partition.partition, error }
         };
-        let partitions = it.partitions.into_iter().map(check).collect();
-        topics.push(TopicResult { name: it.name, partitions });
+        let partitions = requested.partitions.into_iter().map(check).collect();
+        topics.push(TopicResult { name: requested.name, partitions });
     }
     let committed = match group {
         Ok(group) => {
@@ -51,13 +52,13 @@ pub(crate) async fn offset_commit(
         Err(error) => Err(error),
     };
     if let Err(error) = committed {
-        let all = topics.iter_mut().flat_map(|it: &mut TopicResult| &mut it.partitions);
-        all.filter(|it| it.error == NONE).for_each(|it| it.error = error);
+        let all = topics.iter_mut().flat_map(|topic: &mut TopicResult| &mut topic.partitions);
+        all.filter(|result| result.error == NONE).for_each(|result| result.error = error);
     }
     OffsetCommitResponse { throttle_ms: 0, topics }
 }
 
-fn checked(
+fn validate(
     partitions: u32,
     topic: TopicName,
     committed: &OffsetCommitPartition,
@@ -98,7 +99,10 @@ pub(crate) async fn offset_fetch(
                 topic.as_ref().and_then(|topic| committed.get_mut(&(topic.clone(), partition)));
             OffsetFetchedPartition {
                 partition,
-                offset: found.as_ref().and_then(|it| it.offset).map_or(-1, |it| signed(it.0)),
+                offset: found
+                    .as_ref()
+                    .and_then(|entry| entry.offset)
+                    .map_or(-1, |offset| signed(offset.0)),
                 leader_epoch: NO_EPOCH,
                 // Moved, so that repeating a partition does not multiply it.
                 metadata: Some(
@@ -120,8 +124,9 @@ async fn committed(
 ) -> Result<BTreeMap<(TopicName, i32), CommittedOffset>, i16> {
     let offsets = open_group(session, "group.offsets", group)?.offsets().await;
     let visible = offsets.map_err(error::group_code)?.into_iter();
-    let place = |it: &TopicPartition| (it.topic.clone(), it.partition.cast_signed());
-    Ok(visible.map(|it| (place(&it.partition), it)).collect())
+    let key =
+        |partition: &TopicPartition| (partition.topic.clone(), partition.partition.cast_signed());
+    Ok(visible.map(|offset| (key(&offset.partition), offset)).collect())
 }
 
 pub(crate) async fn offset_delete(

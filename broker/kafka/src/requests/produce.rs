@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::{index, signed};
-use crate::error::{self, NONE, Refused, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
+use crate::error::{self, ApiError, NONE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
 use crate::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest,
     ProduceResponse, ProduceTopic, ProducedPartition, ProducedTopic,
@@ -22,7 +22,7 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 static TRANSLATIONS: Semaphore = Semaphore::const_new(4);
 
 /// The result of a batch: durable, or an error with its text.
-type Outcome = Result<Ack, Refused>;
+type Outcome = Result<Ack, ApiError>;
 
 /// Sequences the batches. The returned future yields the response once they are durable, or `None`
 /// for `acks=0`.
@@ -39,26 +39,26 @@ pub(crate) async fn produce(
             Ok(topic) => session.caller().writer(&topic).map_err(error::code),
             Err(_) => Err(error::INVALID_TOPIC),
         };
-        let mut of_topic = Vec::new();
+        let mut appends = Vec::new();
         for ProducePartition { partition, records } in partitions {
             let appended = match &topic {
                 Ok(writer) => append(writer, session.home.now(), partition, records).await,
                 Err(error) => Err((*error, None)),
             };
-            of_topic.push((partition, appended.map(Box::pin)));
+            appends.push((partition, appended.map(Box::pin)));
         }
-        pending.push((name, of_topic));
+        pending.push((name, appends));
     }
     async move {
         let mut topics = Vec::new();
-        for (name, of_topic) in pending {
+        for (name, appends) in pending {
             let mut partitions = Vec::new();
-            for (partition, appended) in of_topic {
+            for (partition, appended) in appends {
                 let outcome = match appended {
                     Ok(durable) => durable.await,
                     Err(error) => Err(error),
                 };
-                partitions.push(answered(partition, outcome));
+                partitions.push(partition_response(partition, outcome));
             }
             topics.push(ProducedTopic { name, partitions });
         }
@@ -66,13 +66,11 @@ pub(crate) async fn produce(
     }
 }
 
-fn answered(partition: i32, outcome: Outcome) -> ProducedPartition {
-    let nothing = ProducedPartition { partition, append_ts: -1, ..ProducedPartition::default() };
+fn partition_response(partition: i32, outcome: Outcome) -> ProducedPartition {
+    let base = ProducedPartition { partition, append_ts: -1, ..ProducedPartition::default() };
     match outcome {
-        Ok(ack) => ProducedPartition { base_offset: signed(ack.base_offset.0), ..nothing },
-        Err((error, text)) => {
-            ProducedPartition { error, base_offset: -1, start: -1, text, ..nothing }
-        }
+        Ok(ack) => ProducedPartition { base_offset: signed(ack.base_offset.0), ..base },
+        Err((error, text)) => ProducedPartition { error, base_offset: -1, start: -1, text, ..base },
     }
 }
 
@@ -81,9 +79,9 @@ async fn append(
     now: Timestamp,
     partition: i32,
     records: Option<Bytes>,
-) -> Result<impl Future<Output = Outcome> + Send + use<>, Refused> {
+) -> Result<impl Future<Output = Outcome> + Send + use<>, ApiError> {
     let records = records.unwrap_or_default();
-    let failed = error::refused(error::INVALID_RECORD);
+    let failed = error::reject(error::INVALID_RECORD);
     let read = match records.len() <= INLINE_BYTES_MAX && !is_compressed(&records) {
         true => read_batch(&records, now),
         false => {
@@ -93,8 +91,9 @@ async fn append(
         }
     };
     let Produced { batches, producer } =
-        read.map_err(|bad| (error::of_batch(&bad), Some(bad.to_string())))?;
-    let producer = producer.map(|it| ProducerStamp { epoch: it.epoch + KAFKA_EPOCHS, ..it });
+        read.map_err(|bad| (error::batch_code(&bad), Some(bad.to_string())))?;
+    let producer =
+        producer.map(|stamp| ProducerStamp { epoch: stamp.epoch + KAFKA_EPOCHS, ..stamp });
     let mut next = producer;
     let part = |batch: RecordBatch| {
         let producer = next;
@@ -115,9 +114,9 @@ pub(crate) async fn init_producer_id(
     _: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let refused = |error| InitProducerIdResponse { throttle_ms: 0, error, producer: -1, epoch: -1 };
+    let reject = |error| InitProducerIdResponse { throttle_ms: 0, error, producer: -1, epoch: -1 };
     if request.transaction.is_some() {
-        return refused(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
+        return reject(TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
     }
     match session.caller().call(ops::ProducerRegister { name: None }).await {
         Ok(producer) => InitProducerIdResponse {
@@ -127,8 +126,8 @@ pub(crate) async fn init_producer_id(
             epoch: 0,
         },
         Err(fault) if fault.code == ErrorCode::Forbidden => {
-            refused(error::CLUSTER_AUTHORIZATION_FAILED)
+            reject(error::CLUSTER_AUTHORIZATION_FAILED)
         }
-        Err(fault) => refused(error::code(fault)),
+        Err(fault) => reject(error::code(fault)),
     }
 }

@@ -17,7 +17,7 @@ pub(crate) async fn sasl_handshake(
     request: SaslHandshakeRequest,
 ) -> SaslHandshakeResponse {
     let is_known = request.mechanism == MECHANISM;
-    session.has_shaken_hands = is_known && version == 0;
+    session.expects_raw_credentials = is_known && version == 0;
     let error = if is_known { NONE } else { UNSUPPORTED_SASL_MECHANISM };
     SaslHandshakeResponse { error, mechanisms: vec![MECHANISM.to_owned()] }
 }
@@ -27,10 +27,10 @@ pub(crate) async fn sasl_authenticate(
     _: i16,
     request: SaslAuthenticateRequest,
 ) -> SaslAuthenticateResponse {
-    if sign_in(session, &request.credentials).await {
+    if authenticate(session, &request.credentials).await {
         return SaslAuthenticateResponse::default();
     }
-    let text = "unknown token; the user is the name of a token, the password its secret";
+    let text = "unknown token; use a token's name as the username and its secret as the password";
     let (error, text) = (SASL_AUTHENTICATION_FAILED, Some(text.to_owned()));
     SaslAuthenticateResponse { error, text, ..SaslAuthenticateResponse::default() }
 }
@@ -40,14 +40,14 @@ pub(crate) async fn raw_credentials(
     session: &mut Session,
     credentials: &[u8],
 ) -> Result<Bytes, Malformed> {
-    if !sign_in(session, credentials).await {
+    if !authenticate(session, credentials).await {
         return Err(Malformed("unknown token"));
     }
     Ok(Bytes::from_static(&[0; 4]))
 }
 
-/// An optional identity to act as, the name and the secret, each after a zero byte.
-async fn sign_in(session: &mut Session, credentials: &[u8]) -> bool {
+/// Verifies an optional authorization identity, a name and a secret, separated by NUL bytes.
+async fn authenticate(session: &mut Session, credentials: &[u8]) -> bool {
     let text = std::str::from_utf8(credentials).unwrap_or_default();
     let mut parts = text.split('\0').skip(1);
     let (Some(name), Some(token)) = (parts.next(), parts.next()) else { return false };

@@ -5,9 +5,9 @@ use std::str::FromStr as _;
 use logmill_model::{Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy};
 use logmill_service::{ErrorCode, Permission, ops};
 
-use super::configs::policy_of;
+use super::configs::apply_configs;
 use super::{index, signed};
-use crate::error::{self, INVALID_PARTITIONS, INVALID_REQUEST, NONE, Refused, refused};
+use crate::error::{self, ApiError, INVALID_PARTITIONS, INVALID_REQUEST, NONE, reject};
 use crate::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopic, CreateTopicsRequest,
     CreateTopicsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicsRequest,
@@ -19,11 +19,11 @@ use crate::session::Session;
 /// The offset that deletes all records of a partition.
 const HIGH_WATERMARK: i64 = -1;
 
-pub(super) fn parse_topic(name: &str) -> Result<TopicName, Refused> {
+pub(super) fn parse_topic(name: &str) -> Result<TopicName, ApiError> {
     TopicName::from_str(name).map_err(|error| (error::INVALID_TOPIC, Some(error.to_string())))
 }
 
-fn result(done: Result<(), Refused>) -> Refused {
+fn result(done: Result<(), ApiError>) -> ApiError {
     done.err().unwrap_or((NONE, None))
 }
 
@@ -42,10 +42,10 @@ pub(crate) async fn create_topics(
 }
 
 /// Any replication factor is accepted.
-async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Result<(), Refused> {
+async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Result<(), ApiError> {
     let name = parse_topic(&topic.name)?;
-    let configs = topic.configs.iter().map(|it| (&it.name[..], it.value.as_deref()));
-    let policy = policy_of(TopicPolicy::default(), configs)?;
+    let configs = topic.configs.iter().map(|config| (&config.name[..], config.value.as_deref()));
+    let policy = apply_configs(TopicPolicy::default(), configs)?;
     let partitions = match topic.partitions {
         // The broker's default, or as many as are assigned.
         -1 => index(i32::try_from(topic.assignments.len()).unwrap_or(i32::MAX)).max(1),
@@ -56,7 +56,7 @@ async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Res
     if is_dry_run {
         caller
             .authorize("topic.create", &Permission::Topic(Right::Admin, &name))
-            .map_err(refused(INVALID_REQUEST))?;
+            .map_err(reject(INVALID_REQUEST))?;
         return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(()) };
     }
     // Any broker can create a topic, in a shard that it owns.
@@ -64,7 +64,7 @@ async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Res
         Some(session.home.id()).filter(|_| session.peer.service.shard(ShardId::FIRST).is_none());
     match caller.call(ops::TopicCreate { topic: name, partitions, policy, shard }).await {
         Err(fault) if fault.code == ErrorCode::OtherShard => Err(exists),
-        created => created.map(drop).map_err(refused(INVALID_PARTITIONS)),
+        created => created.map(drop).map_err(reject(INVALID_PARTITIONS)),
     }
 }
 
@@ -80,8 +80,8 @@ pub(crate) async fn delete_topics(
                 .caller()
                 .call(ops::TopicDelete { topic })
                 .await
-                .map_err(refused(INVALID_REQUEST)),
-            Err(refused) => Err(refused),
+                .map_err(reject(INVALID_REQUEST)),
+            Err(error) => Err(error),
         };
         let (error, text) = result(deleted);
         topics.push(DeletedTopic { name, error, text });
@@ -95,11 +95,11 @@ pub(crate) async fn delete_records(
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
     let mut topics = Vec::new();
-    for it in request.topics {
-        let found = parse_topic(&it.name);
+    for topic_request in request.topics {
+        let found = parse_topic(&topic_request.name);
         let mut partitions = Vec::new();
-        for it in it.partitions {
-            let before = match it.offset {
+        for requested in topic_request.partitions {
+            let before = match requested.offset {
                 HIGH_WATERMARK => Ok(None),
                 offset => u64::try_from(offset).map(|offset| Some(Offset(offset))),
             };
@@ -107,7 +107,7 @@ pub(crate) async fn delete_records(
                 (Ok(topic), Ok(before)) => {
                     let trim = ops::TopicTrim {
                         topic: topic.clone(),
-                        partition: index(it.partition),
+                        partition: index(requested.partition),
                         before,
                     };
                     session.caller().call(trim).await.map_err(error::code)
@@ -115,10 +115,11 @@ pub(crate) async fn delete_records(
                 (Ok(_), Err(_)) => Err(error::OFFSET_OUT_OF_RANGE),
                 (Err((error, _)), _) => Err(*error),
             };
-            let (start, error) = start.map_or_else(|error| (-1, error), |it| (signed(it.0), NONE));
-            partitions.push(TrimmedPartition { partition: it.partition, start, error });
+            let (start, error) =
+                start.map_or_else(|error| (-1, error), |offset| (signed(offset.0), NONE));
+            partitions.push(TrimmedPartition { partition: requested.partition, start, error });
         }
-        topics.push(TrimmedTopic { name: it.name, partitions });
+        topics.push(TrimmedTopic { name: topic_request.name, partitions });
     }
     DeleteRecordsResponse { throttle_ms: 0, topics }
 }
@@ -129,8 +130,8 @@ pub(crate) async fn create_partitions(
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let mut topics = Vec::new();
-    for it in request.topics {
-        let added = match parse_topic(&it.name) {
+    for requested in request.topics {
+        let added = match parse_topic(&requested.name) {
             Ok(_) if request.is_dry_run => Err((
                 INVALID_REQUEST,
                 Some("CreatePartitions does not support validate_only".to_owned()),
@@ -139,16 +140,16 @@ pub(crate) async fn create_partitions(
                 let alter = ops::TopicAlter {
                     topic,
                     change: PolicyChange::default(),
-                    partitions: Some(index(it.partitions)),
+                    partitions: Some(index(requested.partitions)),
                     accepts_moved_keys: false,
                     confirmed: false,
                 };
-                session.caller().call(alter).await.map(drop).map_err(refused(INVALID_PARTITIONS))
+                session.caller().call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
             }
-            Err(refused) => Err(refused),
+            Err(error) => Err(error),
         };
         let (error, text) = result(added);
-        topics.push(PartitionsResult { name: it.name, error, text });
+        topics.push(PartitionsResult { name: requested.name, error, text });
     }
     CreatePartitionsResponse { throttle_ms: 0, topics }
 }

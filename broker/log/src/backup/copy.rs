@@ -24,9 +24,9 @@ pub(super) fn sealed(
 ) -> Result<u64, Error> {
     let path = &file.path;
     let part = format!("{path}{PART_SUFFIX}");
-    let length = if let Some(length) = length_there(visible, file, target, path)? {
+    let length = if let Some(length) = existing_length(visible, file, target, path)? {
         length
-    } else if let Some(length) = length_there(visible, file, target, &part)? {
+    } else if let Some(length) = existing_length(visible, file, target, &part)? {
         // An interrupted backup copied it.
         target.add(path)?;
         length
@@ -46,7 +46,8 @@ pub(super) fn sealed(
 pub(super) fn active(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
-    (mut newest, until): (Newest, Csn),
+    mut newest: Newest,
+    until: Csn,
     target: &Target,
     copied: &mut Copied,
 ) -> Result<(), Error> {
@@ -121,8 +122,8 @@ pub(super) fn objects(
     Ok(())
 }
 
-/// Copies a file unverified to its partial file, which is not durable.
-pub(super) fn as_it_is(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::Result<()> {
+/// Copies a file to its partial file, without verifying or syncing it.
+pub(super) fn verbatim(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::Result<()> {
     let source = from.open(path)?;
     let (mut position, length) = (0, source.bytes()?);
     let file = to.replace(&format!("{path}{PART_SUFFIX}"))?;
@@ -137,16 +138,16 @@ pub(super) fn as_it_is(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::
     Ok(())
 }
 
-/// The size of the target's file at `path`, if it equals a new copy; it is then durable.
-fn length_there(
+/// Returns the size of the target's file at `path` if it matches the source, and syncs it.
+fn existing_length(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
     target: &Target,
     path: &str,
 ) -> Result<Option<u64>, Error> {
-    let Ok(there) = target.storage().open(path) else { return Ok(None) };
-    let Ok(length) = there.bytes() else { return Ok(None) };
-    let mut buffer = ReadBuffer::new(path, Arc::clone(&there));
+    let Ok(existing) = target.storage().open(path) else { return Ok(None) };
+    let Ok(length) = existing.bytes() else { return Ok(None) };
+    let mut buffer = ReadBuffer::new(path, Arc::clone(&existing));
     let mut position = 0;
     let last = EntryReader::open(visible, file)?.all(&mut |bytes| {
         let found = buffer.at(position, bytes.len())?;
@@ -156,7 +157,7 @@ fn length_there(
     if last == Step::Enough || position != length {
         return Ok(None);
     }
-    there.sync_as(path, SyncSite::BACKUP)?;
+    existing.sync_as(path, SyncSite::BACKUP)?;
     Ok(Some(length))
 }
 
@@ -165,27 +166,27 @@ struct Part {
     path: String,
     file: Arc<dyn StorageFile>,
     position: u64,
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Part {
     fn create(target: &Target, path: &str) -> Result<Self, Error> {
         let part = format!("{path}{PART_SUFFIX}");
         let file = target.storage().replace(&part).context("create", &part)?;
-        Ok(Self { path: path.to_owned(), file, position: 0, waiting: Vec::new() })
+        Ok(Self { path: path.to_owned(), file, position: 0, buffer: Vec::new() })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.waiting.extend_from_slice(bytes);
-        if self.waiting.len() >= CHUNK_BYTES { self.flush() } else { Ok(()) }
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= CHUNK_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), Error> {
         self.file
-            .write_at(&[IoSlice::new(&self.waiting)], self.position)
+            .write_at(&[IoSlice::new(&self.buffer)], self.position)
             .context("write", &self.path)?;
-        self.position += self.waiting.len() as u64;
-        self.waiting.clear();
+        self.position += self.buffer.len() as u64;
+        self.buffer.clear();
         Ok(())
     }
 

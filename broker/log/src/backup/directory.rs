@@ -13,38 +13,38 @@ use crate::storage::DiskStorage;
 pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
     let shown = to.display();
     let failed = |source: io::Error| {
-        refused(format!(
-            "can't use {shown}: {source}; choose a directory that the broker may write to"
+        rejected(format!(
+            "cannot use {shown}: {source}; choose a directory that the broker can write to"
         ))
     };
     if !to.is_absolute() {
-        return Err(refused(format!(
-            "{shown} is not an absolute path; name a directory of the broker's machine in full"
+        return Err(rejected(format!(
+            "{shown} is not an absolute path; specify the full path of a directory on the broker's host"
         )));
     }
     if is_within(to, log).map_err(failed)? {
-        return Err(refused(format!(
-            "{shown} is in the broker's own data directory; choose one outside of it, on another disk if you can"
+        return Err(rejected(format!(
+            "{shown} is in the broker's own data directory; choose one outside it, preferably on another disk"
         )));
     }
     fs::create_dir_all(to).map_err(failed)?;
     let is_backup = [INCOMPLETE, MANIFEST].iter().any(|name| to.join(name).exists());
     // A backup that failed immediately leaves only the lock file.
     if !is_backup && !is_empty(to).map_err(failed)? {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "{shown} is neither empty nor a backup; choose an empty directory"
         )));
     }
     DiskStorage::open(to).map_err(failed)
 }
 
-pub(super) fn refused(why: String) -> Error {
-    Error::BackupRefused(why)
+pub(super) fn rejected(why: String) -> Error {
+    Error::BackupRejected(why)
 }
 
 /// Whether `path` is `directory` or inside it. The path need not exist yet.
 fn is_within(path: &Path, directory: &Path) -> io::Result<bool> {
-    let existing = path.ancestors().find(|it| it.exists()).unwrap_or(path);
+    let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
     Ok(existing.canonicalize()?.starts_with(directory.canonicalize()?))
 }
 

@@ -26,7 +26,7 @@ struct File {
 }
 
 impl Manifest {
-    pub(super) fn of(log: &PinnedLog, copied: &Copied, created_ts: Timestamp) -> Self {
+    pub(super) fn new(log: &PinnedLog, copied: &Copied, created_ts: Timestamp) -> Self {
         let file = |(path, bytes): &(String, u64)| File { path: path.clone(), bytes: *bytes };
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -45,7 +45,7 @@ impl Manifest {
     fn read(storage: &dyn Storage) -> Option<Self> {
         let bytes = storage
             .read_whole(MANIFEST, BYTES_MAX)
-            .inspect_err(|error| tracing::warn!(%error, "can't read the backup manifest"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to read the backup manifest"))
             .ok()??;
         serde_json::from_slice(&bytes)
             .inspect_err(|error| tracing::warn!(%error, "the backup manifest is damaged"))

@@ -66,10 +66,10 @@ impl Target {
             self.waiting.lock().push(path.to_owned());
             return Ok(());
         }
-        self.name(path)
+        self.rename_part(path)
     }
 
-    fn name(&self, path: &str) -> Result<(), Error> {
+    fn rename_part(&self, path: &str) -> Result<(), Error> {
         self.storage.rename(&format!("{path}{PART_SUFFIX}"), path).context("rename", path)
     }
 
@@ -112,7 +112,7 @@ impl Target {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         if !waiting.is_empty() {
             self.mark_incomplete()?;
-            waiting.iter().try_for_each(|path| self.name(path))?;
+            waiting.iter().try_for_each(|path| self.rename_part(path))?;
         }
         for dir in &dirs {
             self.sync_dir(dir)?;

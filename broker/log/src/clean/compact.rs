@@ -33,7 +33,9 @@ impl Horizon {
     /// `now` is the time of the newest entry, `state` the time from which all of `_state` is
     /// retained, and `synced` the entry up to which every view is durable.
     pub(super) fn new(
-        (now, state, synced): (Timestamp, Timestamp, Csn),
+        now: Timestamp,
+        state: Timestamp,
+        synced: Csn,
         tombstones_kept: Duration,
         times: &TimeCorrections,
     ) -> Self {
@@ -72,10 +74,10 @@ impl LatestKeys<'_> {
         };
         let kept = records.iter().filter(|record| self.keeps(&envelope, record)).count();
         // The sequences of producers are recovered from envelopes.
-        let proves_a_producer = envelope.producer.is_some()
+        let has_producer_state = envelope.producer.is_some()
             && envelope.append_ts > self.horizon.producers
             && envelope.csn >= self.horizon.corrected.1;
-        if kept == 0 && !proves_a_producer {
+        if kept == 0 && !has_producer_state {
             return None;
         }
         if kept == records.record_count() as usize {
@@ -83,14 +85,15 @@ impl LatestKeys<'_> {
         }
         let kept = records.retain(|record| self.keeps(&envelope, record));
         let batch = kept.compress(batch.compression());
-        Some(StoredBatch { partition, envelope: envelope.around(&batch), batch })
+        Some(StoredBatch { partition, envelope: envelope.for_batch(&batch), batch })
     }
 
     /// The size of the superseded records of a batch, in bytes.
     pub(super) fn superseded_bytes(&self, envelope: &Envelope, batch: &RecordBatch) -> u64 {
         let Some(records) = readable(batch) else { return 0 };
-        let goes = |record: &RecordRef<'_>| !self.keeps(envelope, record);
-        let plain: usize = records.iter().filter(goes).map(|record| record.encoded().len()).sum();
+        let is_superseded = |record: &RecordRef<'_>| !self.keeps(envelope, record);
+        let plain: usize =
+            records.iter().filter(is_superseded).map(|record| record.encoded().len()).sum();
         let compressed = plain.saturating_mul(batch.bytes().len()) / batch.records_bytes().max(1);
         compressed.min(batch.bytes().len()) as u64
     }
@@ -103,12 +106,12 @@ impl LatestKeys<'_> {
         if here.max(elsewhere).is_some_and(|newest| newest > offset) {
             return false;
         }
-        record.value.is_some() || !self.has_served(envelope, here == Some(offset))
+        record.value.is_some() || !self.is_tombstone_expired(envelope, here == Some(offset))
     }
 
-    /// Whether a tombstone that is the newest record of its key may go.
-    fn has_served(&self, envelope: &Envelope, takes_the_rest_along: bool) -> bool {
-        takes_the_rest_along
+    /// Whether a tombstone that is the newest record of its key may be removed.
+    fn is_tombstone_expired(&self, envelope: &Envelope, removes_older_records: bool) -> bool {
+        removes_older_records
             && self.from_first
             && (envelope.append_ts <= self.horizon.tombstones
                 || envelope.csn < self.horizon.corrected.0)
@@ -122,7 +125,7 @@ fn readable(batch: &RecordBatch) -> Option<PlainBatch> {
     batch.decompressed(limits::BATCH_BYTES_MAX).ok()
 }
 
-pub(super) fn note_keys(
+pub(super) fn collect_keys(
     keys: &mut KeyMap,
     horizon: &Horizon,
     partition: PartitionId,

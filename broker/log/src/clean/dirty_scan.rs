@@ -10,9 +10,9 @@ use std::sync::Arc;
 use logmill_model::{Envelope, Offset, PartitionId, RecordBatch};
 
 use super::Throttle;
-use super::compact::{Horizon, LatestKeys, note_keys};
+use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
-use super::part::{Part, places};
+use super::part::{Part, byte_ranges};
 use super::walk::Walk;
 use crate::Error;
 use crate::files::LogFile;
@@ -42,14 +42,15 @@ impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
         let mut keys = KeyMap::new(self.keys_bytes_max);
         self.visit(throttle, &|(_, new)| *new, &mut |_, partition, envelope, batch| {
-            note_keys(&mut keys, &self.horizon, partition, envelope, batch);
+            collect_keys(&mut keys, &self.horizon, partition, envelope, batch);
         })?;
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
         self.visit(throttle, &|(part, _)| part.start, &mut |file, partition, envelope, batch| {
             let (here, horizon) = (&keys, self.horizon);
             let known = LatestKeys { partition, here, elsewhere: None, from_first: true, horizon };
-            // If only some keys are known, they represent the others.
-            let bytes = known.superseded_bytes(envelope, batch).saturating_mul(keys.one_of());
+            // If only a sample of the keys is known, extrapolate from it.
+            let bytes =
+                known.superseded_bytes(envelope, batch).saturating_mul(keys.sample_interval());
             *superseded.entry((file, partition)).or_default() += bytes;
         })?;
         let is_scanned =
@@ -71,17 +72,21 @@ impl DirtyScan {
     ) -> Result<(), Error> {
         let files = &self.visible.files;
         let starts: HashMap<PartitionId, Offset> =
-            self.parts.iter().map(|it| (it.0.partition, from(it))).collect();
+            self.parts.iter().map(|entry| (entry.0.partition, from(entry))).collect();
         for file in &self.files {
-            let parts = self.parts.iter().map(|it| (&it.0, from(it)));
-            let places = places(files, file, parts)?;
+            let parts = self.parts.iter().map(|entry| (&entry.0, from(entry)));
+            let ranges = byte_ranges(files, file, parts)?;
             let walk = Walk { files, file, throttle };
-            walk.visit(&places, &|it| starts.contains_key(&it), &mut |row, batch| {
-                if row.envelope.end_offset() > starts[&row.partition] {
-                    visit(file.id, row.partition, &row.envelope, &batch);
-                }
-                Ok(())
-            })?;
+            walk.visit(
+                &ranges,
+                &|partition| starts.contains_key(&partition),
+                &mut |row, batch| {
+                    if row.envelope.end_offset() > starts[&row.partition] {
+                        visit(file.id, row.partition, &row.envelope, &batch);
+                    }
+                    Ok(())
+                },
+            )?;
         }
         Ok(())
     }

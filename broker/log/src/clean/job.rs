@@ -40,7 +40,7 @@ pub(super) struct Rewriting {
 
 /// The result of a job. It takes effect once its records are durable.
 #[derive(Debug)]
-#[must_use = "it counts only when its records are committed"]
+#[must_use = "the result takes effect only once its records are committed"]
 pub struct Cleaned {
     pub(super) records: Vec<SegmentsRecord>,
     pub(super) result: Done,
@@ -102,8 +102,8 @@ impl Cleaned {
         match &self.result {
             Done::Scanned(_) => Report::default(),
             Done::Dropped(files, _) => sizes(files),
-            Done::Rewritten(it, _) => {
-                Report { segment_bytes: it.new.sealed_bytes(), ..sizes(&it.old) }
+            Done::Rewritten(rewritten, _) => {
+                Report { segment_bytes: rewritten.new.sealed_bytes(), ..sizes(&rewritten.old) }
             }
         }
     }

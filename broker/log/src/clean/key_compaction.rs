@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::compact::{Horizon, LatestKeys, note_keys};
+use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
 use crate::{LogHost, StoredBatch, TimeCorrections};
 
@@ -23,7 +23,9 @@ impl KeyCompaction {
         tombstones_kept: Duration,
     ) -> Self {
         let horizon = Horizon::new(
-            (host.confirmed_now(), host.state_since(), host.checkpointed_csn()),
+            host.confirmed_now(),
+            host.state_since(),
+            host.checkpointed_csn(),
             tombstones_kept,
             times,
         );
@@ -39,7 +41,7 @@ impl KeyCompaction {
         {
             return false;
         }
-        note_keys(&mut self.keys, &self.horizon, *partition, envelope, batch);
+        collect_keys(&mut self.keys, &self.horizon, *partition, envelope, batch);
         true
     }
 

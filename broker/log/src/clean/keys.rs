@@ -65,8 +65,8 @@ impl KeyMap {
         Some(Offset(u64::from_le_bytes(*offset)))
     }
 
-    /// One of how many keys is known.
-    pub(crate) fn one_of(&self) -> u64 {
+    /// The sampling interval: one in this many keys is tracked.
+    pub(crate) fn sample_interval(&self) -> u64 {
         self.left_out.saturating_add(1)
     }
 }
@@ -114,7 +114,7 @@ mod tests {
         }
         assert_eq!(keys.newest(partition(1), &7_u64.to_le_bytes()), Some(Offset(3)));
         assert_eq!(keys.newest(partition(1), &8_u64.to_le_bytes()), None);
-        assert_eq!(keys.one_of(), 1);
+        assert_eq!(keys.sample_interval(), 1);
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
             })
             .collect();
         assert!((8..=64).contains(&known.len()), "{} known", known.len());
-        assert!(keys.one_of() >= 16 && keys.one_of().is_power_of_two());
+        assert!(keys.sample_interval() >= 16 && keys.sample_interval().is_power_of_two());
         assert!(keys.newest.capacity() * 25 <= 64 * KEY_BYTES);
     }
 }

@@ -47,21 +47,21 @@ impl Part {
     }
 }
 
-/// The ranges of a file with batches of these partitions, of each from an offset.
-pub(super) fn places<'a>(
+/// The byte ranges of a file that hold batches of these partitions, each from a given offset.
+pub(super) fn byte_ranges<'a>(
     files: &Files,
     file: &Arc<LogFile>,
     parts: impl Iterator<Item = (&'a Part, Offset)>,
 ) -> Result<Vec<Range<u64>>, Error> {
-    let mut places = Vec::new();
+    let mut ranges = Vec::new();
     for (part, from) in parts {
         if let Some(span) = part.span_in(file).filter(|span| span.end > from) {
             let points = files.points(file, part.partition, span.points)?;
             let needed = points_from(&points, from);
-            places.extend(needed.iter().map(|point| point.begin()..point.end()));
+            ranges.extend(needed.iter().map(|point| point.begin()..point.end()));
         }
     }
-    Ok(joined(places))
+    Ok(joined(ranges))
 }
 
 /// Checks the order of a partition's batches, and that journal files have no gap: a partial copy
@@ -74,7 +74,7 @@ pub(super) struct ContinuityCheck<'a> {
 }
 
 impl<'a> ContinuityCheck<'a> {
-    pub(super) fn of(part: &'a Part) -> Self {
+    pub(super) fn new(part: &'a Part) -> Self {
         Self { part, reading: None }
     }
 
@@ -82,7 +82,7 @@ impl<'a> ContinuityCheck<'a> {
     pub(super) fn next(&mut self, file: &LogFile, envelope: &Envelope) -> Result<(), String> {
         let span = self.part.span_in(file).ok_or("a batch is missing in the index")?;
         let base = envelope.base_offset;
-        let is_in_place = match self.reading {
+        let is_in_order = match self.reading {
             Some((id, next)) if id == file.id => is_next(file, next, base),
             // The first batches may not be needed.
             _ => {
@@ -90,7 +90,7 @@ impl<'a> ContinuityCheck<'a> {
                     && (!is_dense(file) || base <= span.base.max(self.part.start))
             }
         };
-        if !is_in_place || envelope.end_offset() > span.end {
+        if !is_in_order || envelope.end_offset() > span.end {
             return Err(format!(
                 "a batch of {} is out of order: it begins at offset {base}",
                 self.part.partition
@@ -103,11 +103,11 @@ impl<'a> ContinuityCheck<'a> {
     /// Checks that nothing is missing at the end of a file.
     pub(super) fn end(&self, file: &LogFile) -> Result<(), String> {
         let Some(span) = self.part.span_in(file) else { return Ok(()) };
-        let ends_well = match self.reading {
+        let is_complete = match self.reading {
             Some((id, next)) if id == file.id => !is_dense(file) || next == span.end,
             _ => !is_dense(file),
         };
-        if ends_well {
+        if is_complete {
             return Ok(());
         }
         Err(format!("batches of {} before offset {} are missing", self.part.partition, span.end))

@@ -12,9 +12,9 @@ pub(crate) struct FileStats {
     pub(crate) bytes: u64,
     /// Estimated bytes that are no longer needed.
     pub(crate) dead_bytes: u64,
-    /// How much of it a rewrite may keep, since the value above is an estimate.
-    pub(crate) most_bytes: u64,
-    /// Whether certainly nothing of it is needed.
+    /// Upper bound of the bytes that a rewrite keeps.
+    pub(crate) live_bytes_max: u64,
+    /// Whether the file certainly has no live data.
     pub(crate) is_dead: bool,
     pub(crate) is_segment: bool,
     /// Whether the file may be cleaned now.
@@ -34,8 +34,8 @@ pub(crate) struct Bounds {
     pub(crate) files_max: usize,
 }
 
-/// The largest size of a segment when estimates were wrong: positions are 32 bits.
-const MOST_BYTES: u64 = 3 << 30;
+/// Hard limit of a segment's size in case estimates are wrong: positions are 32 bits.
+const SEGMENT_BYTES_HARD_MAX: u64 = 3 << 30;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Planned {
@@ -46,10 +46,10 @@ pub(crate) enum Planned {
 impl Bounds {
     /// Whether one segment can hold these files.
     fn hold(&self, files: &[FileStats]) -> bool {
-        let most: u64 = files.iter().map(|file| file.most_bytes).sum();
+        let most: u64 = files.iter().map(|file| file.live_bytes_max).sum();
         !files.iter().skip(1).any(|file| file.corrects_time)
             && live_bytes(files) <= self.segment_bytes
-            && most <= MOST_BYTES
+            && most <= SEGMENT_BYTES_HARD_MAX
             && files.len() <= self.files_max
     }
 }
@@ -77,8 +77,9 @@ pub(crate) fn plan(files: &[FileStats], bounds: Bounds) -> Option<Planned> {
 
 /// The bytes that cleaning these files would reclaim.
 pub(crate) fn backlog_bytes(files: &[FileStats]) -> u64 {
-    let worth_it = |file: &&FileStats| file.is_half_dead() || (file.is_dead && file.cleanable);
-    files.iter().filter(worth_it).map(|file| file.dead_bytes).sum()
+    let is_reclaimable =
+        |file: &&FileStats| file.is_half_dead() || (file.is_dead && file.cleanable);
+    files.iter().filter(is_reclaimable).map(|file| file.dead_bytes).sum()
 }
 
 fn dead_bytes(files: &[FileStats]) -> u64 {
@@ -157,11 +158,11 @@ mod tests {
     const BOUNDS: Bounds = Bounds { segment_bytes: 1000, gain_bytes_min: 10, files_max: 100 };
 
     fn journal(bytes: u64, dead_bytes: u64) -> FileStats {
-        let most_bytes = bytes - dead_bytes;
+        let live_bytes_max = bytes - dead_bytes;
         FileStats {
             bytes,
             dead_bytes,
-            most_bytes,
+            live_bytes_max,
             is_dead: false,
             is_segment: false,
             cleanable: true,
@@ -190,10 +191,10 @@ mod tests {
             ("all live", vec![journal(100, 0), segment(100, 0)], None),
             ("half dead is not enough", vec![journal(100, 50)], None),
             ("more than half dead", vec![journal(100, 51)], Some(Rewrite(0..1))),
-            ("too little to win", vec![journal(18, 9), journal(11, 9)], None),
+            ("too little to reclaim", vec![journal(18, 9), journal(11, 9)], None),
             ("dead files first", vec![journal(100, 90), dead(), dead()], Some(Drop(vec![1, 2]))),
             ("dead, but kept", vec![kept(dead())], None),
-            ("neighbours", vec![journal(100, 60), journal(100, 70)], Some(Rewrite(0..2))),
+            ("neighbors", vec![journal(100, 60), journal(100, 70)], Some(Rewrite(0..2))),
             (
                 "the time is corrected between",
                 vec![journal(100, 60), corrects(journal(100, 70))],
@@ -243,7 +244,7 @@ mod tests {
             |(bytes, percent, is_segment, dead, kept)| FileStats {
                 bytes,
                 dead_bytes: if dead == 0 { bytes } else { bytes * percent / 100 },
-                most_bytes: bytes,
+                live_bytes_max: bytes,
                 is_dead: dead == 0,
                 is_segment,
                 cleanable: kept != 0,
@@ -256,11 +257,11 @@ mod tests {
         /// Repeatedly applying the plan terminates, touches only cleanable files, and leaves little
         /// to reclaim.
         #[test]
-        fn planning_ends(mut files in prop::collection::vec(any_file(), 0..40)) {
-            let kept: Vec<FileStats> = files.iter().copied().filter(|it| !it.cleanable).collect();
+        fn planning_terminates(mut files in prop::collection::vec(any_file(), 0..40)) {
+            let kept: Vec<FileStats> = files.iter().copied().filter(|file| !file.cleanable).collect();
             let mut steps = 2 * files.len() + 2;
             while let Some(planned) = plan(&files, BOUNDS) {
-                prop_assert!(steps > 0, "no end");
+                prop_assert!(steps > 0, "planning does not terminate");
                 steps -= 1;
                 match planned {
                     Planned::Drop(at) => {
@@ -269,16 +270,16 @@ mod tests {
                     }
                     Planned::Rewrite(run) => {
                         let old = &files[run.clone()];
-                        prop_assert!(old.iter().all(|it| it.cleanable));
+                        prop_assert!(old.iter().all(|file| file.cleanable));
                         let live = live_bytes(old);
                         prop_assert!(live <= BOUNDS.segment_bytes);
                         files.splice(run, [segment(live.max(1), 0)]);
                     }
                 }
             }
-            let still: Vec<FileStats> = files.iter().copied().filter(|it| !it.cleanable).collect();
+            let still: Vec<FileStats> = files.iter().copied().filter(|file| !file.cleanable).collect();
             prop_assert_eq!(still, kept);
-            for file in files.iter().filter(|it| it.cleanable) {
+            for file in files.iter().filter(|file| file.cleanable) {
                 prop_assert!(!file.is_half_dead() || file.dead_bytes < BOUNDS.gain_bytes_min);
             }
         }

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use logmill_model::{Envelope, PartitionId, RecordBatch};
 
 use super::Throttle;
-use super::compact::{Horizon, LatestKeys, note_keys};
+use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
-use super::part::{ContinuityCheck, Part, places};
+use super::part::{ContinuityCheck, Part, byte_ranges};
 use super::segment::{Origin, SegmentWriter, Written};
 use super::walk::Walk;
 use crate::files::{LogFile, Summary, index_file};
@@ -149,7 +149,7 @@ impl Group<'_> {
         let mut keys = KeyMap::new(self.rewrite.keys_bytes_max);
         self.visit(&|part| part.compacted, &mut |at, envelope, batch| {
             let horizon = &self.rewrite.horizon;
-            note_keys(&mut keys, horizon, self.parts[at].partition, envelope, &batch);
+            collect_keys(&mut keys, horizon, self.parts[at].partition, envelope, &batch);
             Ok(())
         })?;
         Ok(keys)
@@ -167,14 +167,14 @@ impl Group<'_> {
             .map(|at| (self.parts[at].partition, at))
             .collect();
         let mut orders: Vec<ContinuityCheck<'_>> =
-            self.parts.iter().map(ContinuityCheck::of).collect();
+            self.parts.iter().map(ContinuityCheck::new).collect();
         for file in &self.rewrite.files {
             let parts = self.parts.iter().filter(|part| wanted(part));
             let parts = parts.map(|part| (part, part.start));
-            let places = places(files, file, parts)?;
+            let ranges = byte_ranges(files, file, parts)?;
             let walk = Walk { files, file, throttle: self.throttle };
             walk.visit(
-                &places,
+                &ranges,
                 &|partition| chosen.contains_key(&partition),
                 &mut |row, batch| {
                     let at = chosen[&row.partition];

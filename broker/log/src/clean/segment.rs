@@ -125,9 +125,9 @@ impl<'a> SegmentWriter<'a> {
         self.flush()?;
         for part in coverage.chunks(limits::APPENDS_MAX) {
             let mut table = Vec::with_capacity(part.len() * ROW_BYTES);
-            part.iter().for_each(|it| it.encode(&mut table));
+            part.iter().for_each(|row| row.encode(&mut table));
             self.write_entry(Kind::Coverage, &table, &[])?;
-            part.iter().for_each(|it| self.index.cover(it));
+            part.iter().for_each(|row| self.index.cover(row));
         }
         let newest = self.origin.newest;
         let reason = SealReason::Cleaned;
@@ -148,8 +148,8 @@ impl<'a> SegmentWriter<'a> {
         let Block { mut rows, mut batches } = std::mem::take(&mut self.block);
         let mut table = Vec::with_capacity(rows.len() * ROW_BYTES);
         rows.iter().for_each(|row| row.encode(&mut table));
-        let place = self.write_entry(Kind::Block, &table, &batches)?;
-        rows.iter().for_each(|row| self.index.add(row.partition, place, &row.envelope));
+        let location = self.write_entry(Kind::Block, &table, &batches)?;
+        rows.iter().for_each(|row| self.index.add(row.partition, location, &row.envelope));
         rows.clear();
         batches.clear();
         self.block = Block { rows, batches };
@@ -177,11 +177,11 @@ impl<'a> SegmentWriter<'a> {
             durable_csn: newest.csn,
             table_crc: crc32c::crc32c(table),
         };
-        let place = EntryLocation::new(self.position, header.length);
+        let location = EntryLocation::new(self.position, header.length);
         let (head, _) = header.encode(self.header.salt);
         let padding = bytes - ENTRY_HEADER_BYTES - table.len() - batches.len();
         self.write(&[&head, table, batches, &[0; ALIGNMENT][..padding]])?;
-        Ok(place)
+        Ok(location)
     }
 
     fn write(&mut self, parts: &[&[u8]]) -> Result<(), Error> {

@@ -45,8 +45,8 @@ impl Cleaner {
         // List files first, so that a file sealed meanwhile is not judged by only some of its
         // spans.
         let files = self.visible.sealed.all();
-        let avoided = files.iter().filter(|it| self.is_avoided(&it.file)).map(|it| it.file.id);
-        let avoided: HashSet<u64> = avoided.collect();
+        let avoided = files.iter().filter(|sealed| self.is_avoided(&sealed.file));
+        let avoided: HashSet<u64> = avoided.map(|sealed| sealed.file.id).collect();
         let horizon = self.horizon(inputs);
         let mut live: HashMap<u64, Live> = HashMap::new();
         let mut due = Vec::new();
@@ -69,18 +69,18 @@ impl Cleaner {
             }
         }
         let last = files.len().saturating_sub(1);
-        let fact = |(at, sealed): (usize, &SealedFile)| {
+        let stats_for = |(at, sealed): (usize, &SealedFile)| {
             let live = live.get(&sealed.file.id);
             // The newest file holds the last entry's identity until the next file does.
-            let cleanable = at < last && self.may_touch(&sealed.file, inputs);
+            let cleanable = at < last && self.is_cleanable(&sealed.file, inputs);
             let corrects_time = self.visible.times.is_made_by(sealed.file.header.first);
-            FileStats { corrects_time, ..fact(sealed, live.copied(), cleanable) }
+            FileStats { corrects_time, ..file_stats(sealed, live.copied(), cleanable) }
         };
-        let stats = files.iter().enumerate().map(fact).collect();
+        let stats = files.iter().enumerate().map(stats_for).collect();
         CleanerView { files, stats, due }
     }
 
-    fn may_touch(&self, file: &LogFile, inputs: &CleanerInputs<'_>) -> bool {
+    fn is_cleanable(&self, file: &LogFile, inputs: &CleanerInputs<'_>) -> bool {
         let seen = file.seal().is_some_and(|seal| seal.newest.csn <= inputs.views_csn);
         seen && !self.is_avoided(file)
     }
@@ -110,7 +110,7 @@ impl Cleaner {
     }
 }
 
-fn fact(sealed: &SealedFile, live: Option<Live>, cleanable: bool) -> FileStats {
+fn file_stats(sealed: &SealedFile, live: Option<Live>, cleanable: bool) -> FileStats {
     let bytes = sealed.file.seal().map_or(0, |seal| seal.end);
     let is_dead = live.is_none();
     let Live { needed, most } = live.unwrap_or_default();
@@ -124,7 +124,7 @@ fn fact(sealed: &SealedFile, live: Option<Live>, cleanable: bool) -> FileStats {
     FileStats {
         bytes,
         dead_bytes,
-        most_bytes: share(most),
+        live_bytes_max: share(most),
         is_dead,
         is_segment: sealed.file.header.kind == FileKind::Segment,
         cleanable,

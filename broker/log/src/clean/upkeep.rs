@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{Cleaned, Cleaner, CleanerInputs, Job, Report, Throttle};
 use crate::journal::preallocate::FilePool;
 use crate::{
-    CleanerStats, Error, LogHost, LogUpkeep, NotCommitted, Scrubber, Settings, TaskFuture,
+    CleanerStats, Error, LogHost, LogMaintenance, NotCommitted, Scrubber, Settings, TaskFuture,
 };
 
 /// How often the cleaner looks for work.
@@ -27,7 +27,7 @@ const CLEAN_FAILED_WAIT: Duration = Duration::from_secs(5);
 
 /// The cleaner and the scrubber of an open log.
 #[derive(Debug)]
-pub(crate) struct JournalUpkeep {
+pub(crate) struct JournalMaintenance {
     cleaner: Cleaner,
     scrubber: Scrubber,
     work: Work,
@@ -43,8 +43,8 @@ struct Work {
     segment_bytes: u64,
 }
 
-/// The outcome of one turn.
-enum Turn {
+/// The outcome of one iteration.
+enum Outcome {
     /// A job was completed; there may be more.
     Done,
     /// There is nothing to do.
@@ -55,7 +55,7 @@ enum Turn {
     Ended,
 }
 
-impl JournalUpkeep {
+impl JournalMaintenance {
     pub(crate) fn new(
         cleaner: Cleaner,
         scrubber: Scrubber,
@@ -74,7 +74,7 @@ impl JournalUpkeep {
     }
 }
 
-impl LogUpkeep for JournalUpkeep {
+impl LogMaintenance for JournalMaintenance {
     fn watch(&self) -> watch::Receiver<CleanerStats> {
         self.work.stats.subscribe()
     }
@@ -103,20 +103,22 @@ impl Work {
         let mut policies = host.policies();
         while let Some(cleaner) = next_cleaner.take() {
             policies.mark_unchanged();
-            let (turn, cleaner) = self.turn(cleaner, &host).await;
-            let wait = match turn {
-                Turn::Done => Duration::ZERO,
-                Turn::Idle => CLEAN_EVERY,
-                Turn::Failed => CLEAN_FAILED_WAIT,
-                Turn::Ended => return,
+            let (outcome, cleaner) = self.run_once(cleaner, &host).await;
+            let wait = match outcome {
+                Outcome::Done => Duration::ZERO,
+                Outcome::Idle => CLEAN_EVERY,
+                Outcome::Failed => CLEAN_FAILED_WAIT,
+                Outcome::Ended => return,
             };
             // When idle, run again once something has changed, or once enough time has passed for
             // records to expire.
             let begin = Instant::now();
             let is_due = || {
-                let has_news = cleaner.as_ref().is_none_or(Cleaner::has_news);
-                let is_changed = has_news || policies.has_changed().unwrap_or(false);
-                !matches!(turn, Turn::Idle) || is_changed || begin.elapsed() >= CLEAN_AGAIN_EVERY
+                let has_changes = cleaner.as_ref().is_none_or(Cleaner::has_changes);
+                let is_changed = has_changes || policies.has_changed().unwrap_or(false);
+                !matches!(outcome, Outcome::Idle)
+                    || is_changed
+                    || begin.elapsed() >= CLEAN_AGAIN_EVERY
             };
             loop {
                 if timeout(wait, stop.wait_for(|stop| *stop)).await.is_ok() {
@@ -131,40 +133,44 @@ impl Work {
     }
 
     /// Plans and runs one job. Returns the cleaner, unless its work has panicked.
-    async fn turn(&self, cleaner: Cleaner, host: &Arc<dyn LogHost>) -> (Turn, Option<Cleaner>) {
-        // The entry after a checkpoint is the checkpoint itself: without `next`, each start would write
-        // another one.
+    async fn run_once(
+        &self,
+        cleaner: Cleaner,
+        host: &Arc<dyn LogHost>,
+    ) -> (Outcome, Option<Cleaner>) {
+        // The entry after a checkpoint is the checkpoint itself: without `next`, every restart
+        // would write another one.
         if cleaner.newest() > host.checkpointed_csn().next()
-            && let Err(turn) = checkpoint(&**host).await
+            && let Err(outcome) = checkpoint(&**host).await
         {
-            return (turn, Some(cleaner));
+            return (outcome, Some(cleaner));
         }
         let planner = Arc::clone(host);
         let planned = spawn_blocking(move || plan(cleaner, &*planner)).await;
         let Ok((mut cleaner, job)) = planned.inspect_err(report_panic) else {
-            return (Turn::Ended, None);
+            return (Outcome::Ended, None);
         };
         self.stats.send_modify(|stats| stats.backlog_bytes = cleaner.backlog_bytes());
         self.throttle.set_pace(self.pace(cleaner.backlog_bytes()));
-        let Some(job) = job else { return (Turn::Idle, Some(cleaner)) };
+        let Some(job) = job else { return (Outcome::Idle, Some(cleaner)) };
         let begin = Instant::now();
         let throttle = Arc::clone(&self.throttle);
         let done = spawn_blocking(move || job.run(&throttle)).await;
-        let turn = match done {
+        let outcome = match done {
             Ok(Ok(cleaned)) => self.commit(&mut cleaner, cleaned, &**host, begin).await,
-            Ok(Err(Error::Interrupted)) => Turn::Ended,
+            Ok(Err(Error::Interrupted)) => Outcome::Ended,
             Err(error) => {
                 report_panic(&error);
-                Turn::Ended
+                Outcome::Ended
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cleaner job failed; no data was lost");
                 cleaner.failed(&error);
                 self.stats.send_modify(|stats| stats.failed_jobs += 1);
-                Turn::Failed
+                Outcome::Failed
             }
         };
-        (turn, Some(cleaner))
+        (outcome, Some(cleaner))
     }
 
     /// The rate grows with the backlog to keep it bounded. On a full disk there is no limit, since
@@ -183,7 +189,7 @@ impl Work {
         cleaned: Cleaned,
         host: &dyn LogHost,
         begin: Instant,
-    ) -> Turn {
+    ) -> Outcome {
         let records = cleaned.records();
         let committed =
             if records.is_empty() { Ok(()) } else { host.commit(records.to_vec()).await };
@@ -192,15 +198,15 @@ impl Work {
                 let report = cleaned.report();
                 cleaner.install(cleaned);
                 self.count(report, begin);
-                Turn::Done
+                Outcome::Done
             }
-            // The next start will find out whether it was committed.
-            Err(NotCommitted::Unknown) => Turn::Ended,
-            Err(NotCommitted::Refused(why)) => {
-                tracing::warn!(why, "can't commit a cleaner job; no data was lost");
+            // Recovery determines whether it was committed.
+            Err(NotCommitted::Unknown) => Outcome::Ended,
+            Err(NotCommitted::Rejected(why)) => {
+                tracing::warn!(why, "failed to commit a cleaner job; no data was lost");
                 cleaner.discard(cleaned);
                 self.stats.send_modify(|stats| stats.failed_jobs += 1);
-                Turn::Failed
+                Outcome::Failed
             }
         }
     }
@@ -223,12 +229,12 @@ impl Work {
 }
 
 /// Checkpoints the producers, so that the sealed files they were recovered from can be deleted.
-async fn checkpoint(host: &dyn LogHost) -> Result<(), Turn> {
+async fn checkpoint(host: &dyn LogHost) -> Result<(), Outcome> {
     host.checkpoint().await.map_err(|error| match error {
-        NotCommitted::Unknown => Turn::Ended,
-        NotCommitted::Refused(why) => {
-            tracing::warn!(why, "can't checkpoint the producers");
-            Turn::Failed
+        NotCommitted::Unknown => Outcome::Ended,
+        NotCommitted::Rejected(why) => {
+            tracing::warn!(why, "failed to checkpoint the producers");
+            Outcome::Failed
         }
     })
 }

@@ -19,9 +19,9 @@ impl AcceptedLosses {
 
     /// The offsets that read as gaps.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = OffsetRange> + '_ {
-        self.0.values().flat_map(|record| &record.lost).map(|it| {
-            let partition = PartitionId::new(it.topic, it.index);
-            OffsetRange { partition, from: it.from, to: it.to }
+        self.0.values().flat_map(|record| &record.lost).map(|range| {
+            let partition = PartitionId::new(range.topic, range.index);
+            OffsetRange { partition, from: range.from, to: range.to }
         })
     }
 
@@ -30,14 +30,14 @@ impl AcceptedLosses {
         self.0.values().filter_map(|record| record.csns)
     }
 
-    fn of(&self, corruption: &Corruption) -> Option<&AcceptedRecord> {
+    fn get(&self, corruption: &Corruption) -> Option<&AcceptedRecord> {
         self.0.get(&(corruption.path.clone(), corruption.position))
     }
 
     /// Whether the corruption was accepted and has not grown since, regardless of its offsets.
     pub(crate) fn has(&self, corruption: &Corruption) -> bool {
-        self.of(corruption).is_some_and(|record| {
-            let has = |lost| record.csns.is_some_and(|it| it.contains(lost));
+        self.get(corruption).is_some_and(|record| {
+            let has = |lost| record.csns.is_some_and(|csns| csns.contains(lost));
             // Missing entries take no bytes.
             corruption.bytes <= record.bytes
                 && (corruption.bytes > 0 || corruption.csns.is_none_or(has))
@@ -46,17 +46,17 @@ impl AcceptedLosses {
 
     /// The record that accepts a corruption, merged with any earlier acceptance.
     pub(crate) fn record_of(&self, corruption: &Corruption) -> SegmentsRecord {
-        let range = |it: &OffsetRange| AcceptedRange {
-            topic: it.partition.topic,
-            index: it.partition.index,
-            from: it.from,
-            to: it.to,
+        let range = |lost: &OffsetRange| AcceptedRange {
+            topic: lost.partition.topic,
+            index: lost.partition.index,
+            from: lost.from,
+            to: lost.to,
         };
         let mut lost: Vec<AcceptedRange> = corruption.lost.iter().map(range).collect();
-        let before = self.of(corruption);
+        let before = self.get(corruption);
         let lost_before = before.iter().flat_map(|record| &record.lost);
         lost.extend(
-            lost_before.filter(|it| !corruption.lost.iter().any(|lost| range(lost) == **it)),
+            lost_before.filter(|old| !corruption.lost.iter().any(|lost| range(lost) == **old)),
         );
         let csns = corruption.csns.or_else(|| before.and_then(|record| record.csns));
         let record = AcceptedRecord { bytes: corruption.bytes, lost, csns };

@@ -21,8 +21,8 @@ const LOST_MAX: usize = 16 * 1024;
 const RANGE_BYTES_MAX: usize = 53;
 // One record must hold both the new and the previously accepted ranges.
 const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::BATCH_BYTES_MAX * 9 / 10);
-/// More than missing files can have held, in bytes, when their size is unknown.
-pub(crate) const GONE_BYTES_MAX: u64 = 1 << 40;
+/// Upper bound of the size of missing files whose size is unknown, in bytes.
+pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
 /// The size of the smallest entry with a record.
 const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES + BATCH_BYTES_MIN) as u64;
 /// The size of the smallest batch: its header.
@@ -93,7 +93,7 @@ impl Corruption {
     /// records. The size of the corruption is a limit only if no bytes are missing.
     pub(crate) fn offsets_max(&self) -> u64 {
         let by_entries = self.entries_max().saturating_mul(limits::APPENDS_MAX as u64);
-        let bytes = if self.is_cut { GONE_BYTES_MAX } else { self.bytes };
+        let bytes = if self.is_cut { MISSING_BYTES_MAX } else { self.bytes };
         let by_bytes = bytes / (ROW_BYTES + BATCH_BYTES_MIN) as u64;
         by_entries.min(by_bytes).saturating_mul(limits::BATCH_RECORDS_MAX as u64)
     }
@@ -122,7 +122,7 @@ impl Corruptions {
     pub(crate) fn add(&self, corruption: Corruption) -> bool {
         let mut corruptions = self.lock();
         if let Some(known) =
-            corruptions.iter_mut().find(|it| it.is_at(&corruption.path, corruption.position))
+            corruptions.iter_mut().find(|known| known.is_at(&corruption.path, corruption.position))
         {
             known.bytes = known.bytes.max(corruption.bytes);
             corruption.lost.into_iter().for_each(|lost| known.add_lost(lost));
@@ -136,7 +136,7 @@ impl Corruptions {
     }
 
     pub(crate) fn add_lost(&self, path: &str, position: u64, lost: OffsetRange) {
-        if let Some(known) = self.lock().iter_mut().find(|it| it.is_at(path, position)) {
+        if let Some(known) = self.lock().iter_mut().find(|known| known.is_at(path, position)) {
             known.add_lost(lost);
         }
     }
@@ -160,7 +160,7 @@ impl Corruptions {
 
     /// Whether a file is quarantined.
     pub(crate) fn is_in(&self, path: &str) -> bool {
-        self.lock().iter().any(|it| it.path == path)
+        self.lock().iter().any(|known| known.path == path)
     }
 
     pub(crate) fn accept(&self, accepted: AcceptedLosses) {

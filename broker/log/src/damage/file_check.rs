@@ -26,9 +26,9 @@ pub(crate) struct FileCheck {
 }
 
 impl FileCheck {
-    /// Reads the file with this header and visits each whole entry with its position and bytes, until
-    /// `visit` breaks; `None` then.
-    pub(crate) fn of(
+    /// Reads the file with this header and visits each intact entry with its position and bytes.
+    /// Returns `None` if `visit` breaks.
+    pub(crate) fn run(
         buffer: &mut ReadBuffer,
         path: &str,
         header: &FileHeader,

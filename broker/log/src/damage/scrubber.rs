@@ -93,7 +93,7 @@ fn pass(visible: &VisibleLog, bytes_per_second: u64, stop: &Stop) -> ControlFlow
         next = file.header.first.next();
         match scrub(visible, &file, &mut throttle) {
             Ok(flow) => flow?,
-            Err(error) => tracing::warn!(path = file.path, %error, "a file can't be scrubbed"),
+            Err(error) => tracing::warn!(path = file.path, %error, "failed to scrub file"),
         }
     }
     stop.wait(PAUSE)
@@ -110,7 +110,7 @@ fn scrub(
         flow = throttle.take(head.header.length);
         if file.is_obsolete() { ControlFlow::Break(()) } else { flow }
     };
-    if let Some(checked) = FileCheck::of(&mut buffer, &file.path, &file.header, take)? {
+    if let Some(checked) = FileCheck::run(&mut buffer, &file.path, &file.header, take)? {
         checked.corruptions.into_iter().for_each(|corruption| visible.found(corruption));
     }
     Ok(flow)

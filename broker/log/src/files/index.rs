@@ -192,12 +192,12 @@ impl IndexBuilder {
     }
 
     /// Where the batches of each partition begin and end in the file.
-    pub(crate) fn places(&self) -> HashMap<PartitionId, (u64, u64)> {
-        let place = |(id, index): (&PartitionId, &PartitionIndex)| {
+    pub(crate) fn extents(&self) -> HashMap<PartitionId, (u64, u64)> {
+        let extent = |(id, index): (&PartitionId, &PartitionIndex)| {
             let (first, last) = (index.points.first()?, index.points.last()?);
             Some((*id, (first.begin(), last.end())))
         };
-        self.partitions.iter().filter_map(place).collect()
+        self.partitions.iter().filter_map(extent).collect()
     }
 
     pub(crate) fn partition(&self, partition: PartitionId) -> Option<&PartitionIndex> {

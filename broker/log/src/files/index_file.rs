@@ -76,15 +76,15 @@ fn has_seal(
 pub(crate) fn read_points(
     storage: &dyn Storage,
     path: &str,
-    place: IndexRange,
+    range: IndexRange,
 ) -> Option<Vec<IndexEntry>> {
     let index = storage.open(&index_path(path)).ok()?;
-    let end = u64::from(place.position) + place.bytes() as u64;
+    let end = u64::from(range.position) + range.bytes() as u64;
     if end > index.bytes().ok()? {
         return None;
     }
-    let bytes = read_exactly(&*index, u64::from(place.position), place.bytes())?;
-    decode_points(&bytes, place)
+    let bytes = read_exactly(&*index, u64::from(range.position), range.bytes())?;
+    decode_points(&bytes, range)
 }
 
 fn read_exactly(file: &dyn StorageFile, position: u64, length: usize) -> Option<Vec<u8>> {
@@ -105,9 +105,9 @@ pub(crate) fn first_bad(
         return None;
     }
     let Some(summary) = read_summary(storage, path, header, file) else { return Some(0) };
-    let places = summary.partitions.iter().map(|row| row.points);
-    let bad = places.into_iter().find(|place| read_points(storage, path, *place).is_none());
-    bad.map(|place| u64::from(place.position))
+    let ranges = summary.partitions.iter().map(|row| row.points);
+    let bad = ranges.into_iter().find(|range| read_points(storage, path, *range).is_none());
+    bad.map(|range| u64::from(range.position))
 }
 
 /// Erases the summary from the index of a corrupt file. Its points stay usable, but every recovery
@@ -120,7 +120,7 @@ pub(crate) fn hide_summary(index: &mut [u8]) {
 /// logs failures.
 pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
     let path = index_path(path);
-    let written = storage.replace(&path).and_then(|it| it.write_at(&[IoSlice::new(bytes)], 0));
+    let written = storage.replace(&path).and_then(|file| file.write_at(&[IoSlice::new(bytes)], 0));
     match written {
         Ok(()) => true,
         // Inspection is read-only.
@@ -128,7 +128,7 @@ pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
         Err(error) => {
             // A partial index is useless.
             let _ = storage.remove(&path);
-            tracing::warn!(path, %error, "can't write an index; the next start will rebuild it");
+            tracing::warn!(path, %error, "failed to write index; it will be rebuilt on restart");
             false
         }
     }

@@ -100,7 +100,7 @@ impl Drop for LogFile {
                 tracing::warn!(
                     path = self.path,
                     %error,
-                    "can't remove an obsolete file; the next start will do it"
+                    "failed to remove obsolete file; it will be removed on restart"
                 );
             }
         }

@@ -30,8 +30,8 @@ impl ReadBuffer {
         Self { path, file, chunk, chunk_at: 0, chunk_bytes: CHUNK_BYTES, end: None }
     }
 
-    /// Reads this many bytes at once, or more where necessary.
-    pub(crate) fn in_reads_of(self, bytes: usize) -> Self {
+    /// Sets the minimum size of each read.
+    pub(crate) fn with_chunk_bytes(self, bytes: usize) -> Self {
         Self { chunk_bytes: bytes, ..self }
     }
 

@@ -24,9 +24,9 @@ pub(crate) fn find_headers<B>(
         let zeros = leading_zero_pages(&bytes);
         position += zeros as u64;
         let bytes = &bytes[zeros..];
-        let places = bytes.len() / ALIGNMENT;
+        let words = bytes.len() / ALIGNMENT;
         let found = bytes.chunks_exact(ALIGNMENT).position(|word| word[..MAGIC.len()] == MAGIC);
-        position += (found.unwrap_or(places) * ALIGNMENT) as u64;
+        position += (found.unwrap_or(words) * ALIGNMENT) as u64;
         if found.is_none() {
             continue;
         }

@@ -46,9 +46,15 @@ pub(crate) struct FileSnapshot {
 
 impl FileSnapshot {
     /// Whether another snapshot has the same files.
-    pub(crate) fn is_as(&self, other: &Self) -> bool {
-        let all = |it: &Self| {
-            it.sealed.iter().chain([&it.active]).chain(&it.pending).map(Arc::as_ptr).collect()
+    pub(crate) fn has_same_files(&self, other: &Self) -> bool {
+        let all = |files: &Self| {
+            files
+                .sealed
+                .iter()
+                .chain([&files.active])
+                .chain(&files.pending)
+                .map(Arc::as_ptr)
+                .collect()
         };
         let (mine, others): (Vec<_>, Vec<_>) = (all(self), all(other));
         mine == others
@@ -104,7 +110,7 @@ impl SealedFiles {
     pub(crate) fn snapshot(&self) -> Option<FileSnapshot> {
         let all = self.lock();
         let active = Arc::clone(all.active.as_ref()?);
-        let sealed = all.sealed.values().map(|it| &it.file);
+        let sealed = all.sealed.values().map(|sealed| &sealed.file);
         // While the journal rolls over, the active file may be sealed already.
         let sealed = sealed.filter(|file| !Arc::ptr_eq(file, &active)).cloned().collect();
         let (pending, headerless) = (all.pending.clone(), all.headerless.clone());
@@ -126,13 +132,13 @@ impl All {
     fn remove(&mut self, files: &[Arc<LogFile>]) {
         for file in files {
             let first = file.header.first;
-            if self.sealed.get(&first).is_some_and(|it| Arc::ptr_eq(&it.file, file)) {
+            if self.sealed.get(&first).is_some_and(|sealed| Arc::ptr_eq(&sealed.file, file)) {
                 self.sealed.remove(&first);
             }
         }
     }
 
     fn remove_pending(&mut self, segment: &Arc<LogFile>) {
-        self.pending.retain(|it| !Arc::ptr_eq(it, segment));
+        self.pending.retain(|file| !Arc::ptr_eq(file, segment));
     }
 }

@@ -173,10 +173,10 @@ impl EntryHeader {
         salt: Salt,
     ) -> Result<(Self, u32), &'static str> {
         if raw[..4] != MAGIC {
-            return Err("no entry is here");
+            return Err("no entry found");
         }
         if u32_at(raw, 8) != header_crc(salt, raw) {
-            return Err("the checksum of the entry's header is wrong");
+            return Err("entry header checksum mismatch");
         }
         if raw[4] != VERSION || u32_at(raw, 56) != 0 {
             return Err("the entry has an unknown version or flags");
@@ -200,7 +200,7 @@ impl EntryHeader {
     fn check_lengths(&self) -> Result<(), &'static str> {
         let length = self.length as usize;
         if length > limits::COMMIT_BYTES_MAX || !length.is_multiple_of(ALIGNMENT) {
-            return Err("the entry has an impossible length");
+            return Err("the entry has an invalid length");
         }
         if self.appends as usize > limits::APPENDS_MAX || length < self.head_bytes() {
             return Err("the entry has more appends than fit into it");
@@ -273,7 +273,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn of(appends: &[StoredBatch]) -> Self {
+    pub(crate) fn new(appends: &[StoredBatch]) -> Self {
         let mut bytes = Vec::with_capacity(appends.len() * ROW_BYTES);
         let mut batch_bytes = 0;
         for StoredBatch { partition, envelope, batch } in appends {
@@ -324,7 +324,7 @@ impl Head {
             return DecodedHead::Needs(header.head_bytes());
         };
         if crc32c::crc32c(table) != header.table_crc {
-            return DecodedHead::Bad("the checksum of the entry's table is wrong");
+            return DecodedHead::Bad("entry table checksum mismatch");
         }
         let table = table.chunks_exact(ROW_BYTES).map(|row| array_at(row, 0));
         let mut head = Self { header, entry_crc, rows: Vec::new(), coverage: Vec::new() };
@@ -332,9 +332,12 @@ impl Head {
             table
                 .map(|row| Coverage::decode(&row))
                 .collect::<Option<_>>()
-                .map(|it| head.coverage = it)
+                .map(|coverage| head.coverage = coverage)
         } else {
-            table.map(|row| Row::decode(&row).ok()).collect::<Option<_>>().map(|it| head.rows = it)
+            table
+                .map(|row| Row::decode(&row).ok())
+                .collect::<Option<_>>()
+                .map(|rows| head.rows = rows)
         };
         match read {
             Some(()) => DecodedHead::Head(head),

@@ -64,7 +64,7 @@ impl Salt {
 pub(crate) fn random_bytes(path: &str) -> Result<[u8; 16], Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::io("draw random bytes for", path, std::io::Error::other(error.to_string()))
+        Error::io("generate random bytes for", path, std::io::Error::other(error.to_string()))
     })?;
     Ok(bytes)
 }

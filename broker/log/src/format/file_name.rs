@@ -75,12 +75,12 @@ impl fmt::Display for SegmentName {
 }
 
 impl FromStr for SegmentName {
-    type Err = NotAName;
+    type Err = InvalidFileName;
 
-    fn from_str(text: &str) -> Result<Self, NotAName> {
-        let stem = text.strip_suffix(SEGMENT_SUFFIX).ok_or(NotAName)?;
-        let (first, rest) = stem.split_once('-').ok_or(NotAName)?;
-        let (epoch, count) = rest.split_once('-').ok_or(NotAName)?;
+    fn from_str(text: &str) -> Result<Self, InvalidFileName> {
+        let stem = text.strip_suffix(SEGMENT_SUFFIX).ok_or(InvalidFileName)?;
+        let (first, rest) = stem.split_once('-').ok_or(InvalidFileName)?;
+        let (epoch, count) = rest.split_once('-').ok_or(InvalidFileName)?;
         Ok(Self {
             first: Csn(number(first)?),
             epoch: Epoch(number(epoch)?),
@@ -90,23 +90,23 @@ impl FromStr for SegmentName {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct NotAName;
+pub(crate) struct InvalidFileName;
 
 impl FromStr for FileName {
-    type Err = NotAName;
+    type Err = InvalidFileName;
 
-    fn from_str(text: &str) -> Result<Self, NotAName> {
-        let stem = text.strip_suffix(SUFFIX).ok_or(NotAName)?;
-        let (first, epoch) = stem.split_once('-').ok_or(NotAName)?;
+    fn from_str(text: &str) -> Result<Self, InvalidFileName> {
+        let stem = text.strip_suffix(SUFFIX).ok_or(InvalidFileName)?;
+        let (first, epoch) = stem.split_once('-').ok_or(InvalidFileName)?;
         Ok(Self { first: Csn(number(first)?), epoch: Epoch(number(epoch)?) })
     }
 }
 
-fn number(text: &str) -> Result<u64, NotAName> {
+fn number(text: &str) -> Result<u64, InvalidFileName> {
     if text.len() != DIGITS || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(NotAName);
+        return Err(InvalidFileName);
     }
-    text.parse().map_err(|_| NotAName)
+    text.parse().map_err(|_| InvalidFileName)
 }
 
 #[cfg(test)]
@@ -119,10 +119,10 @@ mod tests {
         assert_eq!(name.to_string(), "00000000000000000017-18446744073709551615.journal");
         assert_eq!(name.to_string().parse(), Ok(name));
         for bad in ["", "1-1.journal", "00000000000000000017-00000000000000000001.torn"] {
-            assert_eq!(bad.parse::<FileName>(), Err(NotAName), "{bad}");
+            assert_eq!(bad.parse::<FileName>(), Err(InvalidFileName), "{bad}");
         }
         let plus = "+0000000000000000017-00000000000000000001.journal";
-        assert_eq!(plus.parse::<FileName>(), Err(NotAName));
+        assert_eq!(plus.parse::<FileName>(), Err(InvalidFileName));
     }
 
     #[test]
@@ -131,7 +131,7 @@ mod tests {
         let text = "00000000000000000017-00000000000000000004-00000000000000000002.segment";
         assert_eq!((name.to_string().as_str(), text.parse()), (text, Ok(name)));
         for bad in ["", "1-1-1.segment", "00000000000000000017-00000000000000000004.segment"] {
-            assert_eq!(bad.parse::<SegmentName>(), Err(NotAName), "{bad}");
+            assert_eq!(bad.parse::<SegmentName>(), Err(InvalidFileName), "{bad}");
         }
     }
 

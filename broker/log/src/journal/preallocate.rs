@@ -111,9 +111,9 @@ struct State {
     pausing: bool,
     /// The thread must exit.
     stopped: bool,
-    /// The thread has ended.
-    ended: bool,
-    /// The journal takes no more entries: nobody may wait for space.
+    /// The thread has exited.
+    exited: bool,
+    /// The journal is closing, so the writer must not wait for space.
     closing: bool,
     on_space: Option<OnDiskLevel>,
 }
@@ -140,7 +140,7 @@ pub(crate) struct FilePool {
 
 impl fmt::Debug for FilePool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ahead").field("level", &self.level()).finish_non_exhaustive()
+        f.debug_struct("FilePool").field("level", &self.level()).finish_non_exhaustive()
     }
 }
 
@@ -167,14 +167,14 @@ impl FilePool {
         }
         self.level.store(level as u8, Ordering::Release);
         if level == DiskLevel::Normal {
-            tracing::info!("the disk has space again");
+            tracing::info!("disk space is available again");
         } else {
-            let refused = match level {
-                DiskLevel::Critical => "everything that doesn't free space",
+            let rejected = match level {
+                DiskLevel::Critical => "all writes that do not free space",
                 _ => "records, outputs and dead letters",
             };
             tracing::warn!(
-                refused,
+                rejected,
                 "the disk is full; free some space, and writes resume automatically"
             );
         }
@@ -189,7 +189,7 @@ impl FilePool {
     /// never in use before the level reports it.
     pub(crate) fn take(&self) -> Result<Option<PreallocatedFile>, Error> {
         let mut state = self.state.lock();
-        while state.ready.len() < READY_FILES && state.shortage.is_none() && !state.ended {
+        while state.ready.len() < READY_FILES && state.shortage.is_none() && !state.exited {
             self.changed.wait(&mut state);
         }
         if let Some(file) = state.ready.pop_front() {
@@ -200,7 +200,7 @@ impl FilePool {
             Some(Shortage::Full) => Ok(None),
             Some(Shortage::Failed(error)) => Err(error.clone()),
             None => {
-                let error = io::Error::other("the thread that creates journal files has ended");
+                let error = io::Error::other("the preallocator thread has exited");
                 Err(Error::io("create a file in", FOLDER, error))
             }
         }
@@ -320,11 +320,11 @@ impl Preallocator {
             changed: Condvar::new(),
             level: AtomicU8::new(0),
         });
-        let shared = Ended(Arc::clone(&pool));
+        let shared = ExitGuard(Arc::clone(&pool));
         let thread = std::thread::Builder::new()
             .name("logmill-ahead".to_owned())
             .spawn(move || shared.0.create_files())
-            .context("start a thread for", FOLDER)?;
+            .context("spawn a thread for", FOLDER)?;
         Ok(Self { pool, thread: Some(thread) })
     }
 
@@ -355,12 +355,12 @@ impl Drop for Preallocator {
     }
 }
 
-/// Records that the thread has ended, for whatever reason.
-struct Ended(Arc<FilePool>);
+/// Records that the thread has exited, even after a panic.
+struct ExitGuard(Arc<FilePool>);
 
-impl Drop for Ended {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.0.state.lock().ended = true;
+        self.0.state.lock().exited = true;
         self.0.changed.notify_all();
     }
 }

@@ -28,7 +28,7 @@ impl Pending {
         appends: Vec<StoredBatch>,
         done: Completion,
     ) -> Self {
-        Self { csn, time, table: Table::of(&appends), appends, done: Some(done) }
+        Self { csn, time, table: Table::new(&appends), appends, done: Some(done) }
     }
 
     /// Reports that the entry is durable and visible.

@@ -29,7 +29,8 @@ impl TailRing {
     pub(crate) fn push(
         &mut self,
         partition: Arc<Partition>,
-        (file, entry): (&Arc<LogFile>, EntryLocation),
+        file: &Arc<LogFile>,
+        entry: EntryLocation,
         batch: StoredBatch,
     ) {
         let bytes = OVERHEAD_BYTES + batch.bytes();

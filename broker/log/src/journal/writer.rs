@@ -115,7 +115,7 @@ impl Writer {
                 (self.proven < self.newest.csn).then_some(self.settings.checkpoint_after);
             match self.queue.take(&mut self.in_flight, idle_after) {
                 Work::Entries => {
-                    if self.write_entries()? == Room::Refused {
+                    if self.write_entries()? == Room::Closed {
                         return self.end_without_room();
                     }
                 }
@@ -130,8 +130,8 @@ impl Writer {
         while let Some(next) = self.in_flight.front() {
             let bytes = next.table.entry_bytes().0 as u64;
             let begins_file = next.time < self.newest.time;
-            if self.make_room(bytes, begins_file)? == Room::Refused {
-                return Ok(Room::Refused);
+            if self.make_room(bytes, begins_file)? == Room::Closed {
+                return Ok(Room::Closed);
             }
             let positions = self.build_group();
             self.write_group()?;
@@ -157,7 +157,7 @@ impl Writer {
                 continue;
             }
             if !self.pool().wait_for_space() {
-                return Ok(Room::Refused);
+                return Ok(Room::Closed);
             }
         }
         Ok(Room::Found)
@@ -229,11 +229,11 @@ impl Writer {
     fn publish(&mut self, positions: &[u64]) {
         for (entry, position) in self.in_flight.iter_mut().zip(positions) {
             let bytes = u32::try_from(entry.table.entry_bytes().0);
-            let place = EntryLocation::new(*position, bytes.expect("at most COMMIT_BYTES_MAX"));
+            let location = EntryLocation::new(*position, bytes.expect("at most COMMIT_BYTES_MAX"));
             for append in std::mem::take(&mut entry.appends) {
-                self.current.add(append.partition, place, &append.envelope);
+                self.current.add(append.partition, location, &append.envelope);
                 let partition = self.visible.partition_or_new(append.partition);
-                self.tail.push(partition, (&self.current.shown, place), append);
+                self.tail.push(partition, &self.current.log_file, location, append);
             }
         }
         self.visible.set_durable_csn(self.newest.csn);
@@ -276,7 +276,7 @@ impl Writer {
             }
             begun => begun?,
         };
-        tracing::debug!(path = next.path(), "a new journal file");
+        tracing::debug!(path = next.path(), "rolled to a new journal file");
         self.visible.count(|stats| {
             stats.journal_files += 1;
             stats.journal_bytes += next.position();
@@ -306,7 +306,7 @@ impl Writer {
 enum Room {
     Found,
     /// The journal was closed while it waited for space.
-    Refused,
+    Closed,
 }
 
 impl Drop for Writer {

@@ -41,7 +41,7 @@ fn add_file(
     max: usize,
     page: &mut EnvelopePage,
 ) -> Result<(), Error> {
-    let mut buffer = file.buffer(visible.files.open(file)?).in_reads_of(READ_BYTES);
+    let mut buffer = file.buffer(visible.files.open(file)?).with_chunk_bytes(READ_BYTES);
     let end = file.seal().map_or(u64::MAX, |seal| seal.end);
     let mut entries = buffer.entries(file.header.salt, FILE_HEADER_BYTES as u64..end);
     let before = page.up_to;
@@ -79,7 +79,7 @@ mod tests {
     use crate::{NewEntry, Opened, Settings, StoredBatch, open};
 
     fn entry(csn: u64) -> NewEntry {
-        let (batch, csn) = (RecordBatch::of([&Default::default()]).unwrap(), Csn(csn));
+        let (batch, csn) = (RecordBatch::from_records([&Default::default()]).unwrap(), Csn(csn));
         let append = |index: u32| {
             let envelope = Envelope {
                 base_offset: Offset(csn.0 - 1),

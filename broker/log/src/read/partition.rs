@@ -92,7 +92,7 @@ impl Partition {
     }
 
     /// Like [`push`](Self::push), without keeping the batch in memory.
-    pub(crate) fn push_place(
+    pub(crate) fn push_uncached(
         &self,
         file: &Arc<LogFile>,
         entry: EntryLocation,
@@ -207,7 +207,7 @@ impl State {
         let is_before =
             |batch: &&StoredBatch| next_lost.is_none_or(|lost| batch.envelope.base_offset < lost);
         let batches = self.tail.range(at..).take_while(is_before);
-        let batches = batches.take_while(|batch| limit.takes(batch.bytes()));
+        let batches = batches.take_while(|batch| limit.admit(batch.bytes()));
         Some(batches.cloned().collect())
     }
 
@@ -251,7 +251,7 @@ impl ByteLimit {
     }
 
     /// Whether a batch of this size still fits. The first one always does.
-    pub fn takes(&mut self, bytes: usize) -> bool {
+    pub fn admit(&mut self, bytes: usize) -> bool {
         if self.any && bytes > self.left {
             return false;
         }

@@ -48,29 +48,29 @@ pub(crate) fn read(
         let points = points(files, partition, range)?;
         let mut walk = Walk::new(files, range, partition, bytes_max)?;
         let flow = walk.visit(points_from(&points, from), |seen| {
-            let place = match seen {
-                Seen::Batch(place) => place,
-                Seen::Lost(found) if found.lost.to <= from => return Ok(Flow::On),
+            let batch_ref = match seen {
+                Seen::Batch(batch_ref) => batch_ref,
+                Seen::Lost(found) if found.lost.to <= from => return Ok(Flow::Continue),
                 Seen::Lost(found) => {
                     read.lost = Some(found);
                     return Ok(Flow::Done);
                 }
             };
-            let envelope = place.row.envelope;
+            let envelope = batch_ref.row.envelope;
             if envelope.end_offset() <= from {
-                return Ok(Flow::On);
+                return Ok(Flow::Continue);
             }
-            if !limit.takes(ENVELOPE_BYTES + envelope.bytes as usize) {
+            if !limit.admit(ENVELOPE_BYTES + envelope.bytes as usize) {
                 return Ok(Flow::Done);
             }
-            match place.read()? {
+            match batch_ref.read()? {
                 Ok(batch) => read.batches.push(StoredBatch { partition, envelope, batch }),
                 Err(found) => {
                     read.lost = Some(found);
                     return Ok(Flow::Done);
                 }
             }
-            Ok(Flow::On)
+            Ok(Flow::Continue)
         })?;
         if flow == Flow::Done {
             break;
@@ -92,15 +92,15 @@ pub(crate) fn offset_at(
     let mut walk = Walk::new(files, range, partition, READ_BYTES_MIN)?;
     walk.visit(points_around(&points, time), |seen| {
         let envelope = match seen {
-            Seen::Batch(place) => place.row.envelope,
+            Seen::Batch(batch_ref) => batch_ref.row.envelope,
             Seen::Lost(found) => {
                 lost_before = Some(found.lost.from);
-                return Ok(Flow::On);
+                return Ok(Flow::Continue);
             }
         };
         if envelope.append_ts < time {
             lost_before = None;
-            return Ok(Flow::On);
+            return Ok(Flow::Continue);
         }
         found = Some(envelope.base_offset);
         Ok(Flow::Done)
@@ -119,12 +119,12 @@ pub(crate) fn entry_of(
     let mut found = None;
     let mut walk = Walk::new(files, range, partition, READ_BYTES_MIN)?;
     walk.visit(points_from(&points, offset), |seen| {
-        let Seen::Batch(place) = seen else { return Ok(Flow::On) };
-        let envelope = place.row.envelope;
+        let Seen::Batch(batch_ref) = seen else { return Ok(Flow::Continue) };
+        let envelope = batch_ref.row.envelope;
         if envelope.end_offset() <= offset {
-            return Ok(Flow::On);
+            return Ok(Flow::Continue);
         }
-        let Head { header, entry_crc, .. } = place.head;
+        let Head { header, entry_crc, .. } = batch_ref.head;
         if envelope.base_offset > offset {
             return Ok(Flow::Done);
         }
@@ -163,13 +163,13 @@ fn points(
 ) -> Result<Arc<[IndexEntry]>, Error> {
     match &range.points {
         IndexEntries::Active(points) => Ok(Arc::clone(points)),
-        IndexEntries::Sealed(place) => files.points(&range.file, partition, *place),
+        IndexEntries::Sealed(points) => files.points(&range.file, partition, *points),
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flow {
-    On,
+    Continue,
     Done,
 }
 
@@ -197,12 +197,12 @@ struct Bad {
 }
 
 enum Seen<'a> {
-    Batch(Place<'a>),
+    Batch(BatchRef<'a>),
     Lost(CorruptRead),
 }
 
 /// A batch and its position.
-struct Place<'a> {
+struct BatchRef<'a> {
     head: &'a Head,
     row: &'a Row,
     file: &'a LogFile,
@@ -220,7 +220,7 @@ impl<'a> Walk<'a> {
     ) -> Result<Self, Error> {
         let (file, end) = (&range.file, range.end);
         let read_bytes = bytes_max.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        let buffer = file.buffer(files.open(file)?).in_reads_of(read_bytes);
+        let buffer = file.buffer(files.open(file)?).with_chunk_bytes(read_bytes);
         let progress = Progress { file, expected: Offset::ZERO, bad: None };
         Ok(Self { buffer, partition, end, progress })
     }
@@ -245,7 +245,7 @@ impl<'a> Walk<'a> {
         }
         // These points may end before the range does, if they were chosen by time.
         let has_bad = self.progress.bad.is_some();
-        if has_bad { self.progress.reach(self.end, &mut visit) } else { Ok(Flow::On) }
+        if has_bad { self.progress.reach(self.end, &mut visit) } else { Ok(Flow::Continue) }
     }
 
     fn visit_point(
@@ -274,13 +274,13 @@ impl<'a> Walk<'a> {
                 self.progress.expected = row.envelope.end_offset();
                 let batch_at = entry_at + in_entry as u64;
                 let (head, buffer) = (&head, &mut *entries.buffer);
-                let place = Place { head, row, file, buffer, entry_at, batch_at };
-                if visit(Seen::Batch(place))? == Flow::Done {
+                let batch_ref = BatchRef { head, row, file, buffer, entry_at, batch_at };
+                if visit(Seen::Batch(batch_ref))? == Flow::Done {
                     return Ok(Flow::Done);
                 }
             }
         }
-        Ok(Flow::On)
+        Ok(Flow::Continue)
     }
 }
 
@@ -299,7 +299,7 @@ impl Progress<'_> {
                 let lost = CorruptRange { from, to: base, path, position };
                 visit(Seen::Lost(CorruptRead { lost, bytes, what: what.to_owned() }))
             }
-            _ => Ok(Flow::On),
+            _ => Ok(Flow::Continue),
         }
     }
 }
@@ -316,7 +316,7 @@ fn end_of_run(points: &[IndexEntry]) -> u64 {
     end
 }
 
-impl Place<'_> {
+impl BatchRef<'_> {
     /// The batch, or its loss when it is corrupt.
     fn read(self) -> Result<Result<RecordBatch, CorruptRead>, Error> {
         let envelope = self.row.envelope;

@@ -71,7 +71,8 @@ impl VisibleLog {
 
     /// All partitions with the offsets they serve, in order.
     pub(crate) fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)> {
-        let mut partitions: Vec<_> = self.read().iter().map(|(id, it)| (*id, it.ends())).collect();
+        let mut partitions: Vec<_> =
+            self.read().iter().map(|(id, state)| (*id, state.ends())).collect();
         partitions.sort_unstable_by_key(|(id, _)| *id);
         partitions
     }
@@ -90,7 +91,7 @@ impl VisibleLog {
     /// The current start offset of a partition.
     pub(crate) fn start_of(&self, id: PartitionId) -> Offset {
         let start = self.starts.get().and_then(|starts| starts.get(&id)).copied();
-        let trimmed = self.partition(id).map(|it| it.trimmed_to());
+        let trimmed = self.partition(id).map(|partition| partition.trimmed_to());
         start.max(trimmed).unwrap_or_default()
     }
 
@@ -112,7 +113,7 @@ impl VisibleLog {
     /// Declares that a partition has existed since this commit. If the log has no batch of it,
     /// later losses may have contained some.
     pub(crate) fn ensure_partition(&self, id: PartitionId, since: Csn) {
-        let has_batches = |it: Arc<Partition>| it.last_file().is_some();
+        let has_batches = |partition: Arc<Partition>| partition.last_file().is_some();
         if self.partition(id).is_some_and(has_batches) {
             return;
         }
@@ -140,7 +141,8 @@ impl VisibleLog {
         self.corruptions.accept(accepted);
         let known = self.corruptions.all();
         let is_open = |corruption: &Corruption| {
-            let same = known.iter().find(|it| it.is_at(&corruption.path, corruption.position));
+            let same =
+                known.iter().find(|other| other.is_at(&corruption.path, corruption.position));
             same.is_none_or(|corruption| !self.is_accepted(corruption))
         };
         self.hiding.lock().retain(is_open);
@@ -150,18 +152,18 @@ impl VisibleLog {
     pub(crate) fn is_accepted(&self, corruption: &Corruption) -> bool {
         let is_accepted = |lost: &OffsetRange| {
             let partition = self.partition(lost.partition);
-            partition.is_some_and(|it| it.is_accepted(lost.from, lost.to))
+            partition.is_some_and(|partition| partition.is_accepted(lost.from, lost.to))
         };
         self.corruptions.accepted().is_some_and(|accepted| accepted.has(corruption))
             && corruption
                 .lost
                 .iter()
                 .filter_map(|lost| self.missed(*lost))
-                .all(|it| is_accepted(&it))
+                .all(|lost| is_accepted(&lost))
     }
 
-    /// Corruption whose loss nobody has accepted.
-    pub(crate) fn open_corruptions(&self) -> Vec<Corruption> {
+    /// Corruption whose loss has not been accepted.
+    pub(crate) fn unaccepted_corruptions(&self) -> Vec<Corruption> {
         let mut open = self.corruptions.all();
         open.retain(|corruption| !self.is_accepted(corruption));
         for corruption in &mut open {
@@ -205,7 +207,7 @@ impl VisibleLog {
     }
 
     /// Adds a sealed file during recovery. Files come in the order of their entries.
-    pub(crate) fn show_file(&self, file: &Arc<LogFile>, summary: &Summary) -> Result<(), Error> {
+    pub(crate) fn publish_file(&self, file: &Arc<LogFile>, summary: &Summary) -> Result<(), Error> {
         for row in &summary.partitions {
             let (partition, base) = (row.partition, row.base);
             let shown = self.partition_or_new(partition).push_span(Span::new(row, file));

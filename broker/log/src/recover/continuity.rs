@@ -6,7 +6,7 @@ use logmill_model::internal::{CsnRange, RemovedRecord};
 
 use super::directory::JournalFile;
 use super::expected::LastExpected;
-use crate::damage::{AcceptedLosses, GONE_BYTES_MAX, entries_in};
+use crate::damage::{AcceptedLosses, MISSING_BYTES_MAX, entries_in};
 use crate::format::{FILE_HEADER_BYTES, Newest, SEGMENT_FOLDER, file_name};
 use crate::{Corruption, Error};
 
@@ -49,13 +49,13 @@ impl MissingEntries {
 
     /// Whether a file is an unreadable live segment, which must be kept.
     pub(super) fn is_of_missing(&self, path: &str) -> bool {
-        self.missing.iter().any(|it| it.exists && file_name(path) == it.name)
+        self.missing.iter().any(|segment| segment.exists && file_name(path) == segment.name)
     }
 
     /// Paths of unreadable live segments.
     pub(super) fn headerless_segments(&self) -> impl Iterator<Item = String> + '_ {
-        let unreadable = self.missing.iter().filter(|it| it.exists);
-        unreadable.map(|it| format!("{SEGMENT_FOLDER}/{}", it.name))
+        let unreadable = self.missing.iter().filter(|segment| segment.exists);
+        unreadable.map(|segment| format!("{SEGMENT_FOLDER}/{}", segment.name))
     }
 
     /// Decides whether a file may follow the commit `newest`.
@@ -84,13 +84,14 @@ impl MissingEntries {
     pub(super) fn corruption(
         &self,
         gap: CsnRange,
-        place: &(String, u64),
+        location: &(String, u64),
         next: &str,
     ) -> Result<Corruption, Error> {
         let CsnRange { first, last } = gap;
         let mut accepted = self.removed.clone();
         self.accepted.csns().for_each(|range| accepted.add(range));
-        let headerless = self.missing.iter().find(|it| it.exists && it.range.contains(gap));
+        let headerless =
+            self.missing.iter().find(|segment| segment.exists && segment.range.contains(gap));
         let what = if let Some(MissingSegment { name, .. }) = headerless {
             format!(
                 "entries {first} to {last} are in segment {name}, whose header is corrupt in both copies"
@@ -102,9 +103,9 @@ impl MissingEntries {
                 "entries {first} to {last} are in no file; they may have been dropped, if the record of that is lost"
             )
         } else {
-            return Err(self.refusal(gap, next));
+            return Err(self.missing_error(gap, next));
         };
-        Ok(gone(gap, place, what))
+        Ok(gap_corruption(gap, &location.0, location.1, what))
     }
 
     /// Whether there is evidence of a file newer than the last one. Only needed after a clean
@@ -118,22 +119,22 @@ impl MissingEntries {
     pub(super) fn corruption_at_end(
         &self,
         newest: Csn,
-        place: &(String, u64),
+        location: &(String, u64),
     ) -> Result<Corruption, Error> {
         let first = newest.next();
         if !self.accept_all {
-            let (path, evidence) = (place.0.clone(), self.evidence(newest));
+            let (path, evidence) = (location.0.clone(), self.evidence(newest));
             return Err(Error::Missing { first, last: None, place: "after", path, evidence });
         }
-        let last = self.last_of_gone(newest);
+        let last = self.last_possible_csn(newest);
         let evidence = self.evidence(newest);
         let what = format!("entries from {first} on are in no file, though {evidence}");
-        Ok(gone(CsnRange { first, last }, place, what))
+        Ok(gap_corruption(CsnRange { first, last }, &location.0, location.1, what))
     }
 
     /// The last entry that can have followed this one, when something proves that there were more.
-    pub(super) fn last_of_gone(&self, newest: Csn) -> Csn {
-        Csn(newest.0.saturating_add(entries_in(GONE_BYTES_MAX))).max(self.last_expected.csn)
+    pub(super) fn last_possible_csn(&self, newest: Csn) -> Csn {
+        Csn(newest.0.saturating_add(entries_in(MISSING_BYTES_MAX))).max(self.last_expected.csn)
     }
 
     fn evidence(&self, newest: Csn) -> String {
@@ -143,9 +144,10 @@ impl MissingEntries {
         }
     }
 
-    fn refusal(&self, gap: CsnRange, next: &str) -> Error {
+    fn missing_error(&self, gap: CsnRange, next: &str) -> Error {
         let CsnRange { first, last } = gap;
-        let has = |it: &&MissingSegment| it.range.first <= first && first <= it.range.last;
+        let has =
+            |segment: &&MissingSegment| segment.range.first <= first && first <= segment.range.last;
         match self.missing.iter().find(has) {
             Some(MissingSegment { name, range, .. }) => {
                 Error::SegmentMissing { file: name.clone(), first: range.first, last: range.last }
@@ -158,12 +160,12 @@ impl MissingEntries {
     }
 }
 
-fn gone(gap: CsnRange, (path, position): &(String, u64), what: String) -> Corruption {
+fn gap_corruption(gap: CsnRange, path: &str, position: u64, what: String) -> Corruption {
     Corruption {
         csns: Some(gap),
         may_hide_partitions: true,
         is_cut: true,
-        ..Corruption::at(path, *position, 0, what)
+        ..Corruption::at(path, position, 0, what)
     }
 }
 

@@ -56,7 +56,7 @@ impl JournalFile {
     /// Whether anything follows the header. The first bytes are usually enough.
     pub(super) fn has_entries(&self) -> Result<bool, Error> {
         let begin = FILE_HEADER_BYTES as u64;
-        let mut buffer = self.buffer()?.in_reads_of(ENTRY_HEADER_BYTES);
+        let mut buffer = self.buffer()?.with_chunk_bytes(ENTRY_HEADER_BYTES);
         let first = buffer.at(begin, ENTRY_HEADER_BYTES)?;
         Ok(first.iter().any(|byte| *byte != 0) || !self.is_blank()?)
     }
@@ -123,7 +123,7 @@ impl Directory {
         check_known(&directory.files, &directory.headerless)?;
         directory.read_files(storage, FileKind::Segment)?;
         // Segments and indexes are made from journal files, of which at least one always remains.
-        let of_journal = directory.segments.iter().map(|it| &it.path);
+        let of_journal = directory.segments.iter().map(|segment| &segment.path);
         match of_journal.chain(&directory.stray_indexes).next() {
             Some(found) if directory.files.is_empty() && directory.headerless.is_empty() => {
                 Err(Error::JournalMissing { found: found.clone() })
@@ -150,7 +150,7 @@ impl Directory {
             Some(LastExpected { csn, evidence: format!("{path} proves entry {csn}") })
         };
         let is_of_this = |entry: &&ExpectedEntry| Some(entry.cluster) == self.cluster();
-        let known = known.entry.iter().filter(is_of_this).map(LastExpected::of);
+        let known = known.entry.iter().filter(is_of_this).map(LastExpected::from);
         let candidates =
             self.stray_indexes.iter().chain(&of_blank).filter_map(of_index).chain(known);
         candidates.max_by_key(|candidate| candidate.csn).unwrap_or_default()
@@ -168,7 +168,7 @@ impl Directory {
         for (name, path) in names {
             match read_file(storage, path, kind, name)? {
                 Found::File(file) => {
-                    check_family(self.files.first(), &file)?;
+                    check_same_cluster(self.files.first(), &file)?;
                     match kind {
                         FileKind::Journal => self.files.push(file),
                         FileKind::Segment => self.segments.push(file),
@@ -209,15 +209,15 @@ fn check_names(kind: FileKind, listed: &[String]) -> Result<(), Error> {
     };
     listed.iter().find(is_foreign).map_or(Ok(()), |text| {
         let path = format!("{}/{text}", dir_of(kind));
-        Err(Error::foreign(&path, "no broker creates a file with this name"))
+        Err(Error::foreign(&path, "unexpected file name"))
     })
 }
 
 /// The names and paths of all files of a kind, in the order of their creation.
 fn names(kind: FileKind, listed: &[String]) -> Result<Vec<(FileName, String)>, Error> {
     let (suffix, what) = match kind {
-        FileKind::Journal => (SUFFIX, "this is no name of a journal file"),
-        FileKind::Segment => (SEGMENT_SUFFIX, "this is no name of a segment"),
+        FileKind::Journal => (SUFFIX, "invalid journal file name"),
+        FileKind::Segment => (SEGMENT_SUFFIX, "invalid segment name"),
     };
     let parse = |text: &String| {
         let path = format!("{}/{text}", dir_of(kind));
@@ -297,7 +297,7 @@ fn check_known(files: &[JournalFile], headerless: &[HeaderlessFile]) -> Result<(
     }
 }
 
-fn check_family(first: Option<&JournalFile>, file: &JournalFile) -> Result<(), Error> {
+fn check_same_cluster(first: Option<&JournalFile>, file: &JournalFile) -> Result<(), Error> {
     if file.header.shard != SHARD {
         return Err(Error::foreign(&file.path, "it belongs to another shard"));
     }

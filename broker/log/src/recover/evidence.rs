@@ -54,7 +54,9 @@ pub(super) fn look_ahead(
 
 fn proves(header: &EntryHeader, expected: Csn) -> Option<&'static str> {
     match header.kind {
-        Kind::Commit if header.durable_csn >= expected => Some("a later entry says it was durable"),
+        Kind::Commit if header.durable_csn >= expected => {
+            Some("a later entry proves it was durable")
+        }
         Kind::Commit if header.csn == expected => Some("it was written again later"),
         Kind::Commit => None,
         _ => Some("everything before the next entry was durable"),

@@ -38,7 +38,7 @@ impl ExpectedState {
         for (path, expected) in &self.files {
             let bytes = match storage.open(path).and_then(|file| file.bytes()) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-                found => found.context("look at", path)?,
+                found => found.context("stat", path)?,
             };
             if bytes != *expected {
                 changed.push((path.as_str(), bytes, *expected));
@@ -47,8 +47,8 @@ impl ExpectedState {
         Ok(changed)
     }
 
-    /// Refuses a changed copy of a backup.
-    pub(crate) fn refuse_changed_files(&self, storage: &dyn Storage) -> Result<(), Error> {
+    /// Rejects a modified copy of a backup.
+    pub(crate) fn reject_changed_files(&self, storage: &dyn Storage) -> Result<(), Error> {
         match self.changed_files(storage)?.first() {
             Some(&(path, bytes, expected)) => {
                 Err(Error::ChangedBackup { path: path.to_owned(), bytes, expected })
@@ -66,8 +66,8 @@ pub(crate) struct LastExpected {
     pub(crate) evidence: String,
 }
 
-impl LastExpected {
-    pub(crate) fn of(known: &ExpectedEntry) -> Self {
+impl From<&ExpectedEntry> for LastExpected {
+    fn from(known: &ExpectedEntry) -> Self {
         Self { csn: known.csn, evidence: known.evidence.clone() }
     }
 }

@@ -50,9 +50,9 @@ pub(super) struct FileRead {
 }
 
 impl FileRead {
-    /// Reads a file up to where it counts. `before` is the last commit of earlier files, `next` the
-    /// first one of a later file, and `gaps` what proves more commits.
-    pub(super) fn of(
+    /// Reads the live part of a file. `before` is the last commit of earlier files, `next` the
+    /// first one of a later file, and `gaps` the evidence of further commits.
+    pub(super) fn read(
         live: &Live,
         before: Newest,
         next: &dyn Fn() -> Result<Option<Csn>, Error>,
@@ -63,25 +63,25 @@ impl FileRead {
         let summary = if *has_bad { None } else { file.summary()? };
         if file.header.kind == FileKind::Segment {
             return match summary {
-                Some(summary) => Self::summed_up(file, summary, None, before),
+                Some(summary) => Self::from_summary(file, summary, None, before),
                 None => Self::segment(file, before),
             };
         }
         match summary {
-            Some(summary) if until.is_none_or(|it| it == summary.seal.newest.csn.next()) => {
-                Self::summed_up(file, summary, until, before)
+            Some(summary) if until.is_none_or(|until| until == summary.seal.newest.csn.next()) => {
+                Self::from_summary(file, summary, until, before)
             }
             _ => {
                 let known = match until {
                     Some(until) => Durable::Followed(until),
-                    None => Durable::of(file, next()?, gaps),
+                    None => Durable::new(file, next()?, gaps),
                 };
                 Self::scanned(file, until, known, before)
             }
         }
     }
 
-    fn summed_up(
+    fn from_summary(
         file: &JournalFile,
         summary: Summary,
         until: Option<Csn>,
@@ -94,7 +94,8 @@ impl FileRead {
     }
 
     fn segment(file: &JournalFile, before: Newest) -> Result<Self, Error> {
-        let SegmentRead { index, newest, prev_crc, position, corruptions } = SegmentRead::of(file)?;
+        let SegmentRead { index, newest, prev_crc, position, corruptions } =
+            SegmentRead::read(file)?;
         let end = position + ENTRY_HEADER_BYTES as u64;
         let seal = Seal { reason: SealReason::Cleaned, prev_crc, newest, end };
         Ok(Self { corruptions, ..Self::sealed(file, Contents::Index(index), seal, before)? })
@@ -109,7 +110,7 @@ impl FileRead {
     ) -> Result<Self, Error> {
         let position = end - ENTRY_HEADER_BYTES as u64;
         if before.is_chained() && prev_crc != before.entry_crc {
-            let what = format!("entry {} follows another history", before.csn.next());
+            let what = format!("entry {} belongs to a different history", before.csn.next());
             return Err(Error::corrupt(&file.path, position, what));
         }
         Ok(Self {
@@ -158,7 +159,7 @@ impl FileRead {
                 Next::Mark(Kind::Seal(reason)) => break End::Sealed(reason),
                 Next::Mark(_) => {}
                 Next::Bad(what) => {
-                    match skip(file, &mut scan, &mut commits, (until, known, what))? {
+                    match skip(file, &mut scan, &mut commits, until, known, &what)? {
                         Skipped::Corruption => {}
                         Skipped::Rest => {
                             position = scan.position();
@@ -228,8 +229,10 @@ impl Commits {
     fn prove(&mut self, durable: Csn) -> Result<(), String> {
         while let Some(commit) = self.newer.pop_front_if(|commit| commit.newest.csn <= durable) {
             let missing = commit.index(&mut self.index)?;
-            if let Some(corruption) =
-                self.corruptions.iter_mut().rfind(|it| it.position < commit.position)
+            if let Some(corruption) = self
+                .corruptions
+                .iter_mut()
+                .rfind(|corruption| corruption.position < commit.position)
             {
                 corruption.lost.extend(missing);
             }
@@ -263,13 +266,13 @@ enum Durable {
 }
 
 impl Durable {
-    fn of(file: &JournalFile, next: Option<Csn>, gaps: &MissingEntries) -> Self {
+    fn new(file: &JournalFile, next: Option<Csn>, gaps: &MissingEntries) -> Self {
         let last_expected = gaps.last_expected.csn;
         match (next, file.sealed_at()) {
             (Some(next), _) => Self::Followed(next),
             (None, Some(last)) if last >= last_expected => Self::Sealed(last),
             (None, _) if last_expected >= file.header.first => {
-                Self::Expected(last_expected, gaps.last_of_gone(last_expected))
+                Self::Expected(last_expected, gaps.last_possible_csn(last_expected))
             }
             (None, Some(last)) => Self::Sealed(last),
             (None, None) => Self::Unknown,
@@ -302,17 +305,19 @@ fn skip(
     file: &JournalFile,
     scan: &mut Scan<'_>,
     commits: &mut Commits,
-    (until, known, what): (Option<Csn>, Durable, String),
+    until: Option<Csn>,
+    known: Durable,
+    what: &str,
 ) -> Result<Skipped, Error> {
     let (position, newest) = (scan.position(), scan.newest());
     let expected = newest.csn.next();
     let Lookahead { proof, next } = look_ahead(file, position, expected, known.proof_of(expected))?;
     let Some(proof) = proof else { return Ok(Skipped::Torn) };
     commits.prove(newest.csn).map_err(|what| scan.corrupt(what))?;
-    let what = format!("entry {expected} should be here: {what}, and {proof}");
+    let what = format!("expected entry {expected}: {what}, and {proof}");
     let (bytes, skipped) = match next {
         Some((at, header)) => {
-            scan.go_on(at, &header);
+            scan.resume_at(at, &header);
             if let Some(until) = until {
                 scan.end_at(Csn(until.0.saturating_sub(1)));
             }
@@ -320,7 +325,7 @@ fn skip(
         }
         None => {
             let bytes = scan.rest()?;
-            scan.give_up(known.last(newest.csn), bytes);
+            scan.skip_rest(known.last(newest.csn), bytes);
             (bytes, Skipped::Rest)
         }
     };

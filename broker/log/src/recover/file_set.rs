@@ -57,7 +57,7 @@ pub(super) type ReadRecords<'a> =
     &'a dyn Fn(&Live, Option<Csn>) -> Result<Vec<SegmentsItem>, Error>;
 
 impl FileSet {
-    pub(super) fn of(
+    pub(super) fn select(
         candidates: &Candidates<'_>,
         read_records: ReadRecords<'_>,
     ) -> Result<Self, Error> {
@@ -140,7 +140,8 @@ impl<'a> Selection<'a> {
 
     fn is_replaced(&self, first: Csn) -> bool {
         let first = CsnRange { first, last: first };
-        self.set.gaps.removed.contains(first) || self.replaced.iter().any(|it| it.contains(first))
+        self.set.gaps.removed.contains(first)
+            || self.replaced.iter().any(|range| range.contains(first))
     }
 
     fn take(&mut self, record: SegmentsRecord) -> Result<(), Error> {
@@ -217,7 +218,8 @@ impl<'a> Selection<'a> {
 /// have prevented it, and the file in which the next recovery recorded that may be gone.
 fn until(live: &Live, next: FileHeader, gaps: &MissingEntries) -> Option<Csn> {
     let begins = gaps.removed.ranges().iter().map(|range| range.first);
-    let removed = begins.filter(|it| *it > live.file.header.first && *it < next.first).min();
+    let removed =
+        begins.filter(|begin| *begin > live.file.header.first && *begin < next.first).min();
     let replaced = live.until.filter(|until| next.supersedes == Some(*until));
     let cleaned = (next.kind == FileKind::Segment).then_some(next.first);
     removed.or(replaced).or(cleaned)

@@ -103,7 +103,7 @@ impl History {
             }
         };
         let is_last = rest.is_empty();
-        let mut read = FileRead::of(&live, before, &|| rest.first_with_entries(), gaps)?;
+        let mut read = FileRead::read(&live, before, &|| rest.first_with_entries(), gaps)?;
         let file = live.file;
         self.newest = read.newest;
         if let Contents::Index(_) = read.contents {
@@ -123,8 +123,8 @@ impl History {
             }
             End::Sealed(_) if is_last => {
                 let newest = read.newest.csn;
-                let place = (file.path.clone(), read.seal().end);
-                let corruption = gaps.corruption_at_end(newest, &place)?;
+                let location = (file.path.clone(), read.seal().end);
+                let corruption = gaps.corruption_at_end(newest, &location)?;
                 self.add_file(&file, &mut read, visible)?;
                 self.skip(corruption, visible);
                 self.lost_tail = true;
@@ -184,8 +184,8 @@ impl History {
         gaps: &MissingEntries,
         visible: &VisibleLog,
     ) -> Result<(), Error> {
-        let place = self.last_file.clone().unwrap_or_else(|| (next.to_owned(), 0));
-        let corruption = gaps.corruption(gap, &place, next)?;
+        let location = self.last_file.clone().unwrap_or_else(|| (next.to_owned(), 0));
+        let corruption = gaps.corruption(gap, &location, next)?;
         self.skip(corruption, visible);
         Ok(())
     }
@@ -228,14 +228,14 @@ impl History {
                 summary
             }
         };
-        let shown = visible.files.add(&file.path, file.header);
-        shown.set_seal(seal);
+        let log_file = visible.files.add(&file.path, file.header);
+        log_file.set_seal(seal);
         self.last_file = Some((file.path.clone(), seal.end));
         self.files += 1;
         self.bytes += seal.end;
         self.losses.find_gaps(&file.path, &summary, visible);
-        visible.show_file(&shown, &summary)?;
-        Losses::show_lost(&corruptions, visible);
+        visible.publish_file(&log_file, &summary)?;
+        Losses::publish_lost(&corruptions, visible);
         Ok(())
     }
 
@@ -276,8 +276,8 @@ impl Rest {
     }
 
     fn pop(&mut self) -> Option<NextFile> {
-        let headerless = self.headerless.front().map(|file| place(file.name));
-        match self.live.front().map(|live| place(live.file.name())) {
+        let headerless = self.headerless.front().map(|file| sort_key(file.name));
+        match self.live.front().map(|live| sort_key(live.file.name())) {
             Some(live) if headerless.is_none_or(|headerless| live < headerless) => {
                 self.live.pop_front().map(NextFile::Live)
             }
@@ -289,7 +289,7 @@ impl Rest {
     fn first_with_entries(&self) -> Result<Option<Csn>, Error> {
         let headerless = self.headerless.front().map(|file| file.name);
         for Live { file, .. } in &self.live {
-            let is_before = headerless.is_none_or(|it| place(file.name()) < place(it));
+            let is_before = headerless.is_none_or(|name| sort_key(file.name()) < sort_key(name));
             if is_before && file.has_entries()? {
                 return Ok(Some(file.header.first));
             }
@@ -299,6 +299,6 @@ impl Rest {
 }
 
 /// The order of files: by first entry, then by age.
-fn place(name: FileName) -> (Csn, Epoch) {
+fn sort_key(name: FileName) -> (Csn, Epoch) {
     (name.first, name.epoch)
 }

@@ -36,7 +36,7 @@ pub(super) struct LiveFiles {
 }
 
 impl LiveFiles {
-    pub(super) fn of(
+    pub(super) fn select(
         mut files: Vec<JournalFile>,
         mut headerless: Vec<HeaderlessFile>,
         blank: Vec<String>,
@@ -60,7 +60,8 @@ impl LiveFiles {
                     continue;
                 }
                 // It also replaces unreadable files.
-                headerless.retain(|it| it.name > file.name() || it.name.first < supersedes);
+                headerless
+                    .retain(|other| other.name > file.name() || other.name.first < supersedes);
                 replaced_from = Some(supersedes);
                 until = Some(supersedes);
             }

@@ -37,7 +37,7 @@ impl Losses {
         if corruptions.is_empty() {
             return;
         }
-        let batches = Arc::new(index.places());
+        let batches = Arc::new(index.extents());
         for corruption in corruptions {
             let lost = corruption.lost.iter().filter_map(|lost| visible.missed(*lost)).collect();
             visible.corruptions.add(Corruption { lost, ..corruption.clone() });
@@ -54,7 +54,7 @@ impl Losses {
         }
         for row in &summary.partitions {
             let partition = row.partition;
-            let end = visible.partition(partition).map_or(Offset::ZERO, |it| it.end());
+            let end = visible.partition(partition).map_or(Offset::ZERO, |state| state.end());
             let comes_before = |found: &&Found| found.comes_before(partition, path);
             if end < row.base
                 && let Some(found) = self.found.iter().rfind(comes_before)
@@ -69,7 +69,7 @@ impl Losses {
     }
 
     /// Adds the losses within a file that is visible now.
-    pub(super) fn show_lost(corruptions: &[Corruption], visible: &VisibleLog) {
+    pub(super) fn publish_lost(corruptions: &[Corruption], visible: &VisibleLog) {
         for corruption in corruptions {
             corruption.lost.iter().for_each(|lost| lose(visible, corruption, *lost));
         }
@@ -77,7 +77,7 @@ impl Losses {
 
     /// Assigns offsets that are missing before a copied batch to the last corruption.
     pub(super) fn find_gap(&self, partition: PartitionId, base: Offset, visible: &VisibleLog) {
-        let end = visible.partition(partition).map_or(Offset::ZERO, |it| it.end());
+        let end = visible.partition(partition).map_or(Offset::ZERO, |state| state.end());
         if end < base
             && let Some(found) = self.found.last()
         {
@@ -92,7 +92,8 @@ impl Losses {
         for (partition, Range { start: from, .. }) in visible.partitions() {
             let Some(state) = visible.partition(partition) else { continue };
             let last = state.last_file();
-            for found in with_entries().filter(|it| !it.is_followed(partition, last.as_ref())) {
+            for found in with_entries().filter(|found| !found.is_followed(partition, last.as_ref()))
+            {
                 let from = state.end().max(from).max(visible.start_of(partition));
                 let to = Offset(from.0.saturating_add(found.corruption.offsets_max()));
                 lose(visible, &found.corruption, OffsetRange { partition, from, to });

@@ -21,11 +21,11 @@ impl Placed {
     /// Adds its batches to the index of its file, and returns the offsets that are missing before
     /// them. Fails when a batch overlaps an earlier one.
     pub(super) fn index(&self, index: &mut IndexBuilder) -> Result<Vec<OffsetRange>, String> {
-        let place = EntryLocation::new(self.position, self.length);
+        let location = EntryLocation::new(self.position, self.length);
         let mut missing = Vec::new();
         for Row { partition, envelope } in &self.rows {
             let (base, partition) = (envelope.base_offset, *partition);
-            let end = index.partition(partition).map_or(base, |it| it.end);
+            let end = index.partition(partition).map_or(base, |indexed| indexed.end);
             if base < end {
                 return Err(format!(
                     "{partition} ends at offset {end}, but a batch begins at {base}"
@@ -34,7 +34,7 @@ impl Placed {
             if base > end {
                 missing.push(OffsetRange { partition, from: end, to: base });
             }
-            index.add(partition, place, envelope);
+            index.add(partition, location, envelope);
         }
         Ok(missing)
     }

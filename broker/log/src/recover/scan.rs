@@ -63,7 +63,7 @@ impl<'a> Scan<'a> {
             Err(what) => return Ok(Next::Bad(what.to_owned())),
         };
         if matches!(head.header.kind, Kind::Block | Kind::Coverage) {
-            return Err(self.corrupt("a journal file can't have entries of a segment".to_owned()));
+            return Err(self.corrupt("a journal file must not contain segment entries".to_owned()));
         }
         if head.header.kind != Kind::Commit {
             self.check_mark(&head)?;
@@ -85,8 +85,8 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Continues at a valid header after an unreadable place.
-    pub(super) fn go_on(&mut self, position: u64, header: &EntryHeader) {
+    /// Resumes at a valid header after an unreadable region.
+    pub(super) fn resume_at(&mut self, position: u64, header: &EntryHeader) {
         let before = match header.kind {
             Kind::Commit => Csn(header.csn.0.saturating_sub(1)),
             _ => header.csn,
@@ -96,8 +96,8 @@ impl<'a> Scan<'a> {
         self.position = position;
     }
 
-    /// Nothing whole follows: the entries up to `last` are lost, in this many bytes.
-    pub(super) fn give_up(&mut self, last: Csn, bytes: u64) {
+    /// Skips the unreadable end of `bytes` bytes, in which the entries up to `last` are lost.
+    pub(super) fn skip_rest(&mut self, last: Csn, bytes: u64) {
         if last > self.newest.csn {
             (self.newest.csn, self.newest.entry_crc) = (last, 0);
         }
@@ -156,15 +156,15 @@ impl<'a> Scan<'a> {
         let expected = self.newest.csn.next();
         if head.header.csn != expected {
             return Err(
-                self.corrupt(format!("entry {} is in the place of {expected}", head.header.csn))
+                self.corrupt(format!("expected entry {expected}, found {}", head.header.csn))
             );
         }
         if head.header.prev_crc != self.newest.entry_crc {
-            return Err(self.corrupt(format!("entry {expected} follows another history")));
+            return Err(self.corrupt(format!("entry {expected} belongs to a different history")));
         }
-        let of_this_start = head.header.epoch == self.file.header.epoch;
-        if of_this_start != self.recovered || head.header.epoch > self.file.header.epoch {
-            return Err(self.corrupt(format!("entry {expected} is of the wrong epoch")));
+        let is_same_epoch = head.header.epoch == self.file.header.epoch;
+        if is_same_epoch != self.recovered || head.header.epoch > self.file.header.epoch {
+            return Err(self.corrupt(format!("entry {expected} has the wrong epoch")));
         }
         Ok(())
     }

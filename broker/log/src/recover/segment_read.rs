@@ -27,10 +27,10 @@ pub(super) struct SegmentRead {
 }
 
 impl SegmentRead {
-    pub(super) fn of(file: &JournalFile) -> Result<Self, Error> {
+    pub(super) fn read(file: &JournalFile) -> Result<Self, Error> {
         let mut buffer = file.buffer()?;
         let end = buffer.zeros_from_end()?;
-        let mut reading = Reading::of(file);
+        let mut reading = Reading::new(file);
         let mut entries = buffer.entries(file.header.salt, FILE_HEADER_BYTES as u64..end);
         while let Some(entry) = entries.next_entry()? {
             let position = entries.position;
@@ -45,7 +45,7 @@ impl SegmentRead {
                 return Err(Error::corrupt(
                     &file.path,
                     position,
-                    "a segment can't have such an entry",
+                    "a segment must not contain journal entries",
                 ));
             }
             reading.take(position, &head, &bytes);
@@ -87,7 +87,7 @@ struct Around {
 }
 
 impl<'a> Reading<'a> {
-    fn of(file: &'a JournalFile) -> Self {
+    fn new(file: &'a JournalFile) -> Self {
         Self {
             file,
             index: IndexBuilder::default(),
@@ -148,10 +148,10 @@ impl<'a> Reading<'a> {
     /// Ends the file, whose seal begins at `position`.
     fn end(mut self, position: u64) -> Result<SegmentRead, Error> {
         let Some(newest) = self.newest else {
-            let what = "the segment has no whole entry";
+            let what = "the segment has no intact entry";
             return Err(Error::corrupt(&self.file.path, position, what));
         };
-        self.coverage.iter().for_each(|it| self.index.cover(it));
+        self.coverage.iter().for_each(|covered| self.index.cover(covered));
         for around in &self.around {
             let corruption = &mut self.corruptions[around.corruption];
             corruption.lost = around.lost(&self.coverage);
@@ -170,8 +170,8 @@ impl<'a> Reading<'a> {
 impl Around {
     /// The offsets between the neighboring batches, of all partitions that belong there.
     fn lost(&self, coverage: &[Coverage]) -> Vec<OffsetRange> {
-        let lost = |it: &Coverage| {
-            let partition = it.partition;
+        let lost = |covered: &Coverage| {
+            let partition = covered.partition;
             if self.before.is_some_and(|(before, _)| partition < before)
                 || self.after.is_some_and(|(after, _)| after < partition)
             {
@@ -179,8 +179,8 @@ impl Around {
             }
             let from = self.before.filter(|(before, _)| *before == partition);
             let to = self.after.filter(|(after, _)| *after == partition);
-            let from = from.map_or(it.base, |(_, end)| end.max(it.base));
-            let to = to.map_or(it.end, |(_, base)| base.min(it.end));
+            let from = from.map_or(covered.base, |(_, end)| end.max(covered.base));
+            let to = to.map_or(covered.end, |(_, base)| base.min(covered.end));
             (from < to).then_some(OffsetRange { partition, from, to })
         };
         coverage.iter().filter_map(lost).collect()

@@ -21,8 +21,8 @@ pub(super) fn read(live: &Live, newer: Option<Csn>) -> Result<Vec<SegmentsItem>,
     let file = &live.file;
     let mut records = Records { file, newer, buffer: file.buffer()?, found: Vec::new() };
     let summary = file.summary()?;
-    let summary =
-        summary.filter(|it| live.until.is_none_or(|until| until == it.seal.newest.csn.next()));
+    let summary = summary
+        .filter(|summary| live.until.is_none_or(|until| until == summary.seal.newest.csn.next()));
     match summary.map(|summary| points(file, &summary)) {
         Some(Some(points)) => {
             for point in points {
@@ -69,7 +69,7 @@ impl Records<'_> {
                         break;
                     }
                     let entry = self.buffer.entry(position, &head)?;
-                    let is_whole = entry.as_ref().is_some_and(|it| head.batches(it).is_ok());
+                    let is_whole = entry.as_ref().is_some_and(|entry| head.batches(entry).is_ok());
                     if !is_whole && self.after_corrupt(position, head.header.csn)?.is_none() {
                         break;
                     }

@@ -41,19 +41,19 @@ fn free_unused_space(storage: &dyn Storage, tail: &Tail) -> Result<(), Error> {
     let path = &tail.file.path;
     let end = tail.file.buffer()?.zeros_from(tail.whole_end)?;
     let file = storage.open(path).context("open", path)?;
-    let bytes = file.bytes().context("look at", path)?;
+    let bytes = file.bytes().context("stat", path)?;
     if end < bytes {
         file.truncate(end).context("truncate", path)?;
     }
     Ok(())
 }
 
-/// Keeps the bytes after the tail's whole entries in a `.torn` file; returns how many there are.
-pub(super) fn keep_torn(storage: &dyn Storage, tail: &Tail) -> Result<u64, Error> {
+/// Keeps the bytes after the tail's intact entries in a `.torn` file; returns how many there are.
+pub(super) fn save_torn(storage: &dyn Storage, tail: &Tail) -> Result<u64, Error> {
     if tail.stopped {
         return Ok(0);
     }
-    let keep = || keep_beside(storage, &tail.file.path, tail.file.buffer()?, tail.whole_end);
+    let keep = || save_beside(storage, &tail.file.path, tail.file.buffer()?, tail.whole_end);
     let (bytes, _) = match keep() {
         Err(error) if error.is_disk_full() => {
             free_unused_space(storage, tail)?;
@@ -64,12 +64,12 @@ pub(super) fn keep_torn(storage: &dyn Storage, tail: &Tail) -> Result<u64, Error
     Ok(bytes)
 }
 
-/// Keeps the content of files without a header before they are removed. Usually a power cut left
-/// it, but it may be somebody's data.
-pub(super) fn keep_headerless(storage: &dyn Storage, blank: &[String]) -> Result<(), Error> {
+/// Saves the content of headerless files before they are removed. It is usually left over from a
+/// power cut, but may be another program's data.
+pub(super) fn save_headerless(storage: &dyn Storage, blank: &[String]) -> Result<(), Error> {
     for path in blank.iter().filter(|path| path.ends_with(SUFFIX)) {
         let file = storage.open(path).context("open", path)?;
-        let (bytes, kept) = keep_beside(storage, path, ReadBuffer::new(path, file), 0)?;
+        let (bytes, kept) = save_beside(storage, path, ReadBuffer::new(path, file), 0)?;
         if bytes > 0 {
             tracing::warn!(
                 path,
@@ -84,7 +84,7 @@ pub(super) fn keep_headerless(storage: &dyn Storage, blank: &[String]) -> Result
 
 /// Keeps a file's bytes from a position on in another file, durably; returns their number and the
 /// other path.
-fn keep_beside(
+fn save_beside(
     storage: &dyn Storage,
     path: &str,
     mut buffer: ReadBuffer,
@@ -150,15 +150,15 @@ pub(super) fn create_file(
         for Row { partition, envelope } in &placed.rows {
             history.losses.find_gap(*partition, envelope.base_offset, visible);
         }
-        show_copy(&mut current, EntryLocation::new(position, placed.length), placed, visible)?;
+        publish_copy(&mut current, EntryLocation::new(position, placed.length), placed, visible)?;
     }
     Ok(current)
 }
 
-/// Makes a commit visible that was copied to `place`.
-fn show_copy(
+/// Makes a commit visible that was copied to `location`.
+fn publish_copy(
     current: &mut Current,
-    place: EntryLocation,
+    location: EntryLocation,
     placed: &Placed,
     visible: &VisibleLog,
 ) -> Result<(), Error> {
@@ -167,10 +167,10 @@ fn show_copy(
         let (base, end) = (envelope.base_offset, state.end());
         if base < end {
             let what = format!("{partition} ends at offset {end}, but a batch begins at {base}");
-            return Err(Error::corrupt(&current.shown.path, u64::from(place.position), what));
+            return Err(Error::corrupt(&current.log_file.path, u64::from(location.position), what));
         }
-        current.add(*partition, place, envelope);
-        state.push_place(&current.shown, place, envelope);
+        current.add(*partition, location, envelope);
+        state.push_uncached(&current.log_file, location, envelope);
     }
     Ok(())
 }

@@ -135,9 +135,9 @@ impl FaultyStorage {
         self.shared.disk.lock().capacity = bytes;
     }
 
-    /// Refuses new names with `ENOSPC`, as a full directory does.
-    pub fn refuse_renames(&self, refuse: bool) {
-        self.shared.disk.lock().renames_refused = refuse;
+    /// Makes renames fail with `ENOSPC`, as in a full directory.
+    pub fn reject_renames(&self, reject: bool) {
+        self.shared.disk.lock().renames_rejected = reject;
     }
 
     /// How many changes were made, including syncs.

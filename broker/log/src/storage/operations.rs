@@ -19,7 +19,7 @@ impl dyn Storage + '_ {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Err(Error::Locked { place: self.place() })
             }
-            lock => lock.context("take the lock of", &self.place()),
+            lock => lock.context("lock", &self.place()),
         }
     }
 
@@ -34,7 +34,7 @@ impl dyn Storage + '_ {
     pub(crate) fn exists(&self, path: &str) -> Result<bool, Error> {
         match self.open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            file => file.map(|_| true).context("look for", path),
+            file => file.map(|_| true).context("check for", path),
         }
     }
 

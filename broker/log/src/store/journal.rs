@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_model::DiskUsage;
 
-use crate::clean::JournalUpkeep;
+use crate::clean::JournalMaintenance;
 use crate::error::IoContext as _;
 use crate::format::{FOLDER, SEGMENT_FOLDER};
 use crate::seam::blocking;
@@ -44,8 +44,8 @@ impl LogStore for JournalStore {
             let opened = open_expecting(storage, settings.clone(), &expected)?;
             let Opened { log, journal: writer, cleaner, recovered, pool, .. } = opened;
             let scrubber = log.scrub(settings.scrub_bytes_per_second);
-            let scrubber = scrubber.context("start a thread for", FOLDER)?;
-            let upkeep = Box::new(JournalUpkeep::new(cleaner, scrubber, pool, &settings));
+            let scrubber = scrubber.context("spawn a thread for", FOLDER)?;
+            let upkeep = Box::new(JournalMaintenance::new(cleaner, scrubber, pool, &settings));
             Ok(OpenLog { log: Arc::new(log), writer, upkeep, recovered })
         })
     }
@@ -67,7 +67,8 @@ fn disk_usage(storage: &dyn Storage, log_bytes: u64) -> DiskUsage {
     let (mut used_bytes, mut log_files_bytes) = (0, 0);
     storage.visit(&mut |path: &Path, bytes| {
         let is_log = path.starts_with(FOLDER) || path.starts_with(SEGMENT_FOLDER);
-        let is_other = path.extension().is_some_and(|it| NOT_ENTRIES.iter().any(|not| it == *not));
+        let is_other =
+            path.extension().is_some_and(|ext| NOT_ENTRIES.iter().any(|other| ext == *other));
         used_bytes += bytes;
         log_files_bytes += if is_log && !is_other { bytes } else { 0 };
     });
@@ -85,8 +86,8 @@ mod tests {
     #[test]
     fn preallocated_bytes_are_counted_apart_from_written_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let write = |place: &str, bytes: usize| {
-            let path = dir.path().join(place);
+        let write = |name: &str, bytes: usize| {
+            let path = dir.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             let file = fs::File::create(&path).unwrap();
             fs::write(&path, vec![7; bytes]).unwrap();

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use crate::memory::MemoryLog;
 use crate::seam::ready;
 use crate::{
-    CleanerStats, ExpectedState, LogFuture, LogHost, LogStore, LogUpkeep, MemoryObjects, Objects,
-    OnFatal, OpenLog, Recovered, TaskFuture,
+    CleanerStats, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore, MemoryObjects,
+    Objects, OnFatal, OpenLog, Recovered, TaskFuture,
 };
 
 /// An in-memory log that survives being closed and reopened. Clones share the same store.
@@ -37,7 +37,7 @@ impl LogStore for MemoryStore {
             unclean: false,
         };
         let (log, writer) = (Arc::new(self.log.clone()), self.log.writer());
-        ready(Ok(OpenLog { log, writer, upkeep: Box::new(NoUpkeep), recovered }))
+        ready(Ok(OpenLog { log, writer, upkeep: Box::new(NoMaintenance), recovered }))
     }
 
     fn free_bytes(&self) -> Option<u64> {
@@ -51,9 +51,9 @@ impl LogStore for MemoryStore {
 
 /// An in-memory log needs no maintenance.
 #[derive(Debug)]
-struct NoUpkeep;
+struct NoMaintenance;
 
-impl LogUpkeep for NoUpkeep {
+impl LogMaintenance for NoMaintenance {
     fn watch(&self) -> watch::Receiver<CleanerStats> {
         watch::Sender::default().subscribe()
     }

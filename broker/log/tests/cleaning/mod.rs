@@ -128,7 +128,7 @@ impl Broker {
         let mut stored = Vec::new();
         for (partition, appended) in appends {
             let end = self.ends.entry(*partition).or_default();
-            let batch = RecordBatch::of(appended).unwrap();
+            let batch = RecordBatch::from_records(appended).unwrap();
             let batch = match csn.0 % 4 {
                 0 => batch.compress(Compression::Lz4),
                 1 => batch.compress(Compression::Zstd),
@@ -166,7 +166,7 @@ impl Broker {
                 self.history.acknowledged(records);
                 Ok(())
             }
-            Durability::Unknown => Err(Stopped("it is unknown".to_owned())),
+            Durability::Unknown => Err(Stopped("the outcome is unknown".to_owned())),
         }
     }
 
@@ -226,7 +226,7 @@ impl Broker {
         let mut jobs = 0;
         while self.clean_once()? {
             jobs += 1;
-            assert!(jobs < 1000, "cleaning has no end");
+            assert!(jobs < 1000, "cleaning does not terminate");
         }
         Ok(jobs)
     }
@@ -251,7 +251,8 @@ impl Broker {
             }
             for bytes_max in [1, 5000, 1 << 20] {
                 let found = read(&self.log, *partition, start, bytes_max)?;
-                let expected = written.range(start..).map(|(offset, it)| (*offset, it.clone()));
+                let expected =
+                    written.range(start..).map(|(offset, record)| (*offset, record.clone()));
                 let compacted = self.history.compacted.contains(partition);
                 check_partition(&found, &expected.collect(), compacted)
                     .map_err(|what| format!("{partition}, by {bytes_max}: {what}"))?;
@@ -295,12 +296,12 @@ fn read(
         }
         for StoredBatch { envelope, batch, .. } in batches {
             if envelope.end_offset() <= next {
-                return Err(format!("a batch at {} where {next} was asked", envelope.base_offset));
+                return Err(format!("requested {next}, got a batch at {}", envelope.base_offset));
             }
             for (delta, record) in batch.decompressed(1 << 21).unwrap().to_records() {
                 let offset = RecordBatch::offset_at(envelope.base_offset, delta);
                 if offset >= start && found.insert(offset, (record.key, record.value)).is_some() {
-                    return Err(format!("offset {offset} is there twice"));
+                    return Err(format!("offset {offset} is duplicated"));
                 }
             }
             next = envelope.end_offset();
@@ -313,7 +314,9 @@ fn check_partition(
     expected: &BTreeMap<Offset, KeyValue>,
     compacted: bool,
 ) -> Result<(), String> {
-    if let Some((offset, _)) = found.iter().find(|(offset, it)| expected.get(offset) != Some(it)) {
+    if let Some((offset, _)) =
+        found.iter().find(|(offset, record)| expected.get(offset) != Some(record))
+    {
         return Err(format!("offset {offset} is not what was written"));
     }
     if !compacted {
@@ -321,9 +324,9 @@ fn check_partition(
         return lost.map_or(Ok(()), |offset| Err(format!("offset {offset} is lost")));
     }
     let (state, expected) = (fold(found), fold(expected));
-    match expected.iter().find(|(key, it)| state.get(*key) != Some(it)) {
-        Some((key, it)) => Err(format!("{key:?} is {:?} and not {it:?}", state.get(key))),
-        None if state.len() != expected.len() => Err("a deleted key is back".to_owned()),
+    match expected.iter().find(|(key, value)| state.get(*key) != Some(value)) {
+        Some((key, value)) => Err(format!("{key:?} is {:?} and not {value:?}", state.get(key))),
+        None if state.len() != expected.len() => Err("a deleted key has reappeared".to_owned()),
         None => Ok(()),
     }
 }
@@ -343,7 +346,7 @@ fn fold(records: &BTreeMap<Offset, KeyValue>) -> BTreeMap<(Option<Bytes>, u64), 
 
 pub(crate) fn files_in(storage: &FaultyStorage, dir: &str, suffix: &str) -> Vec<String> {
     let paths = storage.paths();
-    paths.into_iter().filter(|it| it.starts_with(dir) && it.ends_with(suffix)).collect()
+    paths.into_iter().filter(|path| path.starts_with(dir) && path.ends_with(suffix)).collect()
 }
 
 pub(crate) fn bytes_on(storage: &FaultyStorage) -> usize {

@@ -12,11 +12,11 @@ use super::{Running, settings};
 pub(crate) fn back_up(
     log: &JournalLog,
     to: &FaultyStorage,
-    go_on: &mut dyn FnMut(u64) -> bool,
+    on_progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Copied, Error> {
-    let cut = log.pin().expect("no file comes or goes");
+    let cut = log.pin().expect("the set of files is stable");
     let target = Target::begin(Arc::new(to.clone()), cut.cluster(), &[])?;
-    let copied = cut.copy_to(&target, go_on)?;
+    let copied = cut.copy_to(&target, on_progress)?;
     let files: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
     target.finish(&files, &[], b"{}")?;
     Ok(copied)
@@ -26,7 +26,7 @@ pub(crate) fn back_up(
 pub(crate) fn check_backup(backup: &FaultyStorage, last: u64) -> Result<(), String> {
     let mut running = Running::open(backup, settings()).map_err(|error| error.to_string())?;
     if running.recovered.last_csn.0 != last {
-        return Err(format!("{:?} where {last} entries were", running.recovered));
+        return Err(format!("expected {last} entries, got {:?}", running.recovered));
     }
     if running.recovered.unclean {
         return Err("the backup looks like a crash".to_owned());

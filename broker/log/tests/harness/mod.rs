@@ -40,7 +40,7 @@ pub(crate) fn seeds(least: u64) -> impl Iterator<Item = u64> {
 pub(crate) fn wait_until(happened: impl Fn() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !happened() {
-        assert!(Instant::now() < deadline, "it does not happen");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         std::thread::yield_now();
     }
 }
@@ -99,7 +99,7 @@ pub(crate) fn batch(values: &[Vec<u8>]) -> RecordBatch {
         .iter()
         .map(|value| Record { value: Some(value.clone().into()), ..Record::default() })
         .collect();
-    RecordBatch::of(&records).unwrap()
+    RecordBatch::from_records(&records).unwrap()
 }
 
 pub(crate) fn stored(
@@ -273,14 +273,14 @@ impl Running {
         let found =
             self.log.partitions().into_iter().map(|(partition, ends)| (partition, ends.end));
         if found.clone().ne(ends.clone()) {
-            return Err(format!("{:?} where there should be {ends:?}", found.collect::<Vec<_>>()));
+            return Err(format!("expected {ends:?}, got {:?}", found.collect::<Vec<_>>()));
         }
-        self.check_what_is_read(last).map_err(|error| error.to_string())
+        self.check_batches(last).map_err(|error| error.to_string())
     }
 
     /// Checks that each partition reads as commits 1 to `last` up to its end or an error; returns
     /// the first error.
-    pub(crate) fn check_what_is_read(&self, last: Csn) -> Result<(), Error> {
+    pub(crate) fn check_batches(&self, last: Csn) -> Result<(), Error> {
         let mut failed = Ok(());
         for (partition, expected) in expected(last).0 {
             for bytes_max in [1, 3000, 1 << 20] {

@@ -28,17 +28,22 @@ struct Reference {
 
 impl Reference {
     fn start(&self, id: PartitionId) -> Offset {
-        self.trimmed.iter().filter(|it| it.0 == id).map(|it| it.1).max().unwrap_or_default()
+        let starts = self.trimmed.iter().filter(|(partition, _)| *partition == id);
+        starts.map(|(_, start)| *start).max().unwrap_or_default()
     }
 
     fn end(&self, id: PartitionId) -> Offset {
-        let ends = self.batches.iter().filter(|it| it.partition == id);
-        ends.map(|it| it.envelope.end_offset()).max().unwrap_or_default().max(self.start(id))
+        let ends = self.batches.iter().filter(|stored| stored.partition == id);
+        ends.map(|stored| stored.envelope.end_offset())
+            .max()
+            .unwrap_or_default()
+            .max(self.start(id))
     }
 
     fn from(&self, id: PartitionId, from: Offset) -> Vec<&StoredBatch> {
         let from = from.max(self.start(id));
-        let is_served = |it: &&StoredBatch| it.partition == id && it.envelope.end_offset() > from;
+        let is_served =
+            |stored: &&StoredBatch| stored.partition == id && stored.envelope.end_offset() > from;
         self.batches.iter().filter(is_served).collect()
     }
 
@@ -48,7 +53,7 @@ impl Reference {
     }
 
     fn bytes_from(&self, id: PartitionId, from: Offset) -> u64 {
-        self.from(id, from).iter().map(|it| it.bytes() as u64).sum()
+        self.from(id, from).iter().map(|stored| stored.bytes() as u64).sum()
     }
 }
 
@@ -121,13 +126,13 @@ impl Subject {
                 assert_eq!(log.read_tail(id, below, 1), None);
             }
             let entry = wait(log.entry_of(id, offset)).unwrap().map(|entry| entry.csn);
-            let batch = reference.from(id, offset).first().map(|it| it.envelope);
-            let batch = batch.filter(|it| it.base_offset <= offset);
-            assert_eq!(entry, batch.map(|it| it.csn), "{id} at {offset}");
+            let batch = reference.from(id, offset).first().map(|stored| stored.envelope);
+            let batch = batch.filter(|envelope| envelope.base_offset <= offset);
+            assert_eq!(entry, batch.map(|envelope| envelope.csn), "{id} at {offset}");
             let time = Timestamp(1000 + random % (self.csn.0 + 2));
             let from = reference.from(id, start);
-            let late = from.iter().find(|it| it.envelope.append_ts >= time);
-            let late = late.map_or(end, |it| it.envelope.base_offset);
+            let late = from.iter().find(|stored| stored.envelope.append_ts >= time);
+            let late = late.map_or(end, |stored| stored.envelope.base_offset);
             assert!(
                 reference.is_same(id, wait(log.offset_at(id, time)).unwrap(), late),
                 "{id} at {time}"
@@ -190,9 +195,9 @@ impl Subject {
         let EnvelopePage { envelopes, up_to, is_whole } =
             wait(self.log.envelopes_after(after)).unwrap();
         assert_eq!((up_to, is_whole), (self.csn, true));
-        let all = self.reference.batches.iter().map(|it| (it.partition, it.envelope));
-        let has_producer = |it: &(PartitionId, Envelope)| it.1.producer.is_some();
+        let all = self.reference.batches.iter().map(|stored| (stored.partition, stored.envelope));
+        let has_producer = |entry: &(PartitionId, Envelope)| entry.1.producer.is_some();
         let found = envelopes.into_iter().filter(has_producer);
-        assert!(all.filter(|it| it.1.csn > after && has_producer(it)).eq(found));
+        assert!(all.filter(|entry| entry.1.csn > after && has_producer(entry)).eq(found));
     }
 }

@@ -31,8 +31,8 @@ pub(crate) fn reports_knowing(storage: &FaultyStorage, known: &ExpectedState) ->
     let storage: Arc<dyn Storage> = Arc::new(storage.clone());
     let mut reports = Vec::new();
     let findings = verify(&storage, known, &mut |report| reports.push(report)).unwrap();
-    let reported = reports.iter().flat_map(|it| &it.findings);
-    let counts = |it: &&Finding| !matches!(it.cost, Cost::Accepted | Cost::Torn);
+    let reported = reports.iter().flat_map(|report| &report.findings);
+    let counts = |finding: &&Finding| !matches!(finding.cost, Cost::Accepted | Cost::Torn);
     assert_eq!(findings, reported.filter(counts).count() as u64);
     reports
 }

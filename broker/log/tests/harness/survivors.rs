@@ -15,7 +15,7 @@ pub(crate) struct Survivors {
 
 impl Survivors {
     /// Commits 1 to `last` of a history without gaps.
-    pub(crate) fn of(last: u64) -> Self {
+    pub(crate) fn up_to(last: u64) -> Self {
         let mut ends = Ends::new();
         let mut survivors = Self { batches: BTreeMap::new() };
         (1..=last).for_each(|csn| survivors.add(Csn(csn), &mut ends));
@@ -48,7 +48,7 @@ impl Survivors {
         for bytes_max in [1, 3000, 1 << 20] {
             losses.clear();
             for partition in partitions() {
-                self.check_partition(running, (partition, bytes_max), hit, &mut losses);
+                self.check_partition(running, partition, bytes_max, hit, &mut losses);
             }
         }
         losses
@@ -57,7 +57,8 @@ impl Survivors {
     fn check_partition(
         &self,
         running: &Running,
-        (partition, bytes_max): (PartitionId, usize),
+        partition: PartitionId,
+        bytes_max: usize,
         hit: &[Csn],
         losses: &mut Vec<Error>,
     ) {
@@ -69,9 +70,12 @@ impl Survivors {
             match running.log.read(partition, next, bytes_max) {
                 Ok(batches) => {
                     let after_gap = running.log.after_accepted(partition, next);
-                    let next_there = batches.first().map(|it| it.envelope.base_offset);
+                    let next_base = batches.first().map(|stored| stored.envelope.base_offset);
                     if after_gap > next {
-                        assert!(next_there.is_none_or(|it| it == after_gap), "{partition} skips");
+                        assert!(
+                            next_base.is_none_or(|base| base == after_gap),
+                            "{partition} skips"
+                        );
                         next = after_gap;
                         continue;
                     }

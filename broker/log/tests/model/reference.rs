@@ -9,7 +9,7 @@ use logmill_log::StoredBatch;
 use logmill_model::{Csn, Offset, PartitionId, Record, RecordBatch, Timestamp, limits};
 
 /// An error message.
-pub(crate) type Complaint = String;
+pub(crate) type Violation = String;
 
 /// The appended commits, and which of them are certain.
 #[derive(Debug, Default)]
@@ -49,7 +49,10 @@ struct Partition {
 fn records(batch: &StoredBatch) -> Vec<(Offset, Record)> {
     let plain = batch.batch.decompressed(limits::BATCH_BYTES_MAX).expect("it was made here");
     let base = batch.envelope.base_offset;
-    plain.to_records().map(|(delta, it)| (RecordBatch::offset_at(base, delta), it)).collect()
+    plain
+        .to_records()
+        .map(|(delta, record)| (RecordBatch::offset_at(base, delta), record))
+        .collect()
 }
 
 impl Partition {
@@ -68,28 +71,37 @@ impl Partition {
     }
 
     fn find(&self, base: Offset) -> Option<&StoredBatch> {
-        let at = self.batches.binary_search_by_key(&base, |it| it.envelope.base_offset).ok()?;
+        let at =
+            self.batches.binary_search_by_key(&base, |batch| batch.envelope.base_offset).ok()?;
         Some(&self.batches[at])
     }
 
     /// Whether compaction may remove a record.
-    fn may_go(&self, at: Offset, record: &Record, batch: &StoredBatch, all: &[Cleaning]) -> bool {
+    fn is_removable(
+        &self,
+        at: Offset,
+        record: &Record,
+        batch: &StoredBatch,
+        all: &[Cleaning],
+    ) -> bool {
         let Some(key) = record.key.as_ref().filter(|_| self.compacted) else { return false };
         let is_superseded = self.newest.get(key).is_some_and(|newest| *newest > at);
         let (csn, time) = (batch.envelope.csn, batch.envelope.append_ts);
-        let has_served = |it: &Cleaning| record.value.is_none() && time <= it.tombstones;
-        all.iter().any(|it| csn <= it.views && (is_superseded || has_served(it)))
+        let is_expired =
+            |cleaning: &Cleaning| record.value.is_none() && time <= cleaning.tombstones;
+        all.iter().any(|cleaning| csn <= cleaning.views && (is_superseded || is_expired(cleaning)))
     }
 
     /// A reader missed everything in this range.
-    fn miss(&mut self, range: Range<Offset>, cleanings: &[Cleaning]) -> Result<(), Complaint> {
-        let first = self.batches.partition_point(|it| it.envelope.end_offset() <= range.start);
+    fn miss(&mut self, range: Range<Offset>, cleanings: &[Cleaning]) -> Result<(), Violation> {
+        let first =
+            self.batches.partition_point(|batch| batch.envelope.end_offset() <= range.start);
         let mut gone = Vec::new();
         for batch in
-            self.batches[first..].iter().take_while(|it| it.envelope.base_offset < range.end)
+            self.batches[first..].iter().take_while(|batch| batch.envelope.base_offset < range.end)
         {
             for (at, record) in records(batch).iter().filter(|(at, _)| range.contains(at)) {
-                if !self.may_go(*at, record, batch, cleanings) {
+                if !self.is_removable(*at, record, batch, cleanings) {
                     return Err(format!("offset {at} is lost"));
                 }
                 gone.push(*at);
@@ -100,33 +112,34 @@ impl Partition {
     }
 
     /// A reader got this batch.
-    fn get(&mut self, read: &StoredBatch, cleanings: &[Cleaning]) -> Result<(), Complaint> {
+    fn get(&mut self, read: &StoredBatch, cleanings: &[Cleaning]) -> Result<(), Violation> {
         let base = read.envelope.base_offset;
-        let known = self.find(base).ok_or_else(|| format!("the batch at {base} is nobody's"))?;
+        let known =
+            self.find(base).ok_or_else(|| format!("the batch at {base} was never appended"))?;
         let mut missed = Vec::new();
         if known != read {
-            let envelope = known.envelope.around(&read.batch);
+            let envelope = known.envelope.for_batch(&read.batch);
             if !self.compacted || read.envelope != envelope {
                 return Err(format!("the batch at {base} is altered"));
             }
-            let there: BTreeMap<Offset, Record> = records(read).into_iter().collect();
+            let present: BTreeMap<Offset, Record> = records(read).into_iter().collect();
             let known = records(known);
-            if there.iter().any(|(at, it)| !known.contains(&(*at, it.clone()))) {
+            if present.iter().any(|(at, record)| !known.contains(&(*at, record.clone()))) {
                 return Err(format!("a record of the batch at {base} is altered"));
             }
-            missed.extend(known.iter().map(|(at, _)| *at).filter(|at| !there.contains_key(at)));
+            missed.extend(known.iter().map(|(at, _)| *at).filter(|at| !present.contains_key(at)));
         }
         for at in missed {
             self.miss(at..at.next(), cleanings)?;
         }
         match records(read).iter().find(|(at, _)| self.gone.contains(at)) {
-            Some((at, _)) => Err(format!("offset {at} was gone, and is back")),
+            Some((at, _)) => Err(format!("offset {at} has reappeared after its removal")),
             None => Ok(()),
         }
     }
 
     /// Checks that no reader from the start holds a value whose tombstone is gone.
-    fn check_deleted(&self, start: Offset) -> Result<(), Complaint> {
+    fn check_deleted(&self, start: Offset) -> Result<(), Violation> {
         let mut last_there = HashMap::new();
         let all = self.batches.iter().flat_map(records).filter(|(at, _)| *at >= start);
         for (at, record) in all.filter(|(at, _)| !self.gone.contains(at)) {
@@ -184,7 +197,8 @@ impl Reference {
         self.newest = csn;
         for append in appends {
             let partition = self.partitions.entry(append.partition).or_default();
-            let keyed = records(append).into_iter().filter_map(|(at, it)| Some((it.key?, at)));
+            let keyed =
+                records(append).into_iter().filter_map(|(at, record)| Some((record.key?, at)));
             partition.newest.extend(keyed);
             partition.batches.push(append.clone());
         }
@@ -210,7 +224,7 @@ impl Reference {
 
     /// The log was opened with `last` as its newest commit: everything certain must exist, and
     /// possibly the oldest of the rest.
-    pub(crate) fn recover(&mut self, last: Csn) -> Result<(), Complaint> {
+    pub(crate) fn recover(&mut self, last: Csn) -> Result<(), Violation> {
         if last < self.certain {
             return Err(format!("commit {} was certain, but {last} is the last", self.certain));
         }
@@ -231,9 +245,10 @@ impl Reference {
     pub(crate) fn see_ends(
         &mut self,
         id: PartitionId,
-        (start, end): (Offset, Offset),
+        start: Offset,
+        end: Offset,
         settled: bool,
-    ) -> Result<(), Complaint> {
+    ) -> Result<(), Violation> {
         if self.is_forgotten(id) {
             // The log may not know yet.
             return Ok(());
@@ -250,7 +265,7 @@ impl Reference {
         if start < first {
             return Err(format!("it starts at {start}, but was trimmed to {first}"));
         }
-        let visible = partition.batches.iter().rfind(|it| it.envelope.end_offset() <= end);
+        let visible = partition.batches.iter().rfind(|batch| batch.envelope.end_offset() <= end);
         self.certain = self.certain.max(visible.map_or(Csn(0), |batch| batch.envelope.csn));
         partition.miss(first..start, &self.cleanings)
     }
@@ -261,9 +276,13 @@ impl Reference {
         id: PartitionId,
         from: Offset,
         read: &[StoredBatch],
-    ) -> Result<Offset, Complaint> {
+    ) -> Result<Offset, Violation> {
         let Some(partition) = self.partitions.get_mut(&id) else {
-            return if read.is_empty() { Ok(from) } else { Err("it is nobody's".to_owned()) };
+            return if read.is_empty() {
+                Ok(from)
+            } else {
+                Err("the partition does not exist".to_owned())
+            };
         };
         let mut next = from;
         for (batch, nth) in read.iter().zip(0..) {
@@ -281,7 +300,7 @@ impl Reference {
     }
 
     /// A reader got from the start to the end, and nothing followed `next`.
-    pub(crate) fn see_all(&mut self, id: PartitionId, next: Offset) -> Result<(), Complaint> {
+    pub(crate) fn see_all(&mut self, id: PartitionId, next: Offset) -> Result<(), Violation> {
         let (start, end) = (self.start(id), self.end(id));
         let Some(partition) = self.partitions.get_mut(&id) else { return Ok(()) };
         partition.miss(next..end, &self.cleanings)?;
@@ -291,16 +310,17 @@ impl Reference {
     /// The offset of the first batch appended at `time` or later; `None` in a compacted partition,
     /// where it may be gone.
     pub(crate) fn offset_at(&self, id: PartitionId, time: Timestamp) -> Option<Offset> {
-        let partition = self.live(id).filter(|it| !it.compacted)?;
-        let found = partition.batches.iter().find(|it| it.envelope.append_ts >= time);
-        let offset = found.map_or_else(|| partition.end(), |it| it.envelope.base_offset);
+        let partition = self.live(id).filter(|partition| !partition.compacted)?;
+        let found = partition.batches.iter().find(|batch| batch.envelope.append_ts >= time);
+        let offset = found.map_or_else(|| partition.end(), |batch| batch.envelope.base_offset);
         Some(offset.max(partition.start(self.certain)))
     }
 
     /// The size of everything from `from` on.
     pub(crate) fn bytes_from(&self, id: PartitionId, from: Offset) -> u64 {
-        let batches = self.live(id).into_iter().flat_map(|it| &it.batches);
-        let bytes = batches.filter(|it| it.envelope.base_offset >= from).map(StoredBatch::bytes);
+        let batches = self.live(id).into_iter().flat_map(|partition| &partition.batches);
+        let bytes =
+            batches.filter(|batch| batch.envelope.base_offset >= from).map(StoredBatch::bytes);
         bytes.sum::<usize>() as u64
     }
 }

@@ -13,7 +13,7 @@ use logmill_model::{
 };
 
 use super::operation::{CommitShape, Crash, Operation, PARTITIONS, Read, Views};
-use super::reference::{Cleaning, Complaint, Reference};
+use super::reference::{Cleaning, Reference, Violation};
 use crate::harness::{self, Running, mix, stored};
 
 /// How long tombstones stay, in milliseconds; a commit takes one.
@@ -36,7 +36,7 @@ pub(crate) struct Subject {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Broker {
     Same,
-    StartedAgain,
+    Restarted,
 }
 
 fn settings() -> Settings {
@@ -54,26 +54,26 @@ fn time_of(csn: Csn) -> Timestamp {
 
 impl Subject {
     /// Runs all operations on a new log, checks it, closes it, and checks it again.
-    pub(crate) fn run(storage: FaultyStorage, operations: &[Operation]) -> Result<(), Complaint> {
+    pub(crate) fn run(storage: FaultyStorage, operations: &[Operation]) -> Result<(), Violation> {
         let settings = settings();
         let running = Running::open(&storage, settings.clone()).map_err(message)?;
         let mut reference = Reference::default();
         reference.compact(PartitionId::CATALOG);
         reference.compact(PartitionId::SEGMENTS);
         let (prepared, planned) = (None, None);
-        let mut it =
+        let mut subject =
             Self { storage, settings, running, reference, in_flight: 0, prepared, planned };
         for (nth, operation) in operations.iter().enumerate() {
-            it.apply(operation).map_err(|what| format!("at operation {nth}: {what}"))?;
+            subject.apply(operation).map_err(|what| format!("at operation {nth}: {what}"))?;
         }
-        let end = it.settle().and_then(|_| {
-            // Only a start tells what a dying disk holds.
-            if it.planned.is_none() { it.read_all() } else { Ok(()) }
+        let end = subject.settle().and_then(|_| {
+            // Only recovery can determine what a failing disk holds.
+            if subject.planned.is_none() { subject.read_all() } else { Ok(()) }
         });
-        end.and_then(|()| it.close()).map_err(|what| format!("at the end: {what}"))
+        end.and_then(|()| subject.close()).map_err(|what| format!("at the end: {what}"))
     }
 
-    fn apply(&mut self, operation: &Operation) -> Result<(), Complaint> {
+    fn apply(&mut self, operation: &Operation) -> Result<(), Violation> {
         match operation {
             Operation::Append(commits) => {
                 commits.iter().for_each(|commit| self.append(commit));
@@ -88,7 +88,7 @@ impl Subject {
             Operation::Install => self.install().map(drop),
             Operation::Discard => {
                 let prepared = self.prepared.take();
-                prepared.into_iter().for_each(|it| self.running.cleaner.discard(it));
+                prepared.into_iter().for_each(|cleaned| self.running.cleaner.discard(cleaned));
                 Ok(())
             }
             Operation::Close => self.close(),
@@ -131,15 +131,15 @@ impl Subject {
         let csn = self.reference.newest().next();
         let mut batches: Vec<StoredBatch> = Vec::new();
         for (id, records) in appends {
-            let before = batches.iter().rfind(|it| it.partition == id);
-            let end = before.map(|it| it.envelope.end_offset());
+            let before = batches.iter().rfind(|batch| batch.partition == id);
+            let end = before.map(|batch| batch.envelope.end_offset());
             let end = end.unwrap_or_else(|| self.reference.end(id));
             let compression = match csn.0 % 4 {
                 0 => Compression::Lz4,
                 1 => Compression::Zstd,
                 _ => Compression::None,
             };
-            let batch = RecordBatch::of(&records).unwrap().compress(compression);
+            let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
             batches.push(stored(id, end, csn, batch));
         }
         self.reference.append(csn, &batches);
@@ -148,7 +148,7 @@ impl Subject {
     }
 
     /// Waits for all outcomes, and recovers from a planned failure.
-    fn settle(&mut self) -> Result<Broker, Complaint> {
+    fn settle(&mut self) -> Result<Broker, Violation> {
         if self.receive_outcomes() {
             return Ok(Broker::Same);
         }
@@ -156,10 +156,10 @@ impl Subject {
     }
 
     /// Dies as planned.
-    fn die(&mut self, why: Complaint) -> Result<Broker, Complaint> {
+    fn die(&mut self, why: Violation) -> Result<Broker, Violation> {
         let crash = self.planned.clone().ok_or(why)?;
         self.crash(&crash)?;
-        Ok(Broker::StartedAgain)
+        Ok(Broker::Restarted)
     }
 
     /// Waits for all outcomes; returns whether all are durable.
@@ -177,9 +177,9 @@ impl Subject {
         all_durable
     }
 
-    fn trim(&mut self, index: u32, to: u64) -> Result<(), Complaint> {
+    fn trim(&mut self, index: u32, to: u64) -> Result<(), Violation> {
         let id = self.partition(index);
-        if self.settle()? == Broker::StartedAgain {
+        if self.settle()? == Broker::Restarted {
             return Ok(());
         }
         let (start, end) = (self.reference.start(id), self.reference.end(id));
@@ -193,7 +193,7 @@ impl Subject {
         Ok(())
     }
 
-    fn forget(&mut self, index: u32) -> Result<(), Complaint> {
+    fn forget(&mut self, index: u32) -> Result<(), Violation> {
         let id = self.partition(index);
         let key = id.topic.0.to_le_bytes().into_iter().chain(id.index.to_le_bytes());
         let deleted = Record { key: Some(key.collect()), ..Record::default() };
@@ -210,20 +210,20 @@ impl Subject {
         Ok(())
     }
 
-    fn clean(&mut self, jobs: u32, views: Views) -> Result<(), Complaint> {
-        if self.install()? == Broker::StartedAgain {
+    fn clean(&mut self, jobs: u32, views: Views) -> Result<(), Violation> {
+        if self.install()? == Broker::Restarted {
             return Ok(());
         }
         for _ in 0..jobs {
             self.prepare(views)?;
-            if self.prepared.is_none() || self.install()? == Broker::StartedAgain {
+            if self.prepared.is_none() || self.install()? == Broker::Restarted {
                 break;
             }
         }
         Ok(())
     }
 
-    fn prepare(&mut self, views: Views) -> Result<(), Complaint> {
+    fn prepare(&mut self, views: Views) -> Result<(), Violation> {
         if self.prepared.is_some() {
             return Ok(());
         }
@@ -246,7 +246,7 @@ impl Subject {
         Ok(())
     }
 
-    fn install(&mut self) -> Result<Broker, Complaint> {
+    fn install(&mut self) -> Result<Broker, Violation> {
         let Some(cleaned) = self.prepared.take() else { return Ok(Broker::Same) };
         let records: Vec<Record> = cleaned.records().iter().map(SegmentsRecord::encode).collect();
         if !records.is_empty() {
@@ -259,7 +259,7 @@ impl Subject {
         Ok(broker)
     }
 
-    fn read(&mut self, read: &Read) -> Result<(), Complaint> {
+    fn read(&mut self, read: &Read) -> Result<(), Violation> {
         let id = self.partition(read.partition);
         let (start, end) = (self.reference.start(id), self.reference.end(id));
         let from = Offset(start.0 + start.distance_to(end) * read.from / 1000);
@@ -274,7 +274,7 @@ impl Subject {
         id: PartitionId,
         from: Offset,
         bytes_max: usize,
-    ) -> Result<Option<Offset>, Complaint> {
+    ) -> Result<Option<Offset>, Violation> {
         let log = &self.running.log;
         let batches = match log.read_tail(id, from, bytes_max) {
             Some(batches) => batches,
@@ -286,7 +286,7 @@ impl Subject {
     }
 
     /// Reads on a dead machine return nothing.
-    fn dead(&self, error: Error) -> Result<Vec<StoredBatch>, Complaint> {
+    fn dead(&self, error: Error) -> Result<Vec<StoredBatch>, Violation> {
         if self.planned.is_some() && is_power_off(&error) {
             Ok(Vec::new())
         } else {
@@ -294,18 +294,18 @@ impl Subject {
         }
     }
 
-    fn see_ends(&mut self, settled: bool) -> Result<(), Complaint> {
+    fn see_ends(&mut self, settled: bool) -> Result<(), Violation> {
         for (id, ends) in self.running.log.partitions() {
-            let seen = self.reference.see_ends(id, (ends.start, ends.end), settled);
+            let seen = self.reference.see_ends(id, ends.start, ends.end, settled);
             seen.map_err(|what| format!("{id}: {what}"))?;
         }
         Ok(())
     }
 
     /// Checks that everything can be read in parts of any size.
-    fn read_all(&mut self) -> Result<(), Complaint> {
+    fn read_all(&mut self) -> Result<(), Violation> {
         if let Some(corruption) = self.running.log.corruptions().first() {
-            return Err(format!("it takes this for corrupt: {corruption:?}"));
+            return Err(format!("unexpected corruption: {corruption:?}"));
         }
         self.see_ends(true)?;
         for id in self.reference.partitions() {
@@ -332,7 +332,7 @@ impl Subject {
         Ok(())
     }
 
-    fn look_up(&self, id: PartitionId) -> Result<(), Complaint> {
+    fn look_up(&self, id: PartitionId) -> Result<(), Violation> {
         let (log, reference) = (&self.running.log, &self.reference);
         for back in [0, 1, 5, 50, 500] {
             let time = time_of(Csn(reference.newest().0.saturating_sub(back)));
@@ -351,7 +351,7 @@ impl Subject {
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), Complaint> {
+    fn close(&mut self) -> Result<(), Violation> {
         self.settle()?;
         self.prepared = None;
         if let Err(error) = self.running.close() {
@@ -362,7 +362,7 @@ impl Subject {
         self.open()
     }
 
-    fn crash(&mut self, crash: &Crash) -> Result<(), Complaint> {
+    fn crash(&mut self, crash: &Crash) -> Result<(), Violation> {
         self.running.drop_journal();
         // Commits acknowledged before the crash must survive.
         self.receive_outcomes();
@@ -393,13 +393,15 @@ impl Subject {
         }
     }
 
-    /// Starts the log, and tells it again what it does not store itself.
-    fn open(&mut self) -> Result<(), Complaint> {
+    /// Opens the log, and reapplies the state that it does not store itself.
+    fn open(&mut self) -> Result<(), Violation> {
         self.running = Running::open(&self.storage, self.settings.clone()).map_err(message)?;
         self.reference.recover(self.running.recovered.last_csn)?;
         for record in self.internal(PartitionId::SEGMENTS)? {
             let decoded = SegmentsRecord::decode(record.key.as_deref(), record.value.as_deref());
-            if let SegmentsRecord::Start(id, Some(start)) = decoded.map_err(|it| it.to_string())? {
+            if let SegmentsRecord::Start(id, Some(start)) =
+                decoded.map_err(|error| error.to_string())?
+            {
                 self.running.log.trim(id, start.offset);
             }
         }
@@ -412,7 +414,7 @@ impl Subject {
         self.read_all()
     }
 
-    fn internal(&mut self, id: PartitionId) -> Result<Vec<Record>, Complaint> {
+    fn internal(&mut self, id: PartitionId) -> Result<Vec<Record>, Violation> {
         let (log, mut records) = (&self.running.log, Vec::new());
         let mut next = log.start_offset(id);
         loop {
@@ -420,14 +422,14 @@ impl Subject {
             let Some(last) = batches.last() else { return Ok(records) };
             next = last.envelope.end_offset();
             for batch in &batches {
-                let plain = batch.batch.decompressed(1 << 21).map_err(|it| it.to_string())?;
+                let plain = batch.batch.decompressed(1 << 21).map_err(|error| error.to_string())?;
                 records.extend(plain.to_records().map(|(_, record)| record));
             }
         }
     }
 }
 
-fn message(error: Error) -> Complaint {
+fn message(error: Error) -> Violation {
     error.to_string()
 }
 

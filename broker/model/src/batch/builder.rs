@@ -51,7 +51,7 @@ impl BatchBuilder {
             return Err(malformed("a header's name is longer than 65,535 bytes"));
         }
         let delta = self.records;
-        self.make_room(length);
+        self.reserve(length);
         self.bytes.put_u32_le(wire_len(length - 4));
         self.bytes.put_u32_le(delta);
         self.bytes.put_u64_le(record.create_ts.0);
@@ -79,12 +79,12 @@ impl BatchBuilder {
     }
 
     pub(super) fn push_encoded(&mut self, record: &[u8]) {
-        self.make_room(record.len());
+        self.reserve(record.len());
         self.bytes.put_slice(record);
         self.records += 1;
     }
 
-    fn make_room(&mut self, length: usize) {
+    fn reserve(&mut self, length: usize) {
         if self.bytes.is_empty() {
             self.bytes.reserve(HEADER_BYTES + length);
             self.bytes.put_bytes(0, HEADER_BYTES);
@@ -109,7 +109,7 @@ impl BatchBuilder {
 
     /// Finishes the batch.
     pub fn seal(mut self) -> RecordBatch {
-        self.make_room(0);
+        self.reserve(0);
         let records_bytes = wire_len(self.bytes.len() - HEADER_BYTES);
         let mut header = &mut self.bytes[..HEADER_BYTES];
         header.put_u8(VERSION);

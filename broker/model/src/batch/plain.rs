@@ -30,7 +30,7 @@ impl PlainBatch {
             return Err(malformed("it has no records"));
         }
         if self.last_delta != self.record_count - 1 {
-            return Err(malformed("the last offset delta is not its record count less one"));
+            return Err(malformed("the last offset delta must be the record count minus one"));
         }
         for record in self.iter() {
             let index = record.offset_delta;
@@ -98,10 +98,10 @@ impl PlainBatch {
     /// None if none are left.
     #[must_use]
     pub fn without(&self, indices: impl IntoIterator<Item = u32>) -> Option<RecordBatch> {
-        let mut left_out = indices.into_iter().peekable();
+        let mut excluded = indices.into_iter().peekable();
         let mut builder = BatchBuilder::default();
         for (index, record) in self.to_records() {
-            if left_out.next_if_eq(&index).is_none() {
+            if excluded.next_if_eq(&index).is_none() {
                 builder.push(&record).expect("it fit in a larger batch");
             }
         }
@@ -147,13 +147,13 @@ pub(super) fn check_records(
     for _ in 0..record_count {
         let (record, rest) = split_record(bytes)?;
         if previous.is_some_and(|previous| record.offset_delta <= previous) {
-            return Err(malformed("offset deltas do not ascend"));
+            return Err(malformed("offset deltas must be ascending"));
         }
         previous = Some(record.offset_delta);
         bytes = rest;
     }
     if !bytes.is_empty() {
-        return Err(malformed("bytes follow its records"));
+        return Err(malformed("trailing bytes after the records"));
     }
     if previous.is_some_and(|last| last > last_delta) {
         return Err(malformed("a record is beyond the last offset delta"));
@@ -163,11 +163,11 @@ pub(super) fn check_records(
 
 fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
     if bytes.len() < RECORD_OVERHEAD_BYTES {
-        return Err(malformed("a record ends early"));
+        return Err(malformed("truncated record"));
     }
     let length = u32_at(bytes, 0) as usize;
     if length < RECORD_OVERHEAD_BYTES - 4 || length > bytes.len() - 4 {
-        return Err(malformed("a record's length is wrong"));
+        return Err(malformed("invalid record length"));
     }
     let (encoded, rest) = bytes.split_at(4 + length);
     let attributes = encoded[16];
@@ -182,9 +182,9 @@ fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
     }
     let body = &encoded[RECORD_OVERHEAD_BYTES..];
     let (key, body) =
-        body.split_at_checked(key_bytes).ok_or_else(|| malformed("a key's length is wrong"))?;
+        body.split_at_checked(key_bytes).ok_or_else(|| malformed("invalid key length"))?;
     let (value, header_bytes) =
-        body.split_at_checked(value_bytes).ok_or_else(|| malformed("a value's length is wrong"))?;
+        body.split_at_checked(value_bytes).ok_or_else(|| malformed("invalid value length"))?;
     let header_count = u16_at(encoded, 18);
     if usize::from(header_count) > limits::HEADERS_MAX {
         return Err(malformed("a record has too many headers"));
@@ -194,12 +194,12 @@ fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
         (_, _, tail) = split_header(tail)?;
     }
     if !tail.is_empty() {
-        return Err(malformed("a record is longer than its parts"));
+        return Err(malformed("trailing bytes in a record"));
     }
     let record = RecordRef {
         offset_delta: u32_at(encoded, 4),
         create_ts: Timestamp(u64::from_le_bytes(
-            encoded[8..16].try_into().expect("eight bytes are eight bytes"),
+            encoded[8..16].try_into().expect("slice has 8 bytes"),
         )),
         key: (attributes & HAS_KEY != 0).then_some(key),
         value: (attributes & HAS_VALUE != 0).then_some(value),
@@ -212,15 +212,14 @@ fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
 
 pub(crate) fn split_header(bytes: &[u8]) -> Result<(&str, &[u8], &[u8]), Error> {
     if bytes.len() < HEADER_OVERHEAD_BYTES {
-        return Err(malformed("a header ends early"));
+        return Err(malformed("truncated header"));
     }
     let (name_bytes, value_bytes) = (usize::from(u16_at(bytes, 0)), u32_at(bytes, 2) as usize);
     let body = &bytes[HEADER_OVERHEAD_BYTES..];
     let (name, body) =
-        body.split_at_checked(name_bytes).ok_or_else(|| malformed("a header's length is wrong"))?;
-    let (value, rest) = body
-        .split_at_checked(value_bytes)
-        .ok_or_else(|| malformed("a header's length is wrong"))?;
+        body.split_at_checked(name_bytes).ok_or_else(|| malformed("invalid header length"))?;
+    let (value, rest) =
+        body.split_at_checked(value_bytes).ok_or_else(|| malformed("invalid header length"))?;
     let name = std::str::from_utf8(name).map_err(|_| malformed("a header's name is not UTF-8"))?;
     Ok((name, value, rest))
 }

@@ -26,7 +26,7 @@ fn checked(bytes: &[u8]) -> Result<RecordBatch, Error> {
 
 #[test]
 fn the_layout_is_the_documented_one() {
-    let batch = RecordBatch::of([&example(), &Record::default()]).unwrap();
+    let batch = RecordBatch::from_records([&example(), &Record::default()]).unwrap();
     #[rustfmt::skip]
     let golden = [
         1, 0, 0, 0,  2, 0, 0, 0,  1, 0, 0, 0,  68, 0, 0, 0,
@@ -39,8 +39,8 @@ fn the_layout_is_the_documented_one() {
 }
 
 #[test]
-fn wrong_lengths_and_counts_are_refused() {
-    let good = RecordBatch::of([&example(), &example()]).unwrap().bytes().to_vec();
+fn wrong_lengths_and_counts_are_rejected() {
+    let good = RecordBatch::from_records([&example(), &example()]).unwrap().bytes().to_vec();
     assert!(checked(&good).is_ok());
     for (at, value) in [
         (0, 2),
@@ -72,25 +72,25 @@ fn wrong_lengths_and_counts_are_refused() {
 }
 
 #[test]
-fn a_wrong_checksum_is_refused_before_the_layout_is_read() {
-    let batch = RecordBatch::of([&example()]).unwrap();
-    let refused = RecordBatch::check(batch.bytes().clone(), batch.crc() ^ 1);
-    assert!(matches!(refused, Err(Error::Checksum { .. })));
+fn a_wrong_checksum_is_rejected_before_the_layout_is_read() {
+    let batch = RecordBatch::from_records([&example()]).unwrap();
+    let rejected = RecordBatch::check(batch.bytes().clone(), batch.crc() ^ 1);
+    assert!(matches!(rejected, Err(Error::Checksum { .. })));
 }
 
 #[test]
-fn a_client_can_t_send_reserved_headers() {
+fn a_client_cannot_send_reserved_headers() {
     for name in ["dlq-reason", "logmill-hops"] {
         let record = Record { headers: vec![Header::new(name, &b""[..])], ..Record::default() };
-        let refused = plain(&RecordBatch::of([&record]).unwrap());
-        let refused = refused.check_produced(limits::RECORD_BYTES_MAX);
-        assert_eq!(refused, Err(Error::ReservedHeader { index: 0, name: name.to_owned() }));
+        let rejected = plain(&RecordBatch::from_records([&record]).unwrap());
+        let rejected = rejected.check_produced(limits::RECORD_BYTES_MAX);
+        assert_eq!(rejected, Err(Error::ReservedHeader { index: 0, name: name.to_owned() }));
     }
 }
 
 #[test]
 fn retain_keeps_offsets_and_span() {
-    let batch = plain(&RecordBatch::of(&vec![example(); 5]).unwrap());
+    let batch = plain(&RecordBatch::from_records(&vec![example(); 5]).unwrap());
     let kept = batch.retain(|record| record.offset_delta % 2 == 1);
     assert_eq!(plain(&kept).iter().map(|record| record.offset_delta).collect::<Vec<_>>(), [1, 3]);
     assert_eq!(kept.span(), 5);
@@ -120,25 +120,25 @@ fn records() -> impl Strategy<Value = Vec<Record>> {
 
 proptest! {
     #[test]
-    fn records_decode_to_the_same(records in records()) {
-        let batch = RecordBatch::of(&records).unwrap();
+    fn records_round_trip(records in records()) {
+        let batch = RecordBatch::from_records(&records).unwrap();
         let read = plain(&checked(batch.bytes()).unwrap());
         prop_assert_eq!(read.to_records().map(|(_, record)| record).collect::<Vec<_>>(), records);
         prop_assert!(read.check_produced(limits::RECORD_BYTES_MAX).is_ok());
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = checked(&bytes);
     }
 
     #[test]
-    fn no_flipped_byte_panics(records in records(), at in any::<prop::sample::Index>(), mask in 1..=255u8) {
-        let mut bytes = RecordBatch::of(&records).unwrap().bytes().to_vec();
+    fn bit_flips_do_not_panic(records in records(), at in any::<prop::sample::Index>(), mask in 1..=255u8) {
+        let mut bytes = RecordBatch::from_records(&records).unwrap().bytes().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= mask;
         if let Ok(batch) = checked(&bytes) {
-            let _ = batch.decompressed(limits::BATCH_BYTES_MAX).map(|it| it.to_records().count());
+            let _ = batch.decompressed(limits::BATCH_BYTES_MAX).map(|plain| plain.to_records().count());
         }
     }
 }

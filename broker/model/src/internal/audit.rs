@@ -27,6 +27,6 @@ impl AuditRecord {
     /// # Errors
     /// [`Error::Layout`].
     pub fn decode(value: Option<&[u8]>) -> Result<Self, Error> {
-        AUDIT.decode(value)?.ok_or_else(|| AUDIT.bad("it has no value"))
+        AUDIT.decode(value)?.ok_or_else(|| AUDIT.bad("missing value"))
     }
 }

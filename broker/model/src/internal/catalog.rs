@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::places::PLACE;
-use super::{Kind, PlaceRecord, PlacedName, key_parts};
+use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
     Csn, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Error, ModuleDigest,
     ModuleLimits, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
@@ -123,7 +123,7 @@ impl DeploymentRecord {
     /// Its own partitions of internal topics; only consumers have any.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let world = self.world;
-        PartitionId::of_consumer(self.id).filter(move |partition| {
+        PartitionId::for_consumer(self.id).filter(move |partition| {
             world == World::Consumer || (world.has_lanes() && partition.topic == TopicId::DECISIONS)
         })
     }
@@ -161,7 +161,7 @@ pub enum CatalogRecord {
     /// One version of a deployment.
     Version(DeploymentName, u32, Option<VersionRecord>),
     /// A topic or deployment in another shard.
-    Place(PlacedName, Option<PlaceRecord>),
+    Place(PlacedName, Option<PlacementRecord>),
 }
 
 impl CatalogRecord {
@@ -186,10 +186,7 @@ impl CatalogRecord {
     /// # Errors
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
-        let bad = || Error::Layout {
-            noun: "catalog record",
-            what: "its key is not that of a topic, deployment, version or place".to_owned(),
-        };
+        let bad = || Error::Layout { noun: "catalog record", what: "unknown key".to_owned() };
         Ok(match key_parts(key, 3)[..] {
             ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["deployment", name] => {
@@ -263,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn deployments_and_versions_decode_to_the_same() {
+    fn deployments_and_versions_round_trip() {
         let name: DeploymentName = "triage".parse().unwrap();
         let deployment = DeploymentRecord {
             id: DeploymentId(4),
@@ -306,7 +303,7 @@ mod tests {
 
     #[test]
     fn a_place_has_golden_bytes() {
-        let place = PlaceRecord { id: TopicId(20), shard: ShardId(2), claim: 7, partitions: 3 };
+        let place = PlacementRecord { id: TopicId(20), shard: ShardId(2), claim: 7, partitions: 3 };
         for (name, key) in [
             (PlacedName::Topic("a.b".parse().unwrap()), "place/topic/a.b"),
             (PlacedName::Deployment("triage".parse().unwrap()), "place/deployment/triage"),
@@ -333,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_another_kind_or_a_newer_version_are_refused() {
+    fn records_of_another_kind_or_a_newer_version_are_rejected() {
         let key = Some(&b"topic/t"[..]);
         for (key, value) in [
             (None, None),

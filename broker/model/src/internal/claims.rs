@@ -37,10 +37,10 @@ impl ClaimRecord {
         key: Option<&'a [u8]>,
         value: Option<&[u8]>,
     ) -> Result<(&'a [u8], Self), Error> {
-        let key = key.ok_or_else(|| CLAIM.bad("it has no key"))?;
-        let mut claim = CLAIM.body(value.ok_or_else(|| CLAIM.bad("it has no value"))?)?;
+        let key = key.ok_or_else(|| CLAIM.bad("missing key"))?;
+        let mut claim = CLAIM.body(value.ok_or_else(|| CLAIM.bad("missing value"))?)?;
         if claim.len() != CLAIM_BYTES {
-            return Err(CLAIM.bad("its length is wrong"));
+            return Err(CLAIM.bad("invalid length"));
         }
         let source = get_partition(&mut claim);
         Ok((key, Self { source, offset: Offset(claim.get_u64()) }))

@@ -104,9 +104,9 @@ struct LeaseLayout {
 }
 
 impl LeaseLayout {
-    fn of(Lease(records): &Lease) -> Self {
-        let until = records.first().map_or(Timestamp::ZERO, |it| it.until);
-        let from = records.iter().map(|it| it.offset).min().unwrap_or(Offset::ZERO);
+    fn new(Lease(records): &Lease) -> Self {
+        let until = records.first().map_or(Timestamp::ZERO, |leased| leased.until);
+        let from = records.iter().map(|leased| leased.offset).min().unwrap_or(Offset::ZERO);
         let mut layout = Self { until, from, records: Vec::new(), others: Vec::new() };
         for LeasedRecord { offset, until, record } in records {
             let distance = from.distance_to(*offset);
@@ -119,7 +119,7 @@ impl LeaseLayout {
         layout
     }
 
-    fn lease(self) -> Lease {
+    fn into_lease(self) -> Lease {
         let Self { until, from, records, others } = self;
         let offset = |distance| Offset(from.0.saturating_add(distance));
         let plain = records.into_iter().map(|(distance, key, bytes)| {
@@ -132,7 +132,7 @@ impl LeaseLayout {
             record,
         });
         let mut records: Vec<LeasedRecord> = plain.chain(others).collect();
-        records.sort_unstable_by_key(|it| it.offset);
+        records.sort_unstable_by_key(|leased| leased.offset);
         Lease(records)
     }
 }
@@ -189,7 +189,7 @@ impl CursorsRecord {
                 let mut key = encode_lane(*lane);
                 key.put_u64(*id);
                 key.put_u8(0);
-                LEASE.record(key, lease.as_ref().map(LeaseLayout::of).as_ref())
+                LEASE.record(key, lease.as_ref().map(LeaseLayout::new).as_ref())
             }
         }
     }
@@ -201,7 +201,7 @@ impl CursorsRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let mut key = key.unwrap_or_default();
         if ![LANE_BYTES, PARKED_KEY_BYTES, LEASE_KEY_BYTES].contains(&key.len()) {
-            let what = format!("its key has {} bytes", key.len());
+            let what = format!("invalid key length {}", key.len());
             return Err(Error::Layout { noun: "cursor record", what });
         }
         let deployment = DeploymentId(key.get_u64());
@@ -212,7 +212,7 @@ impl CursorsRecord {
         let (number, is_lease) = (key.get_u64(), !key.is_empty());
         if is_lease {
             let lease = LEASE.decode::<LeaseLayout>(value)?;
-            return Ok(Self::Leased(lane, number, lease.map(LeaseLayout::lease)));
+            return Ok(Self::Leased(lane, number, lease.map(LeaseLayout::into_lease)));
         }
         Ok(Self::Parked(lane, Offset(number), PARKED.decode(value)?))
     }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_other_lengths_are_refused() {
+    fn keys_of_other_lengths_are_rejected() {
         for length in [0, 19, 21, 27, 30] {
             let read = CursorsRecord::decode(Some(&vec![0; length]), None);
             assert!(matches!(read, Err(Error::Layout { .. })), "{length}");

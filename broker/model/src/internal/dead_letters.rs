@@ -21,7 +21,7 @@ use crate::{DeadLetterStatus, Error, Offset, PartitionId, Record};
 
 const MARKS: Kind = Kind(22, "letters record");
 const KEY_BYTES: usize = PARTITION_BYTES + 8;
-const IN_BYTE: u64 = 4;
+const MARKS_PER_BYTE: u64 = 4;
 /// The lower bit of each mark in a byte.
 const LOWER: u8 = 0b0101_0101;
 
@@ -46,8 +46,8 @@ pub struct DeadLettersRecord {
 impl DeadLetterMarks {
     /// Number of offsets per block.
     pub const BLOCK_OFFSETS: u64 = 4096;
-    /// Most bytes that a block's marks take.
-    pub const BYTES_MAX: usize = (Self::BLOCK_OFFSETS / IN_BYTE) as usize;
+    /// Maximum size of a block's marks, in bytes.
+    pub const BYTES_MAX: usize = (Self::BLOCK_OFFSETS / MARKS_PER_BYTE) as usize;
 
     /// The block of an offset.
     pub fn block_of(offset: Offset) -> u64 {
@@ -56,14 +56,14 @@ impl DeadLetterMarks {
 
     /// The status of the dead letter at this offset of the block.
     pub fn status(&self, offset: Offset) -> DeadLetterStatus {
-        let (byte, shift) = Self::place(offset);
+        let (byte, shift) = Self::locate(offset);
         let mark = self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11);
         DeadLetterStatus::ALL[usize::from(mark)]
     }
 
     /// Sets the status of the dead letter at this offset of the block.
     pub fn set(&mut self, offset: Offset, status: DeadLetterStatus) {
-        let (byte, shift) = Self::place(offset);
+        let (byte, shift) = Self::locate(offset);
         if self.packed.len() <= byte {
             self.packed.resize(byte + 1, 0);
         }
@@ -77,13 +77,13 @@ impl DeadLetterMarks {
     pub fn marked(&self, within: Range<u64>) -> u64 {
         let bytes = self.packed.iter().zip(0_u64..);
         let marked = bytes.map(|(byte, at)| {
-            let first = at * IN_BYTE;
+            let first = at * MARKS_PER_BYTE;
             let marks = (byte | (byte >> 1)) & LOWER;
-            if within.start <= first && first + IN_BYTE <= within.end {
+            if within.start <= first && first + MARKS_PER_BYTE <= within.end {
                 return u64::from(marks.count_ones());
             }
-            let inside = (0..IN_BYTE).filter(|it| within.contains(&(first + it)));
-            inside.map(|it| u64::from((marks >> (2 * it)) & 1)).sum()
+            let inside = (0..MARKS_PER_BYTE).filter(|slot| within.contains(&(first + slot)));
+            inside.map(|slot| u64::from((marks >> (2 * slot)) & 1)).sum()
         });
         marked.sum()
     }
@@ -93,10 +93,10 @@ impl DeadLetterMarks {
         self.packed.len()
     }
 
-    fn place(offset: Offset) -> (usize, u32) {
+    fn locate(offset: Offset) -> (usize, u32) {
         let index = offset.0 % Self::BLOCK_OFFSETS;
-        let byte = usize::try_from(index / IN_BYTE).expect("a block has few bytes");
-        (byte, 2 * u32::try_from(index % IN_BYTE).expect("a byte has four marks"))
+        let byte = usize::try_from(index / MARKS_PER_BYTE).expect("a block has few bytes");
+        (byte, 2 * u32::try_from(index % MARKS_PER_BYTE).expect("a byte has four marks"))
     }
 }
 
@@ -117,21 +117,21 @@ impl DeadLettersRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let mut key = key
             .filter(|key| key.len() == KEY_BYTES)
-            .ok_or_else(|| MARKS.bad("its key has no partition and block"))?;
+            .ok_or_else(|| MARKS.bad("invalid key length"))?;
         let (partition, block) = (get_partition(&mut key), key.get_u64());
         if block > DeadLetterMarks::block_of(Offset(u64::MAX)) {
-            return Err(MARKS.bad("its block is out of range"));
+            return Err(MARKS.bad("block out of range"));
         }
         let Some(value) = value else { return Ok(Self { partition, block, marks: None }) };
         let packed = MARKS.body(value)?;
         if packed.len() > DeadLetterMarks::BYTES_MAX {
-            return Err(MARKS.bad("it has too many marks"));
+            return Err(MARKS.bad("too many marks"));
         }
         if packed.iter().any(|byte| byte & (byte >> 1) & LOWER != 0) {
-            return Err(MARKS.bad("it has an unknown mark"));
+            return Err(MARKS.bad("unknown mark"));
         }
         if packed.last() == Some(&0) {
-            return Err(MARKS.bad("it has trailing zero bytes"));
+            return Err(MARKS.bad("trailing zero bytes"));
         }
         Ok(Self { partition, block, marks: Some(DeadLetterMarks { packed: packed.to_vec() }) })
     }

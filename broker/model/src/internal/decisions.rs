@@ -95,7 +95,7 @@ impl DecisionRange {
         for (at, count) in &self.outputs {
             let (partition, count) = (written.get(*at as usize), *count as usize);
             match writes.split_at_checked(count) {
-                Some((these, rest)) if these.iter().all(|it| Some(it) == partition) => {
+                Some((these, rest)) if these.iter().all(|id| Some(id) == partition) => {
                     writes = rest;
                 }
                 _ => return false,
@@ -176,7 +176,7 @@ impl DecisionsRecord {
     }
 
     fn index_of(&mut self, partition: PartitionId) -> u32 {
-        let at = self.written.iter().position(|it| *it == partition).unwrap_or_else(|| {
+        let at = self.written.iter().position(|id| *id == partition).unwrap_or_else(|| {
             self.written.push(partition);
             self.written.len() - 1
         });
@@ -184,7 +184,7 @@ impl DecisionsRecord {
     }
 
     /// The outcomes of a record in this commit, with the positions of its outputs.
-    pub fn of(&self, offset: Offset) -> Vec<AttemptOutcome> {
+    pub fn outcomes_at(&self, offset: Offset) -> Vec<AttemptOutcome> {
         let mut found = Vec::new();
         let mut next = vec![0_u64; self.written.len()];
         let mut hashes = self.hashes.iter().copied();
@@ -199,7 +199,8 @@ impl DecisionsRecord {
                     let first = *next;
                     *next += u64::from(*count);
                     if at == offset.0 {
-                        written.extend((first..*next).map(|it| (self.written[partition], it)));
+                        written
+                            .extend((first..*next).map(|index| (self.written[partition], index)));
                     }
                 }
                 if at == offset.0 {
@@ -216,16 +217,16 @@ impl DecisionsRecord {
         found
     }
 
-    /// The record whose output is the `place`th that the commit wrote to a partition.
-    pub fn source_of(&self, partition: PartitionId, place: u64) -> Option<Offset> {
-        let index = u32::try_from(self.written.iter().position(|it| *it == partition)?).ok()?;
+    /// The record that produced the commit's `position`th output to a partition.
+    pub fn source_of(&self, partition: PartitionId, position: u64) -> Option<Offset> {
+        let index = u32::try_from(self.written.iter().position(|id| *id == partition)?).ok()?;
         let mut next = 0;
         for range in &self.ranges {
-            let of_it = range.outputs.iter().filter(|(at, _)| *at == index);
-            let each: u64 = of_it.map(|(_, count)| u64::from(*count)).sum();
+            let outputs = range.outputs.iter().filter(|(at, _)| *at == index);
+            let each: u64 = outputs.map(|(_, count)| u64::from(*count)).sum();
             let all = each * u64::from(range.count);
-            if place < next + all {
-                return range.from.checked_add((place - next) / each);
+            if position < next + all {
+                return range.from.checked_add((position - next) / each);
             }
             next += all;
         }
@@ -242,7 +243,7 @@ impl DecisionsRecord {
     /// # Errors
     /// [`Error::Layout`].
     pub fn decode(value: Option<&[u8]>) -> Result<Self, Error> {
-        DECISIONS.decode(value)?.ok_or_else(|| DECISIONS.bad("it has no value"))
+        DECISIONS.decode(value)?.ok_or_else(|| DECISIONS.bad("missing value"))
     }
 }
 
@@ -322,7 +323,7 @@ mod tests {
             "adjacent records with the same outcome share a range"
         );
         let outputs = |offset| {
-            let found = decisions.of(Offset(offset));
+            let found = decisions.outcomes_at(Offset(offset));
             assert_eq!(found.len(), 1, "{offset}");
             found[0].outputs.clone()
         };
@@ -330,13 +331,17 @@ mod tests {
         assert_eq!(outputs(11), [(A, 2), (B, 1), (A, 3)]);
         assert_eq!(outputs(12), []);
         assert_eq!(outputs(4), [(B, 2)]);
-        let source = |partition, place| decisions.source_of(partition, place).map(|it| it.0);
+        let source =
+            |partition, place| decisions.source_of(partition, place).map(|offset| offset.0);
         assert_eq!(
-            [0, 1, 2, 3, 4].map(|it| source(A, it)),
-            [10, 10, 11, 11, 0].map(|it| (it > 0).then_some(it))
+            [0, 1, 2, 3, 4].map(|position| source(A, position)),
+            [10, 10, 11, 11, 0].map(|offset| (offset > 0).then_some(offset))
         );
-        assert_eq!([0, 1, 2].map(|it| source(B, it)), [Some(10), Some(11), Some(4)]);
-        assert_eq!(decisions.of(Offset(9)).len() + decisions.of(Offset(13)).len(), 0);
+        assert_eq!([0, 1, 2].map(|position| source(B, position)), [Some(10), Some(11), Some(4)]);
+        assert_eq!(
+            decisions.outcomes_at(Offset(9)).len() + decisions.outcomes_at(Offset(13)).len(),
+            0
+        );
     }
 
     #[test]
@@ -350,9 +355,9 @@ mod tests {
         decisions.redriven.push(Offset(5));
         let read = DecisionsRecord::decode(decisions.encode().value.as_deref()).unwrap();
         assert_eq!(read, decisions);
-        let of = |offset| read.of(Offset(offset)).remove(0);
-        let hashes = [1, 2, 3, 4, 5].map(|offset| of(offset).hash);
+        let outcome = |offset| read.outcomes_at(Offset(offset)).remove(0);
+        let hashes = [1, 2, 3, 4, 5].map(|offset| outcome(offset).hash);
         assert_eq!(hashes, [Some(11), Some(22), None, None, Some(55)]);
-        assert_eq!([4, 5].map(|offset| of(offset).is_redriven), [false, true]);
+        assert_eq!([4, 5].map(|offset| outcome(offset).is_redriven), [false, true]);
     }
 }

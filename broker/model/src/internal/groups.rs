@@ -37,7 +37,7 @@ impl GroupsRecord {
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let ["offset", topic, index, group] = key_parts(key, 4)[..] else {
-            return Err(COMMITTED.bad("its key is unknown"));
+            return Err(COMMITTED.bad("unknown key"));
         };
         let topic = TopicId(topic.parse().map_err(|error| COMMITTED.bad(error))?);
         let index = index.parse().map_err(|error| COMMITTED.bad(error))?;

@@ -48,15 +48,15 @@ impl TryFrom<String> for PlacedName {
         match text.split_once('/') {
             Some(("topic", name)) => Ok(Self::Topic(name.parse()?)),
             Some(("deployment", name)) => Ok(Self::Deployment(name.parse()?)),
-            _ => Err(PLACE.bad("it is neither a topic nor a deployment")),
+            _ => Err(PLACE.bad("expected a topic or deployment")),
         }
     }
 }
 
 /// A record of `_catalog` in the first shard that assigns a name to another shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlaceRecord {
-    /// The id that groups know a topic by; it keeps it when it moves.
+pub struct PlacementRecord {
+    /// The topic id that groups use, which is stable across moves.
     pub id: TopicId,
     /// The shard.
     pub shard: ShardId,
@@ -90,8 +90,8 @@ pub struct ShardContents {
     pub missing: BTreeSet<TopicName>,
     /// The names allocated to other shards. First shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub places: BTreeMap<PlacedName, PlaceRecord>,
-    /// The tokens, which only the first one creates.
+    pub places: BTreeMap<PlacedName, PlacementRecord>,
+    /// The tokens. First shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<TokenName, TokenRecord>,
 }

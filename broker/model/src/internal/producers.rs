@@ -72,23 +72,23 @@ impl ProducersRecord {
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = |what: &str| Error::Layout { noun: "producers record", what: what.to_owned() };
-        let number = |text: &str| text.parse::<u64>().map_err(|_| bad("its key has no number"));
+        let number = |text: &str| text.parse::<u64>().map_err(|_| bad("invalid number in key"));
         match key_parts(key, 4)[..] {
             ["producer", id] => Ok(Self::Producer(number(id)?, PRODUCER.decode(value)?)),
             ["sequences", id, topic, index] => {
-                let index = index.parse().map_err(|_| bad("its key has no partition"))?;
+                let index = index.parse().map_err(|_| bad("invalid partition in key"))?;
                 let partition = PartitionId::new(TopicId(number(topic)?), index);
                 let sequences: Option<SequencesRecord> = SEQUENCES.decode(value)?;
-                if sequences.as_ref().is_some_and(|it| it.batches.is_empty()) {
-                    return Err(bad("it has no batches"));
+                if sequences.as_ref().is_some_and(|record| record.batches.is_empty()) {
+                    return Err(bad("no batches"));
                 }
                 Ok(Self::Sequences(number(id)?, partition, sequences))
             }
             ["checkpoint"] => {
                 let checkpoint = CHECKPOINT.decode(value)?;
-                checkpoint.map(Self::Checkpoint).ok_or_else(|| bad("a checkpoint is never deleted"))
+                checkpoint.map(Self::Checkpoint).ok_or_else(|| bad("checkpoint must have a value"))
             }
-            _ => Err(bad("its key is not that of a producer, sequences or the checkpoint")),
+            _ => Err(bad("unknown key")),
         }
     }
 }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_records_are_refused() {
+    fn invalid_records_are_rejected() {
         let empty = SequencesRecord { epoch: 1, batches: vec![] };
         let empty = ProducersRecord::Sequences(7, PartitionId::CATALOG, Some(empty)).encode();
         for (key, value) in [

@@ -13,8 +13,8 @@ use crate::{
 };
 
 const REPLAY: Kind = Kind(24, "replay");
-const PROGRESS: Kind = Kind(25, "progress of a replay");
-const DIFFERENCE: Kind = Kind(26, "difference of a replay");
+const PROGRESS: Kind = Kind(25, "replay progress");
+const DIFFERENCE: Kind = Kind(26, "replay difference");
 
 /// A replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +112,7 @@ impl ReplaysRecord {
         match self {
             Self::Replay(id, replay) => REPLAY.record(format!("replay/{id}"), replay.as_ref()),
             Self::Progress(id, partition, progress) => {
-                PROGRESS.record(key_of_progress(*id, *partition), progress.as_ref())
+                PROGRESS.record(progress_key(*id, *partition), progress.as_ref())
             }
             Self::Difference(id, PartitionId { topic, index }, offset, difference) => {
                 let key = format!("difference/{id}/{}/{index}/{offset}", topic.0);
@@ -128,7 +128,7 @@ impl ReplaysRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let parts = key_parts(key, 5);
         let (kind, numbers) = parts.split_first().unwrap_or((&"", &[]));
-        let numbers: Result<Vec<u64>, _> = numbers.iter().map(|it| it.parse()).collect();
+        let numbers: Result<Vec<u64>, _> = numbers.iter().map(|part| part.parse()).collect();
         let numbers = numbers.map_err(|error| REPLAY.bad(error))?;
         let partition = |topic, index| match u32::try_from(index) {
             Ok(index) => Ok(PartitionId::new(TopicId(topic), index)),
@@ -144,17 +144,17 @@ impl ReplaysRecord {
                 let difference = DIFFERENCE.decode(value)?;
                 Self::Difference(ReplayId(*id), partition, Offset(*offset), difference)
             }
-            _ => return Err(REPLAY.bad("its key is unknown")),
+            _ => return Err(REPLAY.bad("unknown key")),
         })
     }
 
     /// The key of the progress on a partition, for commits that are conditional on it.
     pub fn revision_key(id: ReplayId, partition: PartitionId) -> RevisionKey {
-        RevisionKey { topic: TopicId::REPLAYS, key: key_of_progress(id, partition).into() }
+        RevisionKey { topic: TopicId::REPLAYS, key: progress_key(id, partition).into() }
     }
 }
 
-fn key_of_progress(id: ReplayId, PartitionId { topic, index }: PartitionId) -> String {
+fn progress_key(id: ReplayId, PartitionId { topic, index }: PartitionId) -> String {
     format!("progress/{id}/{}/{index}", topic.0)
 }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_with_another_key_or_layout_is_refused() {
+    fn a_record_with_another_key_or_layout_is_rejected() {
         for (key, value) in [
             ("", None),
             ("replay", None),

@@ -26,14 +26,14 @@ use crate::{
 };
 
 const SCHEDULE: Kind = Kind(40, "delayed record");
-const DELIVERED: Kind = Kind(41, "mark of a delivered record");
-const PLACES: Kind = Kind(42, "places of delayed records");
+const DELIVERED: Kind = Kind(41, "delivery marker");
+const PLACES: Kind = Kind(42, "delayed record index");
 const CRON: Kind = Kind(43, "cron entry");
 
-/// What precedes the id in the key of a delayed record.
-const OF_SCHEDULE: &[u8] = b"schedule/";
-const OF_CRON: &[u8] = b"cron/";
-const OF_PLACES: &[u8] = b"places/";
+/// The key prefix of a delayed record, followed by its id.
+const SCHEDULE_PREFIX: &[u8] = b"schedule/";
+const CRON_PREFIX: &[u8] = b"cron/";
+const PLACES_KEY: &[u8] = b"places/";
 
 const BY_KEY: u32 = u32::MAX;
 const HAS_KEY: u8 = 1;
@@ -56,7 +56,7 @@ pub struct ScheduleRecord {
 
 /// The location of a delayed record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SchedulePlace {
+pub struct ScheduleLocation {
     /// Its id.
     pub id: ScheduleId,
     /// When it is due.
@@ -89,14 +89,14 @@ pub enum SchedulesRecord {
     Delivered(ScheduleId, Timestamp),
     /// It was delivered or canceled.
     Deleted(ScheduleId),
-    /// Where the log has records that wait. Only in snapshots.
-    Places(Vec<SchedulePlace>),
+    /// The locations of pending records. Only in snapshots.
+    Places(Vec<ScheduleLocation>),
     /// A cron entry; None if it was deleted.
     Cron(CronName, Option<Box<CronRecord>>),
 }
 
 fn key_of(id: ScheduleId) -> Bytes {
-    [OF_SCHEDULE, &id.to_bytes()].concat().into()
+    [SCHEDULE_PREFIX, &id.to_bytes()].concat().into()
 }
 
 impl ScheduleRecord {
@@ -111,7 +111,7 @@ impl ScheduleRecord {
         body.put_u8(self.hops);
         let has = |part: Option<&[u8]>, flag| if part.is_some() { flag } else { 0 };
         body.put_u8(has(key, HAS_KEY) | has(value, HAS_VALUE));
-        body.put_u32(u32::try_from(key.map_or(0, <[u8]>::len)).expect("a record is smaller"));
+        body.put_u32(u32::try_from(key.map_or(0, <[u8]>::len)).expect("key length fits in u32"));
         [key, value].into_iter().flatten().for_each(|part| body.put_slice(part));
         let (headers, create_ts) = (record.headers.clone(), record.create_ts);
         Record { key: Some(key_of(id)), value: Some(SCHEDULE.value(&body)), headers, create_ts }
@@ -120,13 +120,13 @@ impl ScheduleRecord {
     fn split(value: &[u8]) -> Result<(Self, u8, usize), Error> {
         let mut body = SCHEDULE.body(value)?;
         if body.len() < FIXED_BYTES {
-            return Err(SCHEDULE.bad("it ends early"));
+            return Err(SCHEDULE.bad("truncated value"));
         }
         let due = Timestamp(body.get_u64());
         let PartitionId { topic, index } = get_partition(&mut body);
         let (hops, flags, key_bytes) = (body.get_u8(), body.get_u8(), body.get_u32() as usize);
         if key_bytes > body.len() {
-            return Err(SCHEDULE.bad("its key ends early"));
+            return Err(SCHEDULE.bad("truncated key"));
         }
         let partition = (index != BY_KEY).then_some(index);
         Ok((Self { due, topic, partition, hops }, flags, key_bytes))
@@ -137,7 +137,7 @@ impl ScheduleRecord {
     /// # Errors
     /// [`Error::Layout`].
     pub fn delayed(stored: Record) -> Result<(Self, Record), Error> {
-        let value = stored.value.ok_or_else(|| SCHEDULE.bad("it has no value"))?;
+        let value = stored.value.ok_or_else(|| SCHEDULE.bad("missing value"))?;
         let (schedule, flags, key_bytes) = Self::split(&value)?;
         let mut rest = value.slice(2 + FIXED_BYTES..);
         let key = rest.split_to(key_bytes);
@@ -159,14 +159,14 @@ impl SchedulesRecord {
             Self::Deleted(id) => record(key_of(*id), None),
             Self::Places(places) => {
                 let mut body = Vec::with_capacity(places.len() * PLACE_BYTES);
-                for SchedulePlace { id, due, topic, offset } in places {
+                for ScheduleLocation { id, due, topic, offset } in places {
                     body.put_slice(&id.to_bytes());
-                    [due.0, topic.0, offset.0].into_iter().for_each(|it| body.put_u64(it));
+                    [due.0, topic.0, offset.0].into_iter().for_each(|field| body.put_u64(field));
                 }
-                record(Bytes::from_static(OF_PLACES), Some(PLACES.value(&body)))
+                record(Bytes::from_static(PLACES_KEY), Some(PLACES.value(&body)))
             }
             Self::Cron(name, cron) => {
-                let key = [OF_CRON, name.as_str().as_bytes()].concat();
+                let key = [CRON_PREFIX, name.as_str().as_bytes()].concat();
                 CRON.record(key, cron.as_deref())
             }
         }
@@ -178,21 +178,21 @@ impl SchedulesRecord {
     /// [`Error::Layout`].
     pub fn decode(record: RecordRef<'_>) -> Result<Self, Error> {
         let key = record.key.unwrap_or_default();
-        if let Some(name) = key.strip_prefix(OF_CRON) {
+        if let Some(name) = key.strip_prefix(CRON_PREFIX) {
             let name = std::str::from_utf8(name).map_err(|error| CRON.bad(error))?;
             return Ok(Self::Cron(name.parse()?, CRON.decode(record.value)?.map(Box::new)));
         }
-        if key == OF_PLACES {
+        if key == PLACES_KEY {
             let body = PLACES.body(record.value.unwrap_or_default())?;
             return Ok(Self::Places(places(body)?));
         }
-        let id = key.strip_prefix(OF_SCHEDULE).and_then(|it| it.try_into().ok());
-        let id = ScheduleId::from_bytes(id.ok_or_else(|| SCHEDULE.bad("its key is unknown"))?);
+        let id = key.strip_prefix(SCHEDULE_PREFIX).and_then(|suffix| suffix.try_into().ok());
+        let id = ScheduleId::from_bytes(id.ok_or_else(|| SCHEDULE.bad("unknown key"))?);
         Ok(match record.value {
             None => Self::Deleted(id),
             Some(value) if value.first() == Some(&DELIVERED.0) => {
                 let time = DELIVERED.body(value)?.try_into();
-                let time = time.map_err(|_| DELIVERED.bad("its length is wrong"))?;
+                let time = time.map_err(|_| DELIVERED.bad("invalid length"))?;
                 Self::Delivered(id, Timestamp(u64::from_be_bytes(time)))
             }
             Some(value) => Self::Schedule(id, ScheduleRecord::split(value)?.0),
@@ -200,14 +200,14 @@ impl SchedulesRecord {
     }
 }
 
-fn places(body: &[u8]) -> Result<Vec<SchedulePlace>, Error> {
+fn places(body: &[u8]) -> Result<Vec<ScheduleLocation>, Error> {
     let (places, rest) = body.as_chunks::<PLACE_BYTES>();
     if !rest.is_empty() {
-        return Err(PLACES.bad("its length is wrong"));
+        return Err(PLACES.bad("invalid length"));
     }
     let place = |bytes: &[u8; PLACE_BYTES]| {
-        let (id, mut rest) = bytes.split_first_chunk().expect("it is longer");
-        SchedulePlace {
+        let (id, mut rest) = bytes.split_first_chunk().expect("an entry starts with an id");
+        ScheduleLocation {
             id: ScheduleId::from_bytes(*id),
             due: Timestamp(rest.get_u64()),
             topic: TopicId(rest.get_u64()),
@@ -223,7 +223,7 @@ mod tests {
     use crate::{Epoch, Header, RecordBatch, ShardId};
 
     fn decoded(record: &Record) -> Result<SchedulesRecord, Error> {
-        let batch = RecordBatch::of([record]).unwrap().plain().unwrap();
+        let batch = RecordBatch::from_records([record]).unwrap().plain().unwrap();
         SchedulesRecord::decode(batch.iter().next().unwrap())
     }
 
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delayed_record_has_golden_bytes_and_comes_back_as_it_was() {
+    fn a_delayed_record_has_golden_bytes_and_round_trips() {
         let schedule =
             ScheduleRecord { due: Timestamp(5), topic: TopicId(17), partition: Some(3), hops: 1 };
         let record = Record {
@@ -261,8 +261,8 @@ mod tests {
     }
 
     #[test]
-    fn other_records_come_back_as_they_were() {
-        let place = |number| SchedulePlace {
+    fn other_records_round_trip() {
+        let place = |number| ScheduleLocation {
             id: id(number),
             due: Timestamp(number + 1),
             topic: TopicId(17),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_bytes_are_refused() {
+    fn damaged_bytes_are_rejected() {
         let good = SchedulesRecord::Deleted(id(1)).encode();
         for value in [&b""[..], b"\x28\x01", b"\x28\x02", b"\x29", b"\x2a\x01"] {
             let record = Record { value: Some(Bytes::copy_from_slice(value)), ..good.clone() };

@@ -98,32 +98,32 @@ impl RemovedRecord {
 
     /// Adds a range, merging it with overlapping and adjacent ones.
     pub fn add(&mut self, mut range: CsnRange) {
-        let meets = |it: &CsnRange| {
-            it.first.0 <= range.last.0.saturating_add(1)
-                && range.first.0 <= it.last.0.saturating_add(1)
+        let touches = |other: &CsnRange| {
+            other.first.0 <= range.last.0.saturating_add(1)
+                && range.first.0 <= other.last.0.saturating_add(1)
         };
         let (joined, mut ranges): (Vec<CsnRange>, Vec<CsnRange>) =
-            self.ranges.iter().partition(|it| meets(it));
-        for it in joined {
-            range.first = range.first.min(it.first);
-            range.last = range.last.max(it.last);
+            self.ranges.iter().partition(|other| touches(other));
+        for other in joined {
+            range.first = range.first.min(other.first);
+            range.last = range.last.max(other.last);
         }
-        let at = ranges.partition_point(|it| it.first < range.first);
+        let at = ranges.partition_point(|other| other.first < range.first);
         ranges.insert(at, range);
         self.ranges = ranges;
     }
 
     /// Removes the ranges within `range`, because a segment holds their entries again; returns
     /// whether there were any.
-    pub fn leave_out(&mut self, range: CsnRange) -> bool {
+    pub fn remove_within(&mut self, range: CsnRange) -> bool {
         let before = self.ranges.len();
-        self.ranges.retain(|it| !range.contains(*it));
+        self.ranges.retain(|other| !range.contains(*other));
         self.ranges.len() < before
     }
 
     /// Whether all of `range` was removed.
     pub fn contains(&self, range: CsnRange) -> bool {
-        self.ranges.iter().any(|it| it.contains(range))
+        self.ranges.iter().any(|other| other.contains(range))
     }
 
     fn is_in_order(&self) -> bool {
@@ -179,11 +179,7 @@ impl SegmentsRecord {
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = |what: &str| Error::Layout { noun: "segments record", what: what.to_owned() };
-        let bad_key = || {
-            bad(
-                "its key is not that of a start, a segment, the removed entries, an accepted loss or a time",
-            )
-        };
+        let bad_key = || bad("unknown key");
         let number = |text: &str| text.parse::<u64>().map_err(|_| bad_key());
         match key_parts(key, 3)[..] {
             ["start", topic, index] => {
@@ -193,15 +189,15 @@ impl SegmentsRecord {
             }
             ["segment", file] if !file.is_empty() => {
                 let segment: Option<SegmentRecord> = SEGMENT.decode(value)?;
-                if segment.as_ref().is_some_and(|it| it.last < it.first) {
-                    return Err(bad("its last entry is before its first one"));
+                if segment.as_ref().is_some_and(|record| record.last < record.first) {
+                    return Err(bad("last entry precedes first entry"));
                 }
                 Ok(Self::Segment(file.to_owned(), segment))
             }
             ["removed"] => {
                 let removed: Option<RemovedRecord> = REMOVED.decode(value)?;
-                if removed.as_ref().is_some_and(|it| !it.is_in_order()) {
-                    return Err(bad("the ranges of removed entries are not in order"));
+                if removed.as_ref().is_some_and(|record| !record.is_in_order()) {
+                    return Err(bad("removed ranges are out of order"));
                 }
                 Ok(Self::Removed(removed))
             }
@@ -289,14 +285,14 @@ mod tests {
         assert_eq!(removed.ranges(), [range(1, 5), range(10, 29), range(40, 49)]);
         assert!(removed.contains(range(10, 29)) && removed.contains(range(2, 2)));
         assert!(!removed.contains(range(5, 10)) && !removed.contains(range(30, 30)));
-        assert!(removed.leave_out(range(9, 30)) && !removed.leave_out(range(2, 9)));
+        assert!(removed.remove_within(range(9, 30)) && !removed.remove_within(range(2, 9)));
         assert_eq!(removed.ranges(), [range(1, 5), range(40, 49)]);
         removed.add(range(3, 60));
         assert_eq!(removed.ranges(), [range(1, 60)]);
     }
 
     #[test]
-    fn invalid_records_are_refused() {
+    fn invalid_records_are_rejected() {
         let twice = RemovedRecord { ranges: vec![range(1, 5), range(5, 6)] };
         let twice = SegmentsRecord::Removed(Some(twice)).encode().value;
         let backwards = SegmentRecord { first: Csn(2), last: Csn(1), replaces: vec![] };

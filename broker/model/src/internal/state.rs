@@ -34,9 +34,9 @@ impl StateRecord {
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let key = key.filter(|key| key.len() >= PARTITION_BYTES);
-        let mut key = key.ok_or_else(|| STATE.bad("its key has no partition"))?;
+        let mut key = key.ok_or_else(|| STATE.bad("missing partition in key"))?;
         let source = get_partition(&mut key);
-        let key = std::str::from_utf8(key).map_err(|_| STATE.bad("its key is not UTF-8"))?;
+        let key = std::str::from_utf8(key).map_err(|_| STATE.bad("key is not UTF-8"))?;
         let value = value.map(|value| STATE.body(value).map(Bytes::copy_from_slice)).transpose()?;
         Ok(Self { source, key: key.to_owned(), value })
     }

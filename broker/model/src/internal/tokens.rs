@@ -51,7 +51,7 @@ impl TokensRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         match key_parts(key, 2)[..] {
             ["token", name] => Ok(Self(name.parse()?, TOKEN.decode(value)?)),
-            _ => Err(TOKEN.bad("its key is unknown")),
+            _ => Err(TOKEN.bad("unknown key")),
         }
     }
 }

@@ -23,14 +23,17 @@ pub struct ReplayOutput {
 impl ReplayOutput {
     /// The size of its key, value and headers, in bytes.
     pub fn bytes(&self) -> usize {
-        let header = |it: &Header| it.name.len() + it.value.len();
+        let header_bytes = |header: &Header| header.name.len() + header.value.len();
         let parts = [&self.key, &self.value].into_iter().flatten().map(Bytes::len);
-        parts.chain(self.headers.iter().map(header)).sum()
+        parts.chain(self.headers.iter().map(header_bytes)).sum()
     }
 
     /// Its topic, or the method and URL of an HTTP request.
     pub fn destination(&self) -> String {
-        match HttpOutput::of(&Record { headers: self.headers.clone(), ..Record::default() }) {
+        match HttpOutput::from_record(&Record {
+            headers: self.headers.clone(),
+            ..Record::default()
+        }) {
             Ok(request) if self.topic.as_str() == HttpOutput::TOPIC => request.line(),
             _ => self.topic.to_string(),
         }
@@ -65,14 +68,15 @@ fn destination<'de, D: Deserializer<'de>>(source: D) -> Result<TopicName, D::Err
 impl From<OutputFields> for ReplayOutput {
     fn from(OutputFields { topic, key, value, headers }: OutputFields) -> Self {
         let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
-        let (key, value) = (key.map(|it| it.0), value.map(|it| it.0));
+        let (key, value) = (key.map(|bytes| bytes.0), value.map(|bytes| bytes.0));
         Self { topic, key, value, headers: headers.collect() }
     }
 }
 
 impl From<ReplayOutput> for OutputFields {
     fn from(ReplayOutput { topic, key, value, headers }: ReplayOutput) -> Self {
-        let headers = headers.into_iter().map(|it| (it.stored_name(), ByteString(it.value)));
+        let headers =
+            headers.into_iter().map(|header| (header.stored_name(), ByteString(header.value)));
         let (key, value) = (key.map(ByteString), value.map(ByteString));
         Self { topic, key, value, headers: headers.collect() }
     }

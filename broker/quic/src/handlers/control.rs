@@ -1,6 +1,6 @@
 //! Control streams: one request, one response.
 
-use logmill_model::{Answer, DeploymentName, QueuePoll, QueueReply};
+use logmill_model::{DeploymentName, Disposition, QueuePoll, QueueReply};
 use logmill_service::{Cost, ErrorCode, Fault, ops};
 use logmill_wire::{Message, Request, Response};
 
@@ -11,7 +11,7 @@ use crate::stream::FrameWriter;
 pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) {
     let request = match Request::from_bytes(bytes) {
         Ok(request) => request,
-        Err(error) => return writer.refuse(error.into()).await,
+        Err(error) => return writer.reject(error.into()).await,
     };
     // Held until the client has received the response.
     let _permit = match Cost::from(&request) {
@@ -27,7 +27,7 @@ pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) 
         if is_cancelable { client.while_connected(response).await } else { Some(response.await) };
     match response {
         None => {}
-        Some(Err(fault)) => writer.refuse(fault).await,
+        Some(Err(fault)) => writer.reject(fault).await,
         Some(Ok(response)) => {
             if !reply(client, &response, writer).await
                 && let (Some(queue), Response::Queue(reply)) = (queue, response)
@@ -57,16 +57,19 @@ async fn reply(client: &Client, response: &Response, mut writer: FrameWriter) ->
         ),
         Err(error) => Fault::new(ErrorCode::Internal, error.to_string()),
     };
-    writer.refuse(fault).await;
+    writer.reject(fault).await;
     false
 }
 
 /// Makes records that did not reach their worker available to others.
 async fn release(client: &Client, queue: DeploymentName, reply: &QueueReply) {
     let Some(records) = &reply.records else { return };
-    let answers = records.leases.iter().map(|lease| (lease.id, Answer::Release)).collect();
+    let answers = records.leases.iter().map(|lease| (lease.id, Disposition::Release)).collect();
     let release = QueuePoll { answers, max: 0, ..QueuePoll::new(queue) };
     if let Err(fault) = client.caller.call(ops::QueuePoll(release.into())).await {
-        tracing::debug!(error = fault.text, "undelivered records wait until their leases expire");
+        tracing::debug!(
+            error = fault.text,
+            "failed to release undelivered records; their leases will expire"
+        );
     }
 }

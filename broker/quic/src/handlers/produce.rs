@@ -22,8 +22,8 @@ use crate::error::StreamError;
 use crate::limits;
 use crate::stream::{FrameReader, FrameWriter};
 
-/// The future answer to a frame.
-type Answer = Pin<Box<dyn Future<Output = Vec<Frame>> + Send>>;
+/// The pending response to a frame.
+type PendingResponse = Pin<Box<dyn Future<Output = Vec<Frame>> + Send>>;
 
 pub(crate) async fn produce(
     client: &Client,
@@ -40,15 +40,15 @@ pub(crate) async fn produce(
     }
     debug!(topic = %open.topic, "produce stream opened");
     reader.accept(Accepts::PRODUCER);
-    let (queue, answers) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
-    let answering = tokio::spawn(answer(writer, answers));
+    let (queue, responses) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
+    let responder = tokio::spawn(send_responses(writer, responses));
     let end = receive(client, &open, &topic, &mut reader, queue).await;
     if let Err(StreamError::Fault(fault)) = &end {
         reader.stop(fault.code);
     }
-    let Ok(Some(writer)) = answering.await else { return };
+    let Ok(Some(writer)) = responder.await else { return };
     match end {
-        Err(StreamError::Fault(fault)) => writer.refuse(fault).await,
+        Err(StreamError::Fault(fault)) => writer.reject(fault).await,
         _ => writer.finish().await,
     }
 }
@@ -69,7 +69,7 @@ async fn receive(
     open: &ProduceOpen,
     topic: &TopicWriter,
     reader: &mut FrameReader,
-    queue: mpsc::Sender<Answer>,
+    queue: mpsc::Sender<PendingResponse>,
 ) -> Result<(), StreamError> {
     loop {
         let next = async {
@@ -92,27 +92,27 @@ async fn next(
     else {
         return Ok(None);
     };
-    let Some(append) = batches_of(frame) else {
+    let Some(append) = into_append(frame) else {
         let text = "only produce and append frames may follow the opening of a produce stream";
         return Err(Fault::bad_request(text).into());
     };
     if append.request == 0 {
-        let text = "a produce frame has request 0; number them from 1";
+        let text = "the request ID of a produce frame must be at least 1, got request 0";
         return Err(Fault::bad_request(text).into());
     }
-    let bytes = bytes_of(&append);
+    let bytes = total_bytes(&append);
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
     Ok(Some((append, memory)))
 }
 
-/// The batches of a frame; a produce frame has one.
-fn batches_of(frame: Frame) -> Option<Append> {
+/// Converts a produce or append frame to an [`Append`]; None for other frames.
+fn into_append(frame: Frame) -> Option<Append> {
     match frame {
         Frame::Append(append) => Some(append),
-        Frame::Produce(it) => {
+        Frame::Produce(produce) => {
             let (first_sequence, expected_end) = (None, None);
-            let logmill_wire::Produce { request, partition, crc, batch } = it;
+            let logmill_wire::Produce { request, partition, crc, batch } = produce;
             let batch = AppendBatch { partition, crc, first_sequence, expected_end, batch };
             Some(Append { request, batches: vec![batch] })
         }
@@ -120,8 +120,8 @@ fn batches_of(frame: Frame) -> Option<Append> {
     }
 }
 
-fn bytes_of(append: &Append) -> usize {
-    append.batches.iter().map(|it| it.batch.len()).sum()
+fn total_bytes(append: &Append) -> usize {
+    append.batches.iter().map(|part| part.batch.len()).sum()
 }
 
 /// Submits batches to the log. When this returns, their order is fixed.
@@ -131,12 +131,12 @@ async fn append(
     topic: &TopicWriter,
     append: Append,
     memory: MemoryPermit,
-) -> Answer {
+) -> PendingResponse {
     let request = append.request;
-    let partitions: Vec<u32> = append.batches.iter().map(|it| it.partition).collect();
+    let partitions: Vec<u32> = append.batches.iter().map(|part| part.partition).collect();
     let durable = match async { topic.append(check(topic, open, append).await?).await }.await {
         Ok(durable) => durable,
-        Err(fault) => return Box::pin(std::future::ready(vec![refusal(fault, request)])),
+        Err(fault) => return Box::pin(std::future::ready(vec![fault_frame(fault, request)])),
     };
     let shard = client.caller.home().id();
     Box::pin(async move {
@@ -145,14 +145,14 @@ async fn append(
         match outcome {
             Ok(acks) => {
                 let acks = acks.into_iter().zip(partitions);
-                acks.map(|(ack, partition)| acked(ack, request, partition, shard)).collect()
+                acks.map(|(ack, partition)| ack_frame(ack, request, partition, shard)).collect()
             }
-            Err(fault) => vec![refusal(fault, request)],
+            Err(fault) => vec![fault_frame(fault, request)],
         }
     })
 }
 
-fn acked(ack: logmill_service::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
+fn ack_frame(ack: logmill_service::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
     let logmill_service::Ack { base_offset, append_ts, csn, epoch, is_duplicate, duplicates } = ack;
     Frame::Ack(Ack {
         request,
@@ -173,7 +173,7 @@ async fn check(
     append: Append,
 ) -> Result<Vec<Produce>, Fault> {
     let bad = |text: String| Fault::bad_request(text);
-    if bytes_of(&append) > BATCH_BYTES_MAX {
+    if total_bytes(&append) > BATCH_BYTES_MAX {
         let text = format!(
             "the batches of a frame are too large; at most {BATCH_BYTES_MAX} bytes are allowed"
         );
@@ -184,7 +184,7 @@ async fn check(
     for AppendBatch { partition, crc, first_sequence, expected_end, batch } in append.batches {
         if let Some(only) = open.partition.filter(|only| *only != partition) {
             return Err(bad(format!(
-                "the stream was opened for partition {only}, and a frame is for {partition}"
+                "the stream was opened for partition {only}, but the frame is for partition {partition}"
             )));
         }
         if !partitions.insert(partition) {
@@ -192,11 +192,11 @@ async fn check(
         }
         let producer = match (first_sequence, open.producer) {
             (None, _) => None,
-            (Some(first_sequence), Some(it)) => {
-                Some(ProducerStamp { id: it.id, epoch: it.epoch, first_sequence })
+            (Some(first_sequence), Some(identity)) => {
+                Some(ProducerStamp { id: identity.id, epoch: identity.epoch, first_sequence })
             }
             (Some(_), None) => {
-                let text = "a batch has a sequence, and the stream was opened without a producer";
+                let text = "a batch has a sequence, but the stream was opened without a producer";
                 return Err(bad(text.to_owned()));
             }
         };
@@ -206,37 +206,37 @@ async fn check(
     Ok(batches)
 }
 
-fn refusal(fault: Fault, request: u64) -> Frame {
+fn fault_frame(fault: Fault, request: u64) -> Frame {
     metrics::fault(fault.code);
-    Frame::Fault(fault.of_request(request))
+    Frame::Fault(fault.for_request(request))
 }
 
-/// Sends the answers in order; those that are ready at once are sent together. None if the client
-/// doesn't receive them.
-async fn answer(
+/// Sends responses in order, coalescing those that are ready. Returns None if the client does not
+/// receive them.
+async fn send_responses(
     mut writer: FrameWriter,
-    mut answers: mpsc::Receiver<Answer>,
+    mut responses: mpsc::Receiver<PendingResponse>,
 ) -> Option<FrameWriter> {
-    while let Some(mut answer) = answers.recv().await {
+    while let Some(mut response) = responses.recv().await {
         loop {
             let ready = tokio::select! {
                 biased;
-                frames = &mut answer => Some(frames),
+                frames = &mut response => Some(frames),
                 () = std::future::ready(()) => None,
             };
             let frames = match ready {
                 Some(frames) => frames,
                 None => {
                     flush(&mut writer).await?;
-                    answer.await
+                    response.await
                 }
             };
             frames.iter().for_each(|frame| writer.push(frame));
             if writer.buffered() >= limits::RESPONSES_BYTES {
                 flush(&mut writer).await?;
             }
-            match answers.try_recv() {
-                Ok(next) => answer = next,
+            match responses.try_recv() {
+                Ok(next) => response = next,
                 Err(_) => break,
             }
         }

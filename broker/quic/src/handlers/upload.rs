@@ -44,7 +44,7 @@ async fn receive_upload(
     let Upload { length, edit, copy } = Upload::from_bytes(bytes)?;
     if let Some(to) = copy {
         caller.authorize(ops::TopicCopy::NAME, &Permission::Topic(Right::Admin, &to.topic))?;
-        let length = checked(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
+        let length = check_length(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
         let copied = receive(reader, length, client.caller.peer().requests.permit());
         let (copied, _memory) = shard.unless_stopping(copied).await??;
         return Ok(Response::Copied(
@@ -53,13 +53,13 @@ async fn receive_upload(
     }
     if let Some(edit) = edit {
         caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
-        let length = checked(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
+        let length = check_length(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
         let value = receive(reader, length, client.caller.peer().requests.permit());
         let (value, _memory) = shard.unless_stopping(value).await??;
         return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
     }
     caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
-    let length = checked(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRefused)?;
+    let length = check_length(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRejected)?;
     let module =
         timeout(limits::UPLOAD_DEADLINE, receive(reader, length, caller.peer().uploads.permit()));
     let (module, _memory) = shard.unless_stopping(module).await?.map_err(|_| {
@@ -82,7 +82,7 @@ fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamErro
             }
             Decoded::Malformed(error) => return Err(error.into()),
             Decoded::Frame(_) | Decoded::Incomplete => {
-                return Err(bad("only whole data frames can be copied".to_owned()).into());
+                return Err(bad("a copy must consist of complete data frames".to_owned()).into());
             }
         }
     }
@@ -90,7 +90,7 @@ fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamErro
 }
 
 /// Rejects an upload that is too large.
-fn checked(length: u64, max: usize, what: &str, code: ErrorCode) -> Result<usize, Fault> {
+fn check_length(length: u64, max: usize, what: &str, code: ErrorCode) -> Result<usize, Fault> {
     let length = usize::try_from(length).ok().filter(|length| *length <= max);
     length.ok_or_else(|| {
         Fault::new(code, format!("the {what} is too large; at most {max} bytes are allowed"))
@@ -108,24 +108,24 @@ async fn receive(
     mut memory: MemoryPermit,
 ) -> Result<(Bytes, MemoryPermit), StreamError> {
     let mut content = Vec::with_capacity(length);
-    let differs = |sent: String| {
+    let length_mismatch = |sent: String| {
         bad(format!("the upload has the wrong length: expected {length} bytes, {sent}"))
     };
     loop {
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
-            piece = reader.raw() => piece?,
-            () = memory.given_up() => return Err(ReadEnd::GivenUp.into()),
+            chunk = reader.raw() => chunk?,
+            () = memory.evicted() => return Err(ReadEnd::Reclaimed.into()),
         };
-        let Some(piece) = piece else { break };
-        if piece.len() > length - content.len() {
-            return Err(differs("got more".to_owned()).into());
+        let Some(chunk) = chunk else { break };
+        if chunk.len() > length - content.len() {
+            return Err(length_mismatch("got more".to_owned()).into());
         }
-        content.extend_from_slice(&piece);
+        content.extend_from_slice(&chunk);
         memory.grow(content.len(), length - content.len()).await;
     }
     if content.len() < length {
-        return Err(differs(format!("got {}", content.len())).into());
+        return Err(length_mismatch(format!("got {}", content.len())).into());
     }
     Ok((content.into(), memory))
 }

@@ -24,11 +24,13 @@ const BENCH_PREFIX: &str = "LOGMILL_BENCH_";
 pub(super) struct Environment(Dict);
 
 impl Environment {
-    pub(super) fn of(variables: impl IntoIterator<Item = (String, String)>) -> Self {
+    pub(super) fn new(variables: impl IntoIterator<Item = (String, String)>) -> Self {
         let settings = variables
             .into_iter()
             .filter(|(name, _)| !NOT_SETTINGS.contains(&name.as_str()))
-            .filter(|(name, value)| !name.starts_with(BENCH_PREFIX) && !is_of_service(name, value))
+            .filter(|(name, value)| {
+                !name.starts_with(BENCH_PREFIX) && !is_service_link(name, value)
+            })
             .filter_map(|(name, value)| {
                 let key = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
                 Some((key, value.parse::<Value>().unwrap_or_else(|never| match never {})))
@@ -52,7 +54,7 @@ impl Provider for Environment {
 /// `logmill-http` has `LOGMILL_HTTP_SERVICE_HOST`, `LOGMILL_HTTP_SERVICE_PORT` (also followed by
 /// the name of a port), `LOGMILL_HTTP_PORT` with a URL, and `LOGMILL_HTTP_PORT_7461_TCP`, also
 /// followed by `_PROTO`, `_PORT` and `_ADDR`.
-fn is_of_service(name: &str, value: &str) -> bool {
+fn is_service_link(name: &str, value: &str) -> bool {
     if name.ends_with("_SERVICE_HOST") || name.ends_with("_SERVICE_PORT") {
         return true;
     }

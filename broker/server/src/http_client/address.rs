@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use reqwest::Url;
 
-/// The address in a URL; None if it has a name.
-pub(super) fn of_url(url: &Url) -> Option<IpAddr> {
+/// The IP address in a URL; None if it has a host name.
+pub(super) fn from_url(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_matches(['[', ']']).parse().ok()
 }
 
@@ -19,7 +19,7 @@ pub(super) fn check(address: IpAddr) -> Result<(), String> {
     if is_public {
         return Ok(());
     }
-    Err(format!("{address} is not a public address; only a grant with --allow-private reaches it"))
+    Err(format!("{address} is not a public address; access requires a grant with --allow-private"))
 }
 
 fn is_public_v4(address: Ipv4Addr) -> bool {
@@ -113,9 +113,9 @@ mod tests {
             "http://0x7f.0.0.1/",
             "http://[::ffff:127.0.0.1]/",
         ] {
-            let address = of_url(&url.parse().unwrap()).unwrap();
+            let address = from_url(&url.parse().unwrap()).unwrap();
             assert!(check(address).is_err(), "{url}");
         }
-        assert_eq!(of_url(&"http://localhost/".parse().unwrap()), None);
+        assert_eq!(from_url(&"http://localhost/".parse().unwrap()), None);
     }
 }

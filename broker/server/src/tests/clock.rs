@@ -15,12 +15,12 @@ const CENTURY_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1000;
 const START: Timestamp = Timestamp(CENTURY_MS / 2);
 
 #[derive(Clone, Default)]
-struct SetByHand {
+struct MockTime {
     passed_ms: Arc<AtomicU64>,
     wrong_by_ms: Arc<AtomicU64>,
 }
 
-impl TimeSource for SetByHand {
+impl TimeSource for MockTime {
     fn wall(&self) -> Timestamp {
         START.plus_ms(self.passed_ms.load(Relaxed)).plus_ms(self.wrong_by_ms.load(Relaxed))
     }
@@ -43,8 +43,8 @@ async fn appended_at(client: &Client) -> Timestamp {
 
 #[tokio::test]
 async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
-    let (site, time) = (Site::new(), SetByHand::default());
-    let options = Options { clock: Clock::of(Box::new(time.clone())), ..site.options() };
+    let (site, time) = (Site::new(), MockTime::default());
+    let options = Options { clock: Clock::new(Box::new(time.clone())), ..site.options() };
     let server = serve(Settings::check(site.config()).unwrap(), options).await.unwrap();
     let client = site.client(&server).await;
     client.create("t", 1).await;
@@ -53,16 +53,16 @@ async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
     time.wrong_by_ms.store(CENTURY_MS, Relaxed);
     time.passed_ms.store(5, Relaxed);
     assert_eq!(appended_at(&client).await, START.plus_ms(5));
-    let Ok(Response::Status(status)) = client.ask(Request::Status(ops::Status)).await else {
+    let Ok(Response::Status(status)) = client.call(Request::Status(ops::Status)).await else {
         panic!()
     };
     let jump = status.clock_jump.unwrap();
     assert_eq!(jump.believed, START.plus_ms(5));
     assert_eq!(jump.wall, START.plus_ms(5 + CENTURY_MS));
 
-    assert_eq!(client.ask(Request::ClockAccept(ops::ClockAccept)).await, Ok(Response::Done));
+    assert_eq!(client.call(Request::ClockAccept(ops::ClockAccept)).await, Ok(Response::Done));
     assert_eq!(appended_at(&client).await, START.plus_ms(5 + CENTURY_MS));
-    let Ok(Response::Status(status)) = client.ask(Request::Status(ops::Status)).await else {
+    let Ok(Response::Status(status)) = client.call(Request::Status(ops::Status)).await else {
         panic!()
     };
     assert_eq!(status.clock_jump, None);

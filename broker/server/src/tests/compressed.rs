@@ -11,7 +11,7 @@ const BOTH: [Compression; 2] = [Compression::Lz4, Compression::Zstd];
 
 /// A batch that is really compressed.
 fn compressed(records: &[Record], compression: Compression) -> RecordBatch {
-    let batch = RecordBatch::of(records).unwrap().compress(compression);
+    let batch = RecordBatch::from_records(records).unwrap().compress(compression);
     assert_eq!(batch.compression(), compression);
     batch
 }
@@ -42,7 +42,12 @@ async fn a_compressed_batch_is_served_as_it_was_sent() {
     let large = vec![repetitive(); 5000];
     let sent: Vec<_> = BOTH
         .into_iter()
-        .flat_map(|it| [compressed(&[repetitive(), repetitive()], it), compressed(&large, it)])
+        .flat_map(|compression| {
+            [
+                compressed(&[repetitive(), repetitive()], compression),
+                compressed(&large, compression),
+            ]
+        })
         .collect();
     let mut expected = Offset(0);
     for (request, batch) in (1..).zip(&sent) {
@@ -65,7 +70,7 @@ async fn a_compressed_batch_is_served_as_it_was_sent() {
 
 /// Each rejection applies to its own frame, none of which is stored, and the stream continues.
 #[tokio::test]
-async fn a_bad_compressed_batch_is_refused_and_the_stream_continues() {
+async fn a_bad_compressed_batch_is_rejected_and_the_stream_continues() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -121,7 +126,7 @@ async fn a_bad_compressed_batch_is_refused_and_the_stream_continues() {
 
 /// Hundreds of batches with a valid header and random records.
 #[tokio::test]
-async fn random_bytes_in_a_compressed_batch_are_refused() {
+async fn random_bytes_in_a_compressed_batch_are_rejected() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;

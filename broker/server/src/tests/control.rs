@@ -20,7 +20,7 @@ async fn topics_are_created_listed_described_and_deleted() {
     let created = client.create("a", 3).await;
     assert_eq!((created.name.as_str(), created.partitions.len()), ("a", 3));
     client.create("b", 1).await;
-    match client.ask(Request::TopicLs(ops::TopicLs)).await {
+    match client.call(Request::TopicLs(ops::TopicLs)).await {
         Ok(Response::Topics(topics)) => {
             let names: Vec<_> = topics.iter().map(|topic| topic.name.as_str()).collect();
             assert_eq!(names, ["a", "b"]);
@@ -28,11 +28,11 @@ async fn topics_are_created_listed_described_and_deleted() {
         other => panic!("{other:?}"),
     }
     let described =
-        client.ask(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
+        client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
     assert_eq!(described, Ok(Response::Topic(created)));
-    let deleted = client.ask(Request::TopicDelete(ops::TopicDelete { topic: topic("a") })).await;
+    let deleted = client.call(Request::TopicDelete(ops::TopicDelete { topic: topic("a") })).await;
     assert_eq!(deleted, Ok(Response::Done));
-    match client.ask(Request::Status(ops::Status)).await {
+    match client.call(Request::Status(ops::Status)).await {
         Ok(Response::Status(status)) => {
             assert_eq!(status.topics.len(), 1);
             assert_eq!(status.epoch, server.engine().epoch().0);
@@ -61,7 +61,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
 }
 
 #[tokio::test]
-async fn a_bad_request_is_refused_with_its_code_and_changes_nothing() {
+async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -108,18 +108,18 @@ async fn a_bad_request_is_refused_with_its_code_and_changes_nothing() {
             30,
         ),
     ] {
-        let fault = client.ask(request.clone()).await.unwrap_err();
+        let fault = client.call(request.clone()).await.unwrap_err();
         assert_eq!(fault.code.number(), code, "{request:?}: {}", fault.text);
         assert!(fault.no_side_effects && fault.request == 0, "{request:?}");
     }
     assert_eq!(
-        client.ask(Request::ModuleLs(ops::ModuleLs)).await,
+        client.call(Request::ModuleLs(ops::ModuleLs)).await,
         Ok(Response::Deployments(Vec::new()))
     );
     assert_eq!(server.engine().durable_csn(), before);
 }
 
-async fn ask_raw(client: &Client, bytes: &[u8]) -> logmill_wire::Fault {
+async fn call_raw(client: &Client, bytes: &[u8]) -> logmill_wire::Fault {
     let mut stream = client.open().await;
     stream.send(&Frame::Open(StreamKind::Control, Bytes::copy_from_slice(bytes))).await;
     let fault = stream.fault().await;
@@ -128,18 +128,18 @@ async fn ask_raw(client: &Client, bytes: &[u8]) -> logmill_wire::Fault {
 }
 
 #[tokio::test]
-async fn an_unreadable_request_is_refused_and_other_streams_continue() {
+async fn an_unreadable_request_is_rejected_and_other_streams_continue() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
     for (bytes, says) in [
-        (&b""[..], "ends early"),
+        (&b""[..], "unexpected end of input"),
         (b"\xa0", "op"),
         (b"\xa1\x62op\x64nope", "nope"),
         // {"op": "topic.describe", "topic": "_catalog"}
-        (b"\xa2\x62op\x6etopic.describe\x65topic\x68_catalog", "bad topic name"),
+        (b"\xa2\x62op\x6etopic.describe\x65topic\x68_catalog", "invalid topic name"),
     ] {
-        let fault = ask_raw(&client, bytes).await;
+        let fault = call_raw(&client, bytes).await;
         assert_eq!(fault.code.number(), 2, "{}", fault.text);
         assert!(fault.text.contains(says), "{}", fault.text);
     }
@@ -161,7 +161,7 @@ async fn requests_do_not_wait_for_one_another() {
     site.storage.hold_syncs();
     let request = create("slow", 1);
     let mut slow = client.open_with(StreamKind::Control, &request).await;
-    assert!(matches!(client.ask(Request::TopicLs(ops::TopicLs)).await, Ok(Response::Topics(_))));
+    assert!(matches!(client.call(Request::TopicLs(ops::TopicLs)).await, Ok(Response::Topics(_))));
     site.storage.release_syncs();
     assert!(matches!(slow.reply().await, Ok(Response::Topic(_))));
 }

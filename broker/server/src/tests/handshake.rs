@@ -29,10 +29,10 @@ async fn a_client_with_the_token_gets_the_limits() {
 }
 
 #[tokio::test]
-async fn another_protocol_is_refused_in_the_handshake() {
+async fn another_protocol_is_rejected_in_the_handshake() {
     let site = Site::new();
     let server = site.start().await;
-    match soon(site.shake_hands(&server, b"logmill/2")).await {
+    match soon(site.handshake(&server, b"logmill/2")).await {
         Err(ConnectionError::ConnectionClosed(close)) => {
             // TLS alert 120, no_application_protocol, as RFC 9001 maps it.
             assert_eq!(u64::from(close.error_code), 0x178);
@@ -56,7 +56,7 @@ async fn a_bad_hello_closes_the_connection_with_its_code_and_reason() {
         (Hello { client: "x".repeat(201), ..hello(VERSION, &token) }, 2, "200"),
     ] {
         let unauthenticated = site.unauthenticated(&server).await;
-        if let Err(fault) = unauthenticated.hello_of(hello).await {
+        if let Err(fault) = unauthenticated.send_hello(hello).await {
             assert_eq!(u64::from(fault.code.number()), code, "{}", fault.text);
             assert!(fault.no_side_effects && !fault.retryable);
         } else {
@@ -162,18 +162,18 @@ trait NowOrNever: Future + Sized {
 impl<F: Future> NowOrNever for F {}
 
 #[tokio::test]
-async fn one_address_can_not_use_all_connections() {
+async fn one_address_cannot_use_all_connections() {
     let site = Site::new();
     let config = crate::Config { connections_max: 4, ..site.config() };
     let server = site.start_with(config).await;
     let first = site.client(&server).await;
     let _second = site.client(&server).await;
-    let refused = soon(site.shake_hands(&server, logmill_wire::ALPN)).await;
-    assert!(matches!(refused, Err(ConnectionError::ConnectionClosed(_))));
+    let rejected = soon(site.handshake(&server, logmill_wire::ALPN)).await;
+    assert!(matches!(rejected, Err(ConnectionError::ConnectionClosed(_))));
     first.connection.close(0_u32.into(), b"");
     // Its permit is free when the broker notices that it disconnected.
     soon(async {
-        while site.shake_hands(&server, logmill_wire::ALPN).await.is_err() {
+        while site.handshake(&server, logmill_wire::ALPN).await.is_err() {
             tokio::task::yield_now().await;
         }
     })

@@ -11,18 +11,18 @@ use super::support::{Site, soon};
 use crate::limits::HTTP_VISITORS_MAX;
 use crate::{Error, Server};
 
-/// Sends a request, and returns the head and the body of its answer. The connection stays open.
-async fn ask(
+/// Sends a request, and returns the head and the body of its response. The connection stays open.
+async fn call(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     request: &str,
 ) -> (String, String) {
     let exchange = async {
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let head = loop {
-            answer.push(stream.read_u8().await.unwrap());
-            if answer.ends_with(b"\r\n\r\n") {
-                break String::from_utf8(std::mem::take(&mut answer)).unwrap();
+            response.push(stream.read_u8().await.unwrap());
+            if response.ends_with(b"\r\n\r\n") {
+                break String::from_utf8(std::mem::take(&mut response)).unwrap();
             }
         };
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
@@ -62,35 +62,35 @@ async fn one_port_serves_plain_text_and_tls_also_with_a_new_certificate() {
     let server = site.start().await;
     server.engine().create_topic(&"t".parse().unwrap(), 1, Default::default()).await.unwrap();
     let health = "GET /healthz HTTP/1.1\r\nhost: anything\r\n\r\n";
-    assert_eq!(ask(&mut plain(&server).await, health).await.1, "ok\n");
+    assert_eq!(call(&mut plain(&server).await, health).await.1, "ok\n");
     let mut first = secure(&site, &server).await;
-    assert_eq!(ask(&mut first, health).await.1, "ok\n");
+    assert_eq!(call(&mut first, health).await.1, "ok\n");
     std::fs::remove_file(site.data.path().join("server/identity.pem")).unwrap();
     server.reloader().reload().unwrap();
     let mut second = secure(&site, &server).await;
     for stream in [&mut first, &mut second] {
-        let (head, body) = ask(stream, &post("t", &site.token(), "v")).await;
+        let (head, body) = call(stream, &post("t", &site.token(), "v")).await;
         assert!(head.starts_with("HTTP/1.1 200"), "{head}{body}");
     }
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_client_stays_connected_while_others_take_all_other_places() -> Result<(), Error> {
+async fn a_client_stays_connected_while_others_take_all_other_slots() -> Result<(), Error> {
     let site = Site::new();
     let server = site.start().await;
     server.engine().create_topic(&"t".parse().unwrap(), 1, Default::default()).await?;
     let mut client = plain(&server).await;
     let request = post("t", &site.token(), "v");
-    assert!(ask(&mut client, &request).await.1.contains("\"offset\":0"));
+    assert!(call(&mut client, &request).await.1.contains("\"offset\":0"));
     let mut silent = Vec::new();
     for _ in 0..2 * HTTP_VISITORS_MAX {
         silent.push(plain(&server).await);
     }
-    let monitor = ask(&mut plain(&server).await, "GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n").await;
+    let monitor = call(&mut plain(&server).await, "GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n").await;
     assert_eq!(monitor.1, "ready\n");
-    assert!(ask(&mut client, &request).await.1.contains("\"offset\":1"));
-    // The first ones had to leave.
+    assert!(call(&mut client, &request).await.1.contains("\"offset\":1"));
+    // The oldest connections were evicted.
     assert_eq!(soon(silent[0].read(&mut [0; 1])).await.unwrap_or(0), 0);
     server.shutdown().await
 }
@@ -110,12 +110,12 @@ async fn a_long_poll_ends_with_the_record_or_with_the_broker() {
     // produced.
     let produced = async {
         loop {
-            ask(&mut writer, &post("t", &token, "v")).await;
+            call(&mut writer, &post("t", &token, "v")).await;
             tokio::task::yield_now().await;
         }
     };
     let (head, body) = tokio::select! {
-        read = ask(&mut reader, &poll) => read,
+        read = call(&mut reader, &poll) => read,
         () = produced => unreachable!(),
     };
     assert!(

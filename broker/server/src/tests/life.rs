@@ -54,7 +54,7 @@ async fn the_connection_file_is_private_and_complete() {
 
 /// In-flight requests complete, then all clients get the close reason.
 #[tokio::test]
-async fn a_shutdown_answers_requests_in_flight_and_closes_connections() {
+async fn a_shutdown_completes_requests_in_flight_and_closes_connections() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -103,7 +103,7 @@ async fn a_stop_that_comes_first_ends_a_run() {
 }
 
 #[tokio::test]
-async fn a_second_server_on_the_same_directory_or_address_is_refused_and_changes_nothing() {
+async fn a_second_server_on_the_same_directory_or_address_is_rejected_and_changes_nothing() {
     let site = Site::new();
     let server = site.start().await;
     let path = site.data.path().join("connection.json");

@@ -65,14 +65,14 @@ async fn an_ack_waits_for_the_sync() {
     let storage = site.storage.clone();
     soon(tokio::task::spawn_blocking(move || storage.wait_for_held_sync())).await.unwrap();
     let early = tokio::time::timeout(Duration::from_millis(50), stream.recv.read_chunk(1, true));
-    assert!(early.await.is_err(), "an answer before the sync");
+    assert!(early.await.is_err(), "a response before the sync");
     site.storage.release_syncs();
     assert_eq!(ack(&mut stream).await.base_offset, Offset(0));
 }
 
 /// Each rejection applies to its own frame, and later frames are accepted.
 #[tokio::test]
-async fn a_bad_batch_is_refused_and_the_stream_continues() {
+async fn a_bad_batch_is_rejected_and_the_stream_continues() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -86,9 +86,9 @@ async fn a_bad_batch_is_refused_and_the_stream_continues() {
     let mut huge = good.bytes().to_vec();
     huge[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
     let reserved = Record { headers: vec![Header::new("dlq-reason", "x")], ..record("b") };
-    let reserved = RecordBatch::of(&[record("a"), reserved]).unwrap();
+    let reserved = RecordBatch::from_records(&[record("a"), reserved]).unwrap();
     let oversize = large_batch((1 << 20) + 1);
-    let empty = RecordBatch::of(&[]).unwrap();
+    let empty = RecordBatch::from_records(&[]).unwrap();
     let frame = |batch: Vec<u8>, partition| Produce {
         request: 0,
         partition,
@@ -130,7 +130,7 @@ pub(super) fn crc_of(bytes: &[u8]) -> u32 {
 }
 
 #[tokio::test]
-async fn a_bad_produce_stream_is_refused() {
+async fn a_bad_produce_stream_is_rejected() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -222,7 +222,7 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     };
     assert!(sent > 5, "{sent}");
     // Other streams of the client, and other clients, are served.
-    client.ask(logmill_wire::Request::TopicLs(ops::TopicLs)).await.unwrap();
+    client.call(logmill_wire::Request::TopicLs(ops::TopicLs)).await.unwrap();
     site.storage.release_syncs();
     let rest = pending.split_off(stalled);
     let (mut send, mut recv) = (stream.send, stream.recv);
@@ -230,10 +230,10 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
         send.write_all(&rest).await.unwrap();
         send.finish().unwrap();
     });
-    let answers = soon(recv.read_to_end(1 << 20)).await.unwrap();
+    let responses = soon(recv.read_to_end(1 << 20)).await.unwrap();
     soon(writing).await.unwrap();
     // An ack is 56 bytes with its header, and there was nothing but acks.
-    assert_eq!(answers.len() as u64, 56 * (sent + 1));
+    assert_eq!(responses.len() as u64, 56 * (sent + 1));
     let topic = server.engine().topic(&"t".parse().unwrap()).unwrap();
     assert_eq!(topic.partitions[0].end, Offset(sent + 1));
 }

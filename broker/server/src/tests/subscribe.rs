@@ -106,7 +106,7 @@ async fn nothing_is_sent_beyond_the_credit() {
 }
 
 #[tokio::test]
-async fn a_batch_larger_than_the_credit_goes_alone() {
+async fn a_batch_larger_than_the_credit_is_sent_alone() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -136,7 +136,7 @@ async fn a_client_that_closed_its_side_still_gets_its_credit() {
 }
 
 #[tokio::test]
-async fn a_bad_subscription_is_refused_with_its_code() {
+async fn a_bad_subscription_is_rejected_with_its_code() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -177,7 +177,7 @@ async fn a_bad_subscription_is_refused_with_its_code() {
 
 /// Resuming there would skip the first records of the new topic.
 #[tokio::test]
-async fn a_subscription_can_not_resume_on_a_replaced_topic() {
+async fn a_subscription_cannot_resume_on_a_replaced_topic() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
@@ -188,7 +188,7 @@ async fn a_subscription_can_not_resume_on_a_replaced_topic() {
     let resumed = SubscribeOpen { topic_id: opened.topic_id, ..next };
     assert_eq!(subscribe(&client, resumed.clone()).await.1.start, Offset(1));
     client
-        .ask(Request::TopicDelete(ops::TopicDelete { topic: "t".parse().unwrap() }))
+        .call(Request::TopicDelete(ops::TopicDelete { topic: "t".parse().unwrap() }))
         .await
         .unwrap();
     client.create("t", 1).await;
@@ -199,7 +199,7 @@ async fn a_subscription_can_not_resume_on_a_replaced_topic() {
 
 /// A stalled subscriber blocks no other client, and is closed at shutdown.
 #[tokio::test]
-async fn a_reader_that_reads_nothing_blocks_nobody() {
+async fn a_stalled_subscriber_does_not_block_others() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;

@@ -26,7 +26,7 @@ use rustls::pki_types::pem::PemObject;
 use tempfile::TempDir;
 
 /// All frames that a broker can send.
-const ANYTHING: Accepts = Accepts::of(&[
+const ANYTHING: Accepts = Accepts::new(&[
     FrameType::Reply,
     FrameType::Fault,
     FrameType::Ack,
@@ -36,7 +36,7 @@ const ANYTHING: Accepts = Accepts::of(&[
 
 /// The deadline of every wait, far above what any takes.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("it takes far too long")
+    tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out")
 }
 
 /// A data directory and the storage that survives restarts.
@@ -79,7 +79,7 @@ impl Site {
 
     /// A client after the handshake, before its hello.
     pub(crate) async fn unauthenticated(&self, server: &Server) -> Unauthenticated {
-        soon(self.shake_hands(server, logmill_wire::ALPN)).await.unwrap()
+        soon(self.handshake(server, logmill_wire::ALPN)).await.unwrap()
     }
 
     /// An authenticated client.
@@ -89,7 +89,7 @@ impl Site {
         Client { unauthenticated, welcome }
     }
 
-    pub(crate) async fn shake_hands(
+    pub(crate) async fn handshake(
         &self,
         server: &Server,
         alpn: &[u8],
@@ -135,7 +135,7 @@ impl Unauthenticated {
     }
 
     pub(crate) async fn hello(&self, token: &str) -> Result<Welcome, Fault> {
-        self.hello_of(Hello {
+        self.send_hello(Hello {
             version: VERSION,
             client: "raw".into(),
             token: token.into(),
@@ -144,7 +144,7 @@ impl Unauthenticated {
         .await
     }
 
-    pub(crate) async fn hello_of(&self, hello: Hello) -> Result<Welcome, Fault> {
+    pub(crate) async fn send_hello(&self, hello: Hello) -> Result<Welcome, Fault> {
         self.open_with(StreamKind::Hello, &hello).await.reply().await
     }
 
@@ -174,7 +174,7 @@ impl std::ops::Deref for Client {
 }
 
 impl Client {
-    pub(crate) async fn ask(&self, request: Request) -> Result<Response, Fault> {
+    pub(crate) async fn call(&self, request: Request) -> Result<Response, Fault> {
         self.open_with(StreamKind::Control, &request).await.reply().await
     }
 
@@ -182,7 +182,7 @@ impl Client {
         let (topic, policy) = (topic.parse().unwrap(), TopicPolicy::default());
         let request =
             Request::TopicCreate(ops::TopicCreate { topic, partitions, policy, shard: None });
-        match self.ask(request).await {
+        match self.call(request).await {
             Ok(Response::Topic(topic)) => topic,
             other => panic!("{other:?}"),
         }
@@ -257,12 +257,12 @@ pub(crate) fn record(value: impl Into<Bytes>) -> Record {
 
 pub(crate) fn batch(values: &[&str]) -> RecordBatch {
     let records: Vec<Record> = values.iter().map(|value| record(value.to_string())).collect();
-    RecordBatch::of(&records).unwrap()
+    RecordBatch::from_records(&records).unwrap()
 }
 
 /// A batch of one record of about this many bytes.
 pub(crate) fn large_batch(bytes: usize) -> RecordBatch {
-    RecordBatch::of(&[record(vec![b'x'; bytes])]).unwrap()
+    RecordBatch::from_records(&[record(vec![b'x'; bytes])]).unwrap()
 }
 
 /// The HTTP response at a path.
@@ -271,7 +271,7 @@ pub(crate) async fn http(address: SocketAddr, path: &str) -> String {
     let mut stream = soon(tokio::net::TcpStream::connect(address)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     soon(stream.write_all(request.as_bytes())).await.unwrap();
-    let mut answer = String::new();
-    soon(stream.read_to_string(&mut answer)).await.unwrap();
-    answer
+    let mut response = String::new();
+    soon(stream.read_to_string(&mut response)).await.unwrap();
+    response
 }

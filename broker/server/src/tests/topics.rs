@@ -35,8 +35,8 @@ fn bytes(limit: u64, on_full: OnFull) -> PolicyChange {
     }
 }
 
-async fn ask(client: &Client, request: Request) -> TopicDescription {
-    match client.ask(request).await {
+async fn call(client: &Client, request: Request) -> TopicDescription {
+    match client.call(request).await {
         Ok(Response::Topic(topic)) => topic,
         other => panic!("{other:?}"),
     }
@@ -73,7 +73,7 @@ async fn trimmed(client: &Client) -> u64 {
     let moved = async {
         loop {
             let described =
-                ask(client, Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await;
+                call(client, Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await;
             if described.partitions[0].start > Offset(0) {
                 return described.partitions[0].start.0;
             }
@@ -89,7 +89,7 @@ async fn a_policy_change_keeps_other_settings() {
     let client = site.client(&server).await;
     client.create("t", 1).await;
     let policy = |request| async {
-        match client.ask(request).await {
+        match client.call(request).await {
             Ok(Response::Topic(topic)) => topic.policy,
             other => panic!("{other:?}"),
         }
@@ -115,7 +115,7 @@ async fn a_policy_change_keeps_other_settings() {
     server.shutdown().await.unwrap();
     let server = site.start().await;
     let client = site.client(&server).await;
-    match client.ask(Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await {
+    match client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic() })).await {
         Ok(Response::Topic(topic)) => assert_eq!(topic.policy, expected),
         other => panic!("{other:?}"),
     }
@@ -134,12 +134,12 @@ async fn a_reader_before_the_start_gets_the_valid_range() {
     let mut overtaken = client.open_with(StreamKind::Subscribe, &open).await;
     overtaken.reply::<SubscribeOpened>().await.unwrap();
     let first = data(&mut overtaken).await;
-    ask(&client, altered(bytes(1, OnFull::DropOldest))).await;
+    call(&client, altered(bytes(1, OnFull::DropOldest))).await;
     let start = trimmed(&client).await;
     overtaken.send(&Frame::Credit(first.body_bytes())).await;
     let fault = overtaken.fault().await;
     assert_eq!((fault.code.number(), fault.request), (15, 0));
-    let says = format!("the partition has {start} to 30");
+    let says = format!("valid range is {start} to 30");
     assert!(fault.text.contains(&says) && start < 30, "{}", fault.text);
     overtaken.ends().await;
 
@@ -153,13 +153,13 @@ async fn a_reader_before_the_start_gets_the_valid_range() {
 }
 
 #[tokio::test]
-async fn a_full_topic_with_reject_refuses_batches_at_its_exact_limit() {
+async fn a_full_topic_with_reject_policy_rejects_batches_at_its_exact_limit() {
     let site = Site::new();
     let server = site.start().await;
     let client = site.client(&server).await;
     client.create("t", 1).await;
     let limit = 5 * BATCH_BYTES as u64;
-    ask(&client, altered(bytes(limit, OnFull::Reject))).await;
+    call(&client, altered(bytes(limit, OnFull::Reject))).await;
     // All batches are in flight before the first is durable.
     site.storage.hold_syncs();
     let mut stream = producer(&client).await;
@@ -180,7 +180,7 @@ async fn a_full_topic_with_reject_refuses_batches_at_its_exact_limit() {
         }
     }
     assert_eq!(acked, 5, "the limit is reached by the fifth batch");
-    let described = ask(&client, altered(bytes(2 * limit, OnFull::Reject))).await;
+    let described = call(&client, altered(bytes(2 * limit, OnFull::Reject))).await;
     let partition = described.partitions[0];
     assert_eq!((partition.start, partition.end), (Offset(0), Offset(5)));
     assert!((limit..limit + BATCH_BYTES as u64).contains(&partition.bytes), "{partition:?}");
@@ -214,7 +214,7 @@ async fn a_time_selects_the_first_batch_appended_then_or_later() {
     };
     for time in &times {
         for asked in [time.minus_ms(1), *time, time.plus_ms(1)] {
-            let expected = times.partition_point(|it| *it < asked) as u64;
+            let expected = times.partition_point(|time| *time < asked) as u64;
             assert_eq!(start(StartPosition::Time(asked)).await, expected);
         }
     }

@@ -87,7 +87,7 @@ impl Handler for ops::TokenCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, rights, lasts_ms, aws, replace } = self;
+        let Self { name, rights, ttl_ms, aws, replace } = self;
         let random =
             || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
         let token = if name == TokenName::anonymous() { String::new() } else { random()? };
@@ -99,7 +99,7 @@ impl Handler for ops::TokenCreate {
         let access_key = key
             .clone()
             .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
-        let new = NewToken { name: name.clone(), hash, rights, lasts_ms, access_key, replace };
+        let new = NewToken { name: name.clone(), hash, rights, ttl_ms, access_key, replace };
         cx.engine().create_token(new).await?;
         let (access_key, secret_key) = key.unzip();
         Ok(ops::CreatedToken { name, token, access_key, secret_key })

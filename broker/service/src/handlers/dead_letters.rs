@@ -46,7 +46,7 @@ impl Handler for ops::DlqPurge {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().purge_letters(&self.name, self.partition, &self.offsets).await
+        cx.engine().purge_dead_letters(&self.name, self.partition, &self.offsets).await
     }
 }
 
@@ -70,6 +70,6 @@ impl Handler for DlqEdit {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().edit_letter(&self.edit, self.value).await
+        cx.engine().edit_dead_letter(&self.edit, self.value).await
     }
 }

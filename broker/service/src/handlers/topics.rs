@@ -178,6 +178,6 @@ impl Handler for TopicAutoCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topic_or_new(&self.topic).await.map(drop)
+        cx.engine().get_or_create_topic(&self.topic).await.map(drop)
     }
 }

@@ -17,7 +17,7 @@ use crate::{Result, metrics};
 
 /// A topic in any shard.
 #[derive(Debug, Clone, Copy)]
-pub struct TopicPlace {
+pub struct TopicPlacement {
     /// Unique among all topics.
     pub id: u64,
     /// The shard that has it.
@@ -28,7 +28,7 @@ pub struct TopicPlace {
     pub policy: TopicPolicy,
 }
 
-impl TopicPlace {
+impl TopicPlacement {
     fn new(shard: ShardId, topic: &TopicRecord) -> Self {
         Self { id: topic.identity(), shard, partitions: topic.partitions, policy: topic.policy }
     }
@@ -41,7 +41,7 @@ impl Caller {
     }
 
     /// The topics on which it has any right.
-    pub fn topics(&self) -> BTreeMap<TopicName, TopicPlace> {
+    pub fn topics(&self) -> BTreeMap<TopicName, TopicPlacement> {
         let mut names: Vec<_> =
             self.contents().values().flat_map(|shard| shard.topics.keys().cloned()).collect();
         names.extend(self.contexts().flat_map(|cx| cx.engine().topics()).map(|topic| topic.name));
@@ -56,7 +56,7 @@ impl Caller {
     ///
     /// # Errors
     /// Forbidden, unknown topic.
-    pub fn topic(&self, topic: &TopicName) -> Result<TopicPlace> {
+    pub fn topic(&self, topic: &TopicName) -> Result<TopicPlacement> {
         self.route(|_| true).open("topic.describe", &Permission::Describe(topic))?;
         self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
     }
@@ -71,7 +71,7 @@ impl Caller {
         topic: &TopicName,
         create: bool,
         deadline: Instant,
-    ) -> Result<TopicPlace> {
+    ) -> Result<TopicPlacement> {
         let unknown = match self.topic(topic) {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => fault,
             found => return found,
@@ -91,7 +91,7 @@ impl Caller {
         self.await_place(topic, deadline).await.ok_or(unknown)
     }
 
-    async fn await_place(&self, topic: &TopicName, deadline: Instant) -> Option<TopicPlace> {
+    async fn await_place(&self, topic: &TopicName, deadline: Instant) -> Option<TopicPlacement> {
         if self.place(topic).is_none() {
             let mut contents = self.peer().service.cluster.as_ref()?.contents();
             let published = contents
@@ -101,15 +101,15 @@ impl Caller {
         self.place(topic)
     }
 
-    fn place(&self, topic: &TopicName) -> Option<TopicPlace> {
+    fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
         let local = |cx: Context| {
-            Some(TopicPlace::new(cx.shard.id(), &*cx.engine().topic_record(topic).ok()?))
+            Some(TopicPlacement::new(cx.shard.id(), &*cx.engine().topic_record(topic).ok()?))
         };
         self.contexts().find_map(local).or_else(|| {
             let contents = self.contents();
             let mut remote =
                 contents.iter().filter(|(id, _)| self.peer().service.shard(**id).is_none());
-            remote.find_map(|(id, shard)| Some(TopicPlace::new(*id, shard.topics.get(topic)?)))
+            remote.find_map(|(id, shard)| Some(TopicPlacement::new(*id, shard.topics.get(topic)?)))
         })
     }
 

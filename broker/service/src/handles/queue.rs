@@ -2,8 +2,8 @@
 
 use logmill_engine::Polled;
 use logmill_model::{
-    Answer, AnswerOutcome, DeadLettersMarked, DeploymentName, DeploymentSettings, DeploymentStatus,
-    LeaseId, Offset, QueuePoll, Right, Timestamp,
+    DeadLettersMarked, DeploymentName, DeploymentSettings, DeploymentStatus, Disposition, LeaseId,
+    Offset, QueuePoll, Right, SettleOutcome, Timestamp,
 };
 use logmill_wire::Fault;
 
@@ -83,7 +83,7 @@ impl Queue {
     ///
     /// # Errors
     /// Forbidden without the right to consume.
-    pub async fn settle(&self, answers: Vec<(LeaseId, Answer)>) -> Result<Vec<AnswerOutcome>> {
+    pub async fn settle(&self, answers: Vec<(LeaseId, Disposition)>) -> Result<Vec<SettleOutcome>> {
         let cx = self.consumer()?;
         let request = QueuePoll { max: 0, answers, ..QueuePoll::new(self.name.clone()) };
         Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)

@@ -112,7 +112,7 @@ impl TopicReader {
         let topic_id = cx.engine().topic_id(&topic)?;
         if resumes.is_some_and(|id| id != topic_id) {
             let text = format!(
-                "can't resume reading {topic}: it was deleted, and another topic has its name now; read that from earliest"
+                "cannot resume reading {topic}: it was deleted, and another topic has its name now; read that from earliest"
             );
             return Err(Fault::new(ErrorCode::TopicReplaced, text));
         }

@@ -58,9 +58,9 @@ impl Scan {
             }
             for stored in chunk.batches {
                 memory.grow(self.bytes + 2 * stored.batch.records_bytes(), 0).await;
-                let place = (stored.envelope.base_offset, stored.envelope.append_ts);
+                let envelope = &stored.envelope;
                 let before = *self;
-                self.take(place, &stored.batch, &mut take)?;
+                self.take(envelope.base_offset, envelope.append_ts, &stored.batch, &mut take)?;
                 reader
                     .caller()
                     .record_sent(self.records - before.records, self.bytes - before.bytes);
@@ -75,7 +75,8 @@ impl Scan {
     /// Passes the records of one batch to `take`. `base` is the offset of delta 0.
     fn take(
         &mut self,
-        (base, append_ts): (Offset, Timestamp),
+        base: Offset,
+        append_ts: Timestamp,
         batch: &RecordBatch,
         take: &mut impl FnMut(Offset, Timestamp, Record) -> Result<usize, Fault>,
     ) -> Result<(), Fault> {
@@ -101,17 +102,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_records_from_an_offset_on_and_no_more_than_wanted() {
+    fn scan_starts_at_the_offset_and_stops_at_the_limit() {
         let record =
             |value: &'static str| Record { value: Some(value.into()), ..Record::default() };
-        let batch = RecordBatch::of(&["a", "b", "c", "d"].map(record)).unwrap();
+        let batch = RecordBatch::from_records(&["a", "b", "c", "d"].map(record)).unwrap();
         let mut scan = Scan::new(Offset(11), 2);
         let mut taken = Vec::new();
         let mut take = |offset, append_ts, record: Record| {
             taken.push((offset, append_ts, record.value.unwrap()));
             Ok(5)
         };
-        scan.take((Offset(10), Timestamp(7)), &batch, &mut take).unwrap();
+        scan.take(Offset(10), Timestamp(7), &batch, &mut take).unwrap();
         let expected = [(11, "b"), (12, "c")];
         assert_eq!(taken, expected.map(|(at, value)| (Offset(at), Timestamp(7), value.into())));
         assert_eq!((scan.next, scan.records, scan.bytes), (Offset(13), 2, 10));

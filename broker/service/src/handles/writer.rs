@@ -119,7 +119,8 @@ impl TopicWriter {
         let durable =
             cx.engine().produce_all(&topic, batches).await.map_err(|error| cx.fault(error))?;
         Ok(async move {
-            let acks = durable.await.map_err(|error| cx.engine().of_missing(&topic, error))?;
+            let acks =
+                durable.await.map_err(|error| cx.engine().redirect_if_moved(&topic, error))?;
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             Ok(acks)
         })

@@ -47,7 +47,7 @@ impl<T> Results<T> {
             Ok(success) => self.successful.push(success),
             Err(error) => self.failed.push(Failed {
                 id,
-                sender_fault: error.is_of_sender(),
+                sender_fault: error.is_sender_fault(),
                 code: error.code(),
                 message: error.text,
             }),
@@ -59,23 +59,21 @@ impl<T> Results<T> {
 pub(crate) fn check<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
     let ids: Vec<&str> = ids.into_iter().collect();
     let is_id = |id: &str| {
-        let is_allowed = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'_' | b'-');
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
         (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
     };
     let (kind, text) = if ids.is_empty() {
-        (Kind::EmptyBatch, "the batch has no entry; send 1 to 10".to_owned())
+        (Kind::EmptyBatch, "the batch is empty; send 1 to 10 entries".to_owned())
     } else if ids.len() > ENTRIES_MAX {
         let text = format!("the batch has {} entries; send at most {ENTRIES_MAX}", ids.len());
         (Kind::ManyEntries, text)
     } else if let Some(bad) = ids.iter().find(|id| !is_id(id)) {
-        let text =
-            format!("bad id {bad:?} in the batch; use 1 to {ID_BYTES_MAX} of A-Z a-z 0-9 _ -");
+        let text = format!(
+            "invalid batch entry ID {bad:?}; use 1 to {ID_BYTES_MAX} characters from A-Z a-z 0-9 _ -"
+        );
         (Kind::BadId, text)
     } else if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
-        (
-            Kind::SameIds,
-            "two entries of the batch have the same id; use another one for each".to_owned(),
-        )
+        (Kind::SameIds, "batch entry IDs must be distinct".to_owned())
     } else {
         return Ok(());
     };
@@ -87,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_has_one_to_ten_entries_with_ids_of_their_own() {
-        let eleven: Vec<String> = (0..11).map(|it| it.to_string()).collect();
+    fn batch_needs_one_to_ten_distinct_ids() {
+        let eleven: Vec<String> = (0..11).map(|number| number.to_string()).collect();
         let eleven: Vec<&str> = eleven.iter().map(String::as_str).collect();
         assert_eq!(check(eleven[..10].iter().copied()), Ok(()));
         for (ids, kind) in [

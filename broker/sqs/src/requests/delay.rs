@@ -14,14 +14,15 @@ use crate::{Error, Kind};
 pub(super) async fn delay(
     client: &Client,
     queue: &Queue,
-    (mut record, mut sent): (Record, Sent),
+    mut record: Record,
+    mut sent: Sent,
     seconds: u64,
 ) -> Result<Sent, Error> {
     let topic = queue.topic()?.clone();
     // The ID is random, because the position is not known yet.
     let mut random = [0; 16];
     SystemRandom::new().fill(&mut random).map_err(|_| {
-        Error::new(Kind::Unavailable, "this machine has no random numbers; try again")
+        Error::new(Kind::Unavailable, "failed to generate a random message ID; try again")
     })?;
     sent.message_id = as_uuid(&random);
     record.headers.push(Header::new(MESSAGE_ID, sent.message_id.clone()));

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_model::{
-    Answer, DeadLetter, DeadLettersMarked, DeploymentName, Idempotency, QueuePoll, Right, Timestamp,
+    DeadLetter, DeadLettersMarked, DeploymentName, Disposition, Idempotency, QueuePoll, Right,
+    Timestamp,
 };
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
 use parking_lot::Mutex;
@@ -69,13 +70,13 @@ pub(crate) struct Canceled {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Tasks {
-    results: Vec<Shown>,
+    results: Vec<TaskStatus>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Shown {
-    /// Only of one that runs.
+struct TaskStatus {
+    /// Set only while the task runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     task_handle: Option<String>,
     status: &'static str,
@@ -105,10 +106,11 @@ pub(crate) async fn start(
         None => {
             let topic = queue.topic()?;
             let sources = client.caller.queues();
-            let mut sources = sources.iter().filter(|it| it.settings.dlq == *topic).peekable();
+            let mut sources =
+                sources.iter().filter(|source| source.settings.dlq == *topic).peekable();
             if sources.peek().is_none() {
-                let todo = "it gets the dead letters of no queue; name a DestinationArn";
-                return Err(Error::parameter("SourceArn", &request.source_arn, todo));
+                let hint = "not the dead-letter queue of any queue; specify a DestinationArn";
+                return Err(Error::parameter("SourceArn", &request.source_arn, hint));
             }
             sources.try_for_each(|source| {
                 client
@@ -119,9 +121,9 @@ pub(crate) async fn start(
         }
     };
     let rate = request.max_number_of_messages_per_second;
-    if let Some(rate) = rate.filter(|it| !(1..=RATE_MAX).contains(it)) {
-        let todo = format!("use 1 to {RATE_MAX}");
-        return Err(Error::parameter("MaxNumberOfMessagesPerSecond", rate, &todo));
+    if let Some(rate) = rate.filter(|rate| !(1..=RATE_MAX).contains(rate)) {
+        let hint = format!("must be between 1 and {RATE_MAX}");
+        return Err(Error::parameter("MaxNumberOfMessagesPerSecond", rate, &hint));
     }
     let started = client.now();
     let seed = format!("{}/{}", queue.name, started.0);
@@ -150,15 +152,16 @@ pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<T
     let (_, queue) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
     let tasks = moves.0.lock();
-    let tasks = tasks.iter().rev().filter(|it| it.source == queue.name).take(max);
-    Ok(Tasks { results: tasks.map(|it| it.show()).collect() })
+    let tasks = tasks.iter().rev().filter(|task| task.source == queue.name).take(max);
+    Ok(Tasks { results: tasks.map(|task| task.status()).collect() })
 }
 
 pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result<Canceled, Error> {
     let tasks = moves.0.lock();
-    let running = tasks.iter().find(|it| it.handle == request.task_handle && it.end().is_none());
+    let running =
+        tasks.iter().find(|task| task.handle == request.task_handle && task.end().is_none());
     let Some(task) = running else {
-        let text = "no such task is running; ListMessageMoveTasks lists them";
+        let text = "no such task is running; list tasks with ListMessageMoveTasks";
         return Err(Error::new(Kind::NoTask, text));
     };
     source(client, &task.source_arn)?;
@@ -169,7 +172,7 @@ pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result
 
 fn source(client: &Client, arn: &str) -> Result<(Handle, Queue), Error> {
     if arn.is_empty() {
-        return Err(Error::new(Kind::NoParameter, "the request needs a SourceArn"));
+        return Err(Error::new(Kind::NoParameter, "SourceArn is required"));
     }
     match client.queue(arn, Right::Consume) {
         Err(Error { kind: Kind::NoQueue, text }) => Err(Error::new(Kind::NoTask, text)),
@@ -181,13 +184,13 @@ impl Moves {
     /// Adds a task, unless one runs for the same queue.
     fn add(&self, task: Arc<Task>) -> Result<(), Error> {
         let mut tasks = self.0.lock();
-        if tasks.iter().any(|it| it.source == task.source && it.end().is_none()) {
+        if tasks.iter().any(|other| other.source == task.source && other.end().is_none()) {
             let text =
-                format!("a task already moves the messages of {}; cancel it, or wait", task.source);
+                format!("a move task is already running for {}; cancel it or wait", task.source);
             return Err(Error::new(Kind::Unsupported, text));
         }
         if tasks.len() >= TASKS_MAX {
-            let ended = tasks.iter().position(|it| it.end().is_some());
+            let ended = tasks.iter().position(|other| other.end().is_some());
             let full =
                 || Error::new(Kind::Unavailable, "too many tasks are running; try again later");
             tasks.remove(ended.ok_or_else(full)?);
@@ -202,7 +205,7 @@ impl Task {
         self.end.lock().clone()
     }
 
-    fn show(&self) -> Shown {
+    fn status(&self) -> TaskStatus {
         let (end, is_canceled) = (self.end(), self.is_canceled.load(Ordering::Relaxed));
         let status = match (&end, is_canceled) {
             (None, false) => "RUNNING",
@@ -211,7 +214,7 @@ impl Task {
             (Some(Ok(())), true) => "CANCELLED",
             (Some(Ok(())), false) => "COMPLETED",
         };
-        Shown {
+        TaskStatus {
             task_handle: end.is_none().then(|| self.handle.clone()),
             status,
             source_arn: self.source_arn.clone(),
@@ -238,7 +241,7 @@ impl Task {
                 Some(writer) => send(writer, &polled).await,
                 None => redrive(source, &polled).await,
             };
-            let answer = if moved.is_ok() { Answer::Ack } else { Answer::Release };
+            let answer = if moved.is_ok() { Disposition::Ack } else { Disposition::Release };
             let answers = polled.records.iter().map(|(id, _)| (*id, answer.clone()));
             source.settle(answers.collect()).await?;
             moved?;
@@ -257,17 +260,18 @@ impl Task {
 
 /// Sends dead letters back to the deployments that they came from.
 async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
-    let mut left: Vec<_> = polled.records.iter().map(|(_, it)| it).collect();
+    let mut left: Vec<_> = polled.records.iter().map(|(_, queued)| queued).collect();
     while let Some(first) = left.first() {
-        let failed = |why: &str| {
-            Error::new(Kind::Internal, format!("offset {} can't be moved: {why}", first.offset))
+        let failed = |reason: &str| {
+            Error::new(Kind::Internal, format!("cannot move offset {}: {reason}", first.offset))
         };
-        let of = |record| DeadLetter::of(record).map(|it| it.deployment);
-        let deployment = of(&first.record)
-            .ok_or_else(|| failed("it is no dead letter; name a DestinationArn"))?;
-        let (same, others): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|it| of(&it.record).as_ref() == Some(&deployment));
-        let offsets: Vec<_> = same.iter().map(|it| it.offset).collect();
+        let origin = |record| DeadLetter::from_record(record).map(|letter| letter.deployment);
+        let deployment = origin(&first.record)
+            .ok_or_else(|| failed("not a dead letter; specify a DestinationArn"))?;
+        let (same, others): (Vec<_>, Vec<_>) = left
+            .into_iter()
+            .partition(|queued| origin(&queued.record).as_ref() == Some(&deployment));
+        let offsets: Vec<_> = same.iter().map(|queued| queued.offset).collect();
         let name: DeploymentName = deployment.parse()?;
         let marked = source.redrive(name, polled.partition, offsets).await?;
         let DeadLettersMarked { skipped, no_room, busy, .. } = marked;
@@ -290,7 +294,8 @@ async fn send(writer: &TopicWriter, polled: &Polled) -> Result<(), Error> {
         });
         record
     };
-    let records: Vec<_> = polled.records.iter().map(|(_, it)| original(&it.record)).collect();
+    let records: Vec<_> =
+        polled.records.iter().map(|(_, queued)| original(&queued.record)).collect();
     writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
     Ok(())
 }

@@ -11,9 +11,11 @@ use logmill_model::{
 use logmill_service::{ErrorCode, Fault, Queue as Handle, ops};
 use serde::{Deserialize, Serialize};
 
-use super::OfQueue;
+use super::QueueRequest;
 use crate::api::Client;
-use crate::settings::{Attributes, Queue, REDRIVE, RETENTION, arn, is_fifo, name_of, order_of};
+use crate::settings::{
+    Attributes, Queue, REDRIVE, RETENTION, arn, delivery_order, is_fifo, parse_queue_name,
+};
 use crate::{Error, Kind};
 
 const LISTED_MAX: usize = 1000;
@@ -44,26 +46,28 @@ pub(crate) struct Address {
 
 /// Creates a queue. Succeeds without changes if the queue exists with these attributes.
 pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
-    let Named { queue_name, attributes: asked, tags } = request;
+    let Named { queue_name, attributes: requested, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
-    let address = Address { queue_url: client.url_of(&name) };
+    let address = Address { queue_url: client.queue_url(&name) };
     match client.find(name.clone(), None) {
-        Ok((_, queue)) => return check_same(&queue, &asked).map(|()| address),
+        Ok((_, queue)) => return check_same(&queue, &requested).map(|()| address),
         Err(Error { kind: Kind::NoQueue, .. }) => {}
         Err(error) => return Err(error),
     }
-    if is_fifo(&name) && asked.get("FifoQueue").is_none_or(|it| it != "true") {
-        let text = format!("the name {name} is for FIFO queues; add the attribute FifoQueue=true");
+    if is_fifo(&name) && requested.get("FifoQueue").is_none_or(|value| value != "true") {
+        let text = format!(
+            "the name {name} is reserved for FIFO queues; add the attribute FifoQueue=true"
+        );
         return Err(Error::new(Kind::BadParameter, text));
     }
     let mut attributes = Attributes::default();
-    for (attribute, value) in &asked {
+    for (attribute, value) in &requested {
         attributes.set(&name, attribute, value)?;
     }
     attributes.set_tags(tags)?;
-    // Bad attributes are refused before there is a topic.
-    request_of(client, &name, &attributes)?;
+    // Reject invalid attributes before creating the topic.
+    deploy_request(client, &name, &attributes)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
     match caller
@@ -74,7 +78,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         // The topic's records become the first messages.
         Err(fault) if fault.code == ErrorCode::TopicExists => {
             let policy = client.caller.topic(&topic)?.policy;
-            if asked.contains_key(RETENTION) {
+            if requested.contains_key(RETENTION) {
                 check_retention(&topic, &policy, &attributes.policy(&name))?;
             }
             if is_fifo(&name) && policy.dedupe_window_ms.is_none() {
@@ -87,13 +91,13 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         Err(error) => return Err(error.into()),
     }
     let on = Some(vec![topic.clone()]);
-    let request = DeployRequest { on, ..request_of(client, &name, &attributes)? };
+    let request = DeployRequest { on, ..deploy_request(client, &name, &attributes)? };
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
         if attributes.has_own_topic()
             && let Err(fault) = caller.call(ops::TopicDelete { topic }).await
         {
-            tracing::warn!(%name, error = fault.text, "can't delete the topic of a rejected queue");
+            tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
         }
         return Err(error.into());
     }
@@ -117,18 +121,21 @@ fn check_retention(
 
 fn parse_name(name: &str) -> Result<DeploymentName, Error> {
     match name.contains(['/', ':']) {
-        false => name_of(name),
+        false => parse_queue_name(name),
         true => Err(Error::parameter("queue name", format!("{name:?}"), "use A-Z a-z 0-9 . _ -")),
     }
 }
 
-/// Whether an existing queue has the attributes that a client wants to create it with.
-fn check_same(queue: &Queue, asked: &BTreeMap<String, String>) -> Result<(), Error> {
+/// Checks that an existing queue has the requested attributes.
+fn check_same(queue: &Queue, requested: &BTreeMap<String, String>) -> Result<(), Error> {
     let shown = queue.attributes.shown(&queue.name);
-    match asked.iter().find(|(name, value)| shown.get(*name).is_none_or(|it| it != *value)) {
+    match requested
+        .iter()
+        .find(|(name, value)| shown.get(*name).is_none_or(|actual| actual != *value))
+    {
         Some((name, value)) => {
             let text = format!(
-                "queue {} already exists, and its {name} is not {value}; SetQueueAttributes changes it",
+                "queue {} already exists, and its {name} is not {value}; change it with SetQueueAttributes",
                 queue.name
             );
             Err(Error::new(Kind::QueueExists, text))
@@ -137,8 +144,8 @@ fn check_same(queue: &Queue, asked: &BTreeMap<String, String>) -> Result<(), Err
     }
 }
 
-/// The deployment of a queue with these attributes.
-fn request_of(
+/// Builds the deployment for a queue with these attributes.
+fn deploy_request(
     client: &Client,
     name: &DeploymentName,
     attributes: &Attributes,
@@ -151,7 +158,7 @@ fn request_of(
         world: Some(World::Queue),
         max_attempts: Some(attributes.attempts_max()),
         backoff: Some(Backoff::Fixed(0)),
-        order: Some(order_of(name)),
+        order: Some(delivery_order(name)),
         dlq: Some(dlq),
         built_in: Some(BuiltIn::Queue { lease_ms: attributes.lease_ms() }),
         config: Some(attributes.to_config()),
@@ -165,21 +172,19 @@ fn dead_letter_topic(
     source: &DeploymentName,
     target: &str,
 ) -> Result<TopicName, Error> {
-    let bad = |why: &str| {
-        Error::new(Kind::BadParameter, format!("bad deadLetterTargetArn {target}: {why}"))
+    let bad = |reason: &str| {
+        Error::new(Kind::BadParameter, format!("invalid deadLetterTargetArn {target}: {reason}"))
     };
     let (_, queue) = client
-        .find(name_of(target)?, None)
+        .find(parse_queue_name(target)?, None)
         .map_err(|_| bad("there is no such queue; create it first"))?;
     if queue.name == *source {
-        return Err(bad("a queue can't get its own dead letters"));
+        return Err(bad("a queue cannot be its own dead-letter queue"));
     }
     if queue.is_fifo() != is_fifo(source) {
-        return Err(bad(
-            "the dead letters of a FIFO queue go to a FIFO queue, and others to others",
-        ));
+        return Err(bad("a queue and its dead-letter queue must both be FIFO or both be standard"));
     }
-    if !queue.attributes.allows_dead_letters_of(source) {
+    if !queue.attributes.allows_dead_letters_from(source) {
         return Err(bad("its RedriveAllowPolicy does not allow this queue"));
     }
     Ok(queue.topic()?.clone())
@@ -188,7 +193,7 @@ fn dead_letter_topic(
 /// Applies the attributes of an existing queue. Settings from `logmill queue create` are kept,
 /// except for the redrive policy if `sets_redrive` is true.
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
-    let mut request = request_of(client, &queue.name, &queue.attributes)?;
+    let mut request = deploy_request(client, &queue.name, &queue.attributes)?;
     (request.backoff, request.order) = (None, None);
     if !sets_redrive {
         (request.max_attempts, request.dlq) = (None, None);
@@ -197,11 +202,11 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
     Ok(())
 }
 
-pub(crate) async fn set_attributes(client: &Client, request: OfQueue) -> Result<(), Error> {
+pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
-            let text = "a queue can't become a FIFO queue, or stop to be one; create another";
+            let text = "FifoQueue cannot be changed; create a new queue";
             return Err(Error::new(Kind::BadAttributeName, text));
         }
         queue.attributes.set(&queue.name, name, value)?;
@@ -230,7 +235,7 @@ pub(crate) async fn set_attributes(client: &Client, request: OfQueue) -> Result<
 }
 
 /// Deletes a queue, and the topics that were created with it unless others use them.
-pub(crate) async fn delete(client: &Client, request: OfQueue) -> Result<(), Error> {
+pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
     let caller = &client.caller;
     caller.call(ops::ModuleDelete { name: queue.name.clone() }).await?;
@@ -253,15 +258,15 @@ pub(crate) async fn delete(client: &Client, request: OfQueue) -> Result<(), Erro
     Ok(())
 }
 
-/// Skips all messages, also those that clients have.
-pub(crate) async fn purge(client: &Client, request: OfQueue) -> Result<(), Error> {
+/// Skips all messages, including those in flight.
+pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
     Ok(client.caller.call(ops::QueuePurge { name: queue.name }).await?)
 }
 
 pub(crate) fn url(client: &Client, request: Named) -> Result<Address, Error> {
     let (_, queue) = client.find(parse_name(&request.queue_name)?, None)?;
-    Ok(Address { queue_url: client.url_of(&queue.name) })
+    Ok(Address { queue_url: client.queue_url(&queue.name) })
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -282,17 +287,17 @@ impl List {
     ) -> (Vec<String>, Option<String>) {
         let queues = client.caller.queues().into_iter();
         let mut found: Vec<DeploymentName> = queues
-            .filter(|it| {
-                self.next_token.as_ref().is_none_or(|last| it.name.as_str() > last.as_str())
+            .filter(|queue| {
+                self.next_token.as_ref().is_none_or(|last| queue.name.as_str() > last.as_str())
             })
             .filter(wants)
-            .map(|it| it.name)
+            .map(|queue| queue.name)
             .collect();
         let max = self.max_results.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
         let has_more = found.len() > max;
         found.truncate(max);
         let next = found.last().filter(|_| has_more && self.max_results.is_some());
-        (found.iter().map(|name| client.url_of(name)).collect(), next.map(ToString::to_string))
+        (found.iter().map(|name| client.queue_url(name)).collect(), next.map(ToString::to_string))
     }
 }
 
@@ -307,7 +312,7 @@ pub(crate) struct Listed {
 pub(crate) fn list(client: &Client, request: List) -> Result<Listed, Error> {
     let prefix = &request.queue_name_prefix;
     let (queue_urls, next_token) =
-        request.page(client, |it| it.name.as_str().starts_with(prefix.as_str()));
+        request.page(client, |queue| queue.name.as_str().starts_with(prefix.as_str()));
     Ok(Listed { queue_urls, next_token })
 }
 
@@ -324,17 +329,20 @@ pub(crate) struct Sources {
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
-    let (queue_urls, next_token) = request.page(client, |it| it.settings.dlq == *topic);
+    let (queue_urls, next_token) = request.page(client, |queue| queue.settings.dlq == *topic);
     Ok(Sources { queue_urls, next_token })
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Shown {
+pub(crate) struct QueueAttributes {
     attributes: BTreeMap<String, String>,
 }
 
-pub(crate) async fn attributes(client: &Client, request: OfQueue) -> Result<Shown, Error> {
+pub(crate) async fn attributes(
+    client: &Client,
+    request: QueueRequest,
+) -> Result<QueueAttributes, Error> {
     let (handle, queue) = client.queue(&request.queue_url, Right::Consume)?;
     let wanted: BTreeSet<&str> = request.attribute_names.iter().map(String::as_str).collect();
     let mut attributes = queue.attributes.shown(&queue.name);
@@ -355,5 +363,5 @@ pub(crate) async fn attributes(client: &Client, request: OfQueue) -> Result<Show
     if !wanted.contains("All") {
         attributes.retain(|name, _| wanted.contains(name.as_str()));
     }
-    Ok(Shown { attributes })
+    Ok(QueueAttributes { attributes })
 }

@@ -1,13 +1,13 @@
 //! `ReceiveMessage`.
 
-use logmill_model::{Answer, AnswerOutcome, Right};
+use logmill_model::{Disposition, Right, SettleOutcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::api::{Client, json};
 use crate::attempts::{Attempt, Attempts};
-use crate::messages::{Message, MessageIds, Received, Wanted};
+use crate::messages::{AttributeFilter, Message, MessageIds, Received};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -18,7 +18,7 @@ pub(crate) struct Receive {
     wait_time_seconds: Option<i64>,
     receive_request_attempt_id: Option<String>,
     #[serde(flatten)]
-    wanted: Wanted,
+    wanted: AttributeFilter,
 }
 
 #[derive(Debug, Serialize)]
@@ -52,13 +52,13 @@ pub(crate) async fn receive(
     // SQS applies it to FIFO queues only.
     let attempt_id = receive_request_attempt_id.filter(|_| queue.is_fifo());
     if let Some(id) = attempt_id.as_ref().filter(|id| !(1..=128).contains(&id.len())) {
-        return Err(Error::parameter("ReceiveRequestAttemptId", id, "use 1 to 128 characters"));
+        return Err(Error::parameter("ReceiveRequestAttemptId", id, "must be 1 to 128 characters"));
     }
     let key = attempt_id.filter(|_| visibility > 0).map(|id| (queue.name.clone(), id));
     if let Some(earlier) = key.as_ref().and_then(|key| attempts.lock().get(key, client.now())) {
-        let extend = |lease| (lease, Answer::Extend { lease_ms: visibility * 1000 });
+        let extend = |lease| (lease, Disposition::Extend { lease_ms: visibility * 1000 });
         let answers = earlier.leases.into_iter().map(extend).collect();
-        if handle.settle(answers).await?.iter().all(|outcome| *outcome == AnswerOutcome::Done) {
+        if handle.settle(answers).await?.iter().all(|outcome| *outcome == SettleOutcome::Done) {
             return Ok(earlier.response);
         }
     }
@@ -76,7 +76,7 @@ pub(crate) async fn receive(
         ids: MessageIds { upgrade_ts: handle.upgrade_time() },
     };
     let messages = polled.records.iter().map(|(lease, record)| {
-        received.message(&polled.topic, (lease.to_string(), record), &wanted, |topic| {
+        received.message(&polled.topic, lease.to_string(), record, &wanted, |topic| {
             handle.topic_id(topic)
         })
     });
@@ -88,9 +88,11 @@ pub(crate) async fn receive(
             .insert(key, Attempt { received_ts: client.now(), leases, response: response.clone() });
     }
     if visibility == 0 && !polled.records.is_empty() {
-        // Others may have them at once.
-        let retry =
-            Answer::Retry { after_ms: Some(0), reason: "its visibility timeout was 0".to_owned() };
+        // Make the messages visible again immediately.
+        let retry = Disposition::Retry {
+            after_ms: Some(0),
+            reason: "its visibility timeout was 0".to_owned(),
+        };
         let answers = polled.records.iter().map(|(lease, _)| (*lease, retry.clone())).collect();
         handle.settle(answers).await?;
     }
@@ -100,6 +102,6 @@ pub(crate) async fn receive(
 /// Validates that a parameter is in range.
 pub(super) fn number(name: &str, value: i64, min: i64, max: i64) -> Result<u64, Error> {
     let is_allowed = (min..=max).contains(&value);
-    let bad = || Error::parameter(name, value, &format!("use {min} to {max}"));
+    let bad = || Error::parameter(name, value, &format!("must be between {min} and {max}"));
     u64::try_from(value).ok().filter(|_| is_allowed).ok_or_else(bad)
 }

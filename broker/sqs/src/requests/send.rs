@@ -14,13 +14,14 @@ const BATCH_BYTES_MAX: usize = 1_048_576;
 
 pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Error> {
     let (handle, queue) = client.queue(&message.queue_url, Right::Produce)?;
-    let delay = delay_of(&queue, &message)?;
+    let delay = delay_seconds(&queue, &message)?;
     let new = message.into_record(&queue, client.now())?;
     if delay > 0 {
-        return super::delay::delay(client, &queue, new, delay).await;
+        return super::delay::delay(client, &queue, new.0, new.1, delay).await;
     }
     let mut sent = produce(client, &handle, &queue, vec![new]).await?;
-    sent.pop().ok_or_else(|| Error::new(Kind::Internal, "the message has no answer; send it again"))
+    sent.pop()
+        .ok_or_else(|| Error::new(Kind::Internal, "no result for the message; retry the request"))
 }
 
 pub(crate) async fn batch(
@@ -28,15 +29,17 @@ pub(crate) async fn batch(
     Batch { queue_url, entries }: Batch<NewMessage>,
 ) -> Result<Results<Sent>, Error> {
     let (handle, queue) = client.queue(&queue_url, Right::Produce)?;
-    batch::check(entries.iter().map(|it| it.id.as_str()))?;
-    if entries.iter().map(|it| it.message_body.len()).sum::<usize>() > BATCH_BYTES_MAX {
-        let text = format!("the batch is too large; its messages may have {BATCH_BYTES_MAX} bytes");
+    batch::check(entries.iter().map(|entry| entry.id.as_str()))?;
+    if entries.iter().map(|entry| entry.message_body.len()).sum::<usize>() > BATCH_BYTES_MAX {
+        let text = format!(
+            "the batch is too large; its messages must total at most {BATCH_BYTES_MAX} bytes"
+        );
         return Err(Error::new(Kind::LongBatch, text));
     }
     let (mut results, mut messages, mut later) = (Results::new(), Vec::new(), Vec::new());
     for entry in entries {
-        let (id, delay) = (entry.id.clone(), delay_of(&queue, &entry));
-        match delay.and_then(|it| Ok((it, entry.into_record(&queue, client.now())?))) {
+        let (id, delay) = (entry.id.clone(), delay_seconds(&queue, &entry));
+        match delay.and_then(|seconds| Ok((seconds, entry.into_record(&queue, client.now())?))) {
             Ok((0, new)) => messages.push(new),
             Ok(new) => later.push(new),
             Err(error) => results.add(id, Err(error)),
@@ -49,25 +52,25 @@ pub(crate) async fn batch(
             Err(error) => ids.into_iter().for_each(|id| results.add(id, Err(error.clone()))),
         }
     }
-    for (delay, new) in later {
-        let id = new.1.id.clone();
-        results.add(id, super::delay::delay(client, &queue, new, delay).await);
+    for (delay, (record, sent)) in later {
+        let id = sent.id.clone();
+        results.add(id, super::delay::delay(client, &queue, record, sent, delay).await);
     }
     Ok(results)
 }
 
 /// The delay of a message in seconds.
-fn delay_of(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
+fn delay_seconds(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     match message.delay_seconds {
         None => Ok(queue.attributes.number("DelaySeconds")),
         Some(0) => Ok(0),
         Some(_) if queue.is_fifo() => {
-            let todo = "a delay would change the order of a FIFO queue; send them without";
-            Err(Error::parameter("DelaySeconds", "of a message", todo))
+            let hint = "a delay would change the order of a FIFO queue; omit it";
+            Err(Error::parameter("DelaySeconds", "on a message", hint))
         }
         Some(delay) => match u64::try_from(delay) {
             Ok(delay @ ..=900) => Ok(delay),
-            _ => Err(Error::parameter("DelaySeconds", delay, "use 0 to 900")),
+            _ => Err(Error::parameter("DelaySeconds", delay, "must be between 0 and 900")),
         },
     }
 }

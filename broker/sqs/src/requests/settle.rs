@@ -1,6 +1,6 @@
 //! `DeleteMessage`, `ChangeMessageVisibility` and their batch forms, which settle or extend leases.
 
-use logmill_model::{Answer, AnswerOutcome, LeaseId, Right};
+use logmill_model::{Disposition, LeaseId, Right, SettleOutcome};
 use logmill_service::Queue as Handle;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ use crate::{Error, Kind};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct OfMessage {
+pub(crate) struct MessageRequest {
     queue_url: String,
     /// The batch entry ID.
     id: String,
@@ -33,29 +33,29 @@ enum Verb {
     Change,
 }
 
-pub(crate) async fn delete(client: &Client, message: OfMessage) -> Result<(), Error> {
+pub(crate) async fn delete(client: &Client, message: MessageRequest) -> Result<(), Error> {
     one(client, message, Verb::Delete).await
 }
 
-pub(crate) async fn change(client: &Client, message: OfMessage) -> Result<(), Error> {
+pub(crate) async fn change(client: &Client, message: MessageRequest) -> Result<(), Error> {
     one(client, message, Verb::Change).await
 }
 
 pub(crate) async fn delete_batch(
     client: &Client,
-    batch: Batch<OfMessage>,
+    batch: Batch<MessageRequest>,
 ) -> Result<Results<Settled>, Error> {
     all(client, batch, Verb::Delete).await
 }
 
 pub(crate) async fn change_batch(
     client: &Client,
-    batch: Batch<OfMessage>,
+    batch: Batch<MessageRequest>,
 ) -> Result<Results<Settled>, Error> {
     all(client, batch, Verb::Change).await
 }
 
-async fn one(client: &Client, message: OfMessage, verb: Verb) -> Result<(), Error> {
+async fn one(client: &Client, message: MessageRequest, verb: Verb) -> Result<(), Error> {
     let (handle, queue) = client.queue(&message.queue_url, Right::Consume)?;
     let answer = verb.answer(&handle, &message)?;
     let outcomes = handle.settle(vec![answer]).await?;
@@ -64,11 +64,11 @@ async fn one(client: &Client, message: OfMessage, verb: Verb) -> Result<(), Erro
 
 async fn all(
     client: &Client,
-    Batch { queue_url, entries }: Batch<OfMessage>,
+    Batch { queue_url, entries }: Batch<MessageRequest>,
     verb: Verb,
 ) -> Result<Results<Settled>, Error> {
     let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
-    batch::check(entries.iter().map(|it| it.id.as_str()))?;
+    batch::check(entries.iter().map(|entry| entry.id.as_str()))?;
     let (mut results, mut ids, mut answers) = (Results::new(), Vec::new(), Vec::new());
     for entry in entries {
         match verb.answer(&handle, &entry) {
@@ -89,39 +89,43 @@ async fn all(
 }
 
 impl Verb {
-    fn answer(self, handle: &Handle, message: &OfMessage) -> Result<(LeaseId, Answer), Error> {
+    fn answer(
+        self,
+        handle: &Handle,
+        message: &MessageRequest,
+    ) -> Result<(LeaseId, Disposition), Error> {
         let lease = message.receipt_handle.parse::<LeaseId>().ok();
         let lease = lease.filter(|lease| handle.has_issued(lease)).ok_or_else(|| {
-            let text = "the receipt handle is none of this queue; use that of ReceiveMessage";
+            let text = "the receipt handle is invalid for this queue; use one from ReceiveMessage";
             Error::new(Kind::BadHandle, text)
         })?;
         if self == Self::Delete {
-            return Ok((lease, Answer::Ack));
+            return Ok((lease, Disposition::Ack));
         }
-        let missing = || Error::new(Kind::NoParameter, "the request needs a VisibilityTimeout");
+        let missing = || Error::new(Kind::NoParameter, "VisibilityTimeout is required");
         let seconds = message.visibility_timeout.ok_or_else(missing)?;
         let answer = match number("VisibilityTimeout", seconds, 0, 43_200)? {
             0 => {
                 let reason = "its visibility timeout was set to 0".to_owned();
-                Answer::Retry { after_ms: Some(0), reason }
+                Disposition::Retry { after_ms: Some(0), reason }
             }
-            seconds => Answer::Extend { lease_ms: seconds * 1000 },
+            seconds => Disposition::Extend { lease_ms: seconds * 1000 },
         };
         Ok((lease, answer))
     }
 
-    fn result(self, queue: &Queue, outcome: AnswerOutcome) -> Result<(), Error> {
+    fn result(self, queue: &Queue, outcome: SettleOutcome) -> Result<(), Error> {
         match (outcome, self) {
-            (AnswerOutcome::Done, _) => Ok(()),
-            (AnswerOutcome::Failed(why), _) => Err(Error::new(Kind::Unavailable, why)),
-            // As in SQS: another client may have it, or has deleted it.
-            (AnswerOutcome::LeaseLost, Self::Delete) if !queue.is_fifo() => Ok(()),
-            (AnswerOutcome::LeaseLost, Self::Delete) => {
-                let todo = "its visibility timeout has ended; receive the message again";
-                Err(Error::parameter("ReceiptHandle", "of this message", todo))
+            (SettleOutcome::Done, _) => Ok(()),
+            (SettleOutcome::Failed(reason), _) => Err(Error::new(Kind::Unavailable, reason)),
+            // As in SQS: another client may hold the message, or may have deleted it.
+            (SettleOutcome::LeaseLost, Self::Delete) if !queue.is_fifo() => Ok(()),
+            (SettleOutcome::LeaseLost, Self::Delete) => {
+                let hint = "its visibility timeout has expired; receive the message again";
+                Err(Error::parameter("ReceiptHandle", "for this message", hint))
             }
-            (AnswerOutcome::LeaseLost, Self::Change) => {
-                let text = "the message is not in flight: its visibility timeout has ended, or it was deleted";
+            (SettleOutcome::LeaseLost, Self::Change) => {
+                let text = "the message is not in flight: its visibility timeout has expired, or it was deleted";
                 Err(Error::new(Kind::NotInFlight, text))
             }
         }

@@ -15,7 +15,7 @@ use logmill_model::Timestamp;
 use wasmtime::Result;
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::clocks::{monotonic_clock, wall_clock};
-use wasmtime_wasi::p2::bindings::io::poll as ready_or_not;
+use wasmtime_wasi::p2::bindings::io::poll as async_poll;
 use wasmtime_wasi::p2::bindings::sync::io::poll;
 use wasmtime_wasi::p2::{DynPollable, Pollable, subscribe};
 
@@ -134,9 +134,10 @@ impl monotonic_clock::Host for Host {
 impl poll::Host for Host {
     fn poll(&mut self, pollables: Vec<Resource<DynPollable>>) -> Result<Vec<u32>> {
         loop {
-            let borrowed = pollables.iter().map(|one| Resource::new_borrow(one.rep())).collect();
-            let asked = now_or_never(ready_or_not::Host::poll(self.table(), borrowed));
-            match asked {
+            let borrowed =
+                pollables.iter().map(|pollable| Resource::new_borrow(pollable.rep())).collect();
+            let polled = now_or_never(async_poll::Host::poll(self.table(), borrowed));
+            match polled {
                 Some(ready) => return ready,
                 None => self.pass_time()?,
             }
@@ -146,15 +147,15 @@ impl poll::Host for Host {
 
 impl poll::HostPollable for Host {
     fn ready(&mut self, pollable: Resource<DynPollable>) -> Result<bool> {
-        let asked = now_or_never(ready_or_not::HostPollable::ready(self.table(), pollable));
-        asked.unwrap_or(Ok(false))
+        let polled = now_or_never(async_poll::HostPollable::ready(self.table(), pollable));
+        polled.unwrap_or(Ok(false))
     }
 
     fn block(&mut self, pollable: Resource<DynPollable>) -> Result<()> {
         loop {
             let borrowed = Resource::new_borrow(pollable.rep());
-            let asked = now_or_never(ready_or_not::HostPollable::block(self.table(), borrowed));
-            match asked {
+            let polled = now_or_never(async_poll::HostPollable::block(self.table(), borrowed));
+            match polled {
                 Some(done) => return done,
                 None => self.pass_time()?,
             }
@@ -162,6 +163,6 @@ impl poll::HostPollable for Host {
     }
 
     fn drop(&mut self, pollable: Resource<DynPollable>) -> Result<()> {
-        ready_or_not::HostPollable::drop(self.table(), pollable)
+        async_poll::HostPollable::drop(self.table(), pollable)
     }
 }

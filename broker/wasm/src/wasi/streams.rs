@@ -67,8 +67,8 @@ impl stderr::Host for Host {
 }
 
 /// The result of a stream operation. Only streams that are always ready are ever created.
-fn at_once<T>(answer: Option<StreamResult<T>>) -> StreamResult<T> {
-    answer.unwrap_or_else(|| Err(StreamError::Trap(Failure::waits_forever().into())))
+fn expect_ready<T>(outcome: Option<StreamResult<T>>) -> StreamResult<T> {
+    outcome.unwrap_or_else(|| Err(StreamError::Trap(Failure::waits_forever().into())))
 }
 
 impl streams::Host for Host {
@@ -91,8 +91,8 @@ macro_rules! forward {
             forward!(@$when $theirs::$method(self.table(), stream, $($argument),*))
         }
     )*};
-    (@now $answer:expr) => { $answer };
-    (@ready $answer:expr) => { at_once(now_or_never($answer)) };
+    (@now $outcome:expr) => { $outcome };
+    (@ready $outcome:expr) => { expect_ready(now_or_never($outcome)) };
 }
 
 impl streams::HostOutputStream for Host {

@@ -35,7 +35,7 @@ fn code_is_compiled_once() {
 }
 
 #[test]
-fn damaged_code_is_compiled_again() {
+fn corrupt_code_is_recompiled() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = consumer("(i32.const 0)");
     runtime(dir.path(), 1 << 30).compile(&bytes).unwrap();
@@ -47,7 +47,7 @@ fn damaged_code_is_compiled_again() {
         fs::write(&file, damaged).unwrap();
         let module = runtime(dir.path(), 1 << 30).compile(&bytes).unwrap();
         assert_ne!(module.description().compile_ms, 0);
-        assert_eq!(fs::read(&file).unwrap(), whole, "and kept again");
+        assert_eq!(fs::read(&file).unwrap(), whole, "the cache file is rewritten");
     }
 }
 
@@ -73,9 +73,9 @@ fn the_least_recently_used_code_is_removed_first() {
 fn unfinished_files_of_a_crash_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("x.unfinished"), "half").unwrap();
-    fs::write(dir.path().join("somebody's.txt"), "keep").unwrap();
+    fs::write(dir.path().join("unrelated.txt"), "keep").unwrap();
     runtime(dir.path(), 1 << 30);
-    assert_eq!(files(dir.path()), [dir.path().join("somebody's.txt")]);
+    assert_eq!(files(dir.path()), [dir.path().join("unrelated.txt")]);
 }
 
 #[test]

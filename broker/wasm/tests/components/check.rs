@@ -5,8 +5,8 @@ use crate::support::{component, consumer, consumer_text, limits, start};
 use logmill_model::World;
 use logmill_wasm::Error;
 
-fn refused(bytes: &[u8]) -> Error {
-    runtime().compile(bytes).expect_err("it should have been refused")
+fn rejected(bytes: &[u8]) -> Error {
+    runtime().compile(bytes).expect_err("it should have been rejected")
 }
 
 fn text(text: &str) -> Vec<u8> {
@@ -36,34 +36,34 @@ fn bytes_that_are_not_wasm_are_described() {
         (b"(module)", "it looks like WebAssembly in its text form"),
         (b"\x00\x01\x02\xff", "it begins with the bytes 00 01 02 ff"),
     ] {
-        let Error::NotWasm { looks_like: said } = refused(bytes) else { panic!("{bytes:?}") };
-        assert!(said.contains(looks_like), "{said:?} / {looks_like:?}");
+        let Error::NotWasm { looks_like: actual } = rejected(bytes) else { panic!("{bytes:?}") };
+        assert!(actual.contains(looks_like), "{actual:?} / {looks_like:?}");
     }
 }
 
 #[test]
-fn a_core_module_is_refused() {
-    let error = refused(&text("(module)"));
+fn a_core_module_is_rejected() {
+    let error = rejected(&text("(module)"));
     assert!(matches!(error, Error::CoreModule), "{error}");
     assert!(error.to_string().contains("logmill module build"), "{error}");
 }
 
 #[test]
-fn a_component_without_a_known_export_is_refused_with_both_lists() {
-    let error = refused(&text("(component)"));
+fn a_component_without_a_known_export_is_rejected_with_both_lists() {
+    let error = rejected(&text("(component)"));
     assert!(matches!(error, Error::NoKnownExport { .. }), "{error}");
     assert!(error.to_string().contains("exports nothing"), "{error}");
     assert!(error.to_string().contains("logmill:module/router@0.1.0"), "{error}");
     let other = text(
         r#"(component (instance $i) (export "other:package/thing@1.0.0" (instance $i)) (export "plain" (instance $i)))"#,
     );
-    let error = refused(&other);
+    let error = rejected(&other);
     assert!(error.to_string().contains("other:package/thing@1.0.0, plain"), "{error}");
 }
 
 #[test]
 fn another_version_of_the_package_is_named() {
-    let error = refused(&text(
+    let error = rejected(&text(
         r#"(component (instance $i) (export "logmill:module/consumer@0.2.0" (instance $i)))"#,
     ));
     assert!(matches!(error, Error::WrongVersion { .. }), "{error}");
@@ -86,7 +86,7 @@ fn an_import_that_is_not_granted_is_named() {
             r#"(component (import "{import}" (instance)) (instance $i)
                 (export "logmill:module/consumer@0.1.0" (instance $i)))"#
         ));
-        let error = refused(&bytes);
+        let error = rejected(&bytes);
         let Error::NotGranted { import: named, .. } = &error else { panic!("{error}") };
         assert_eq!(named, import);
     }
@@ -94,7 +94,7 @@ fn an_import_that_is_not_granted_is_named() {
         r#"(component (import "wasi" (func)) (instance $i)
             (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
     );
-    assert!(matches!(refused(&function), Error::NotGranted { .. }));
+    assert!(matches!(rejected(&function), Error::NotGranted { .. }));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn only_consumers_may_use_state() {
                     (export "logmill:module/consumer@0.1.0" (instance $i))
                     (export "logmill:module/{world}@0.1.0" (instance $i)))"#
             ));
-            let error = refused(&bytes);
+            let error = rejected(&bytes);
             let Error::OnlyForConsumers { world: named, .. } = &error else { panic!("{error}") };
             assert_eq!(*named, world);
             assert!(error.to_string().contains(import), "{error}");
@@ -148,10 +148,10 @@ fn a_later_compatible_version_is_accepted() {
     let later = consumer("(i32.const 0)");
     let from = b"consumer@0.1.0";
     let mut bytes = later.clone();
-    let places: Vec<_> =
+    let positions: Vec<_> =
         later.windows(from.len()).enumerate().filter(|(_, w)| w == from).map(|(i, _)| i).collect();
-    for place in places {
-        bytes[place + from.len() - 1] = b'7';
+    for at in positions {
+        bytes[at + from.len() - 1] = b'7';
     }
     let module = runtime().compile(&bytes).unwrap();
     assert_eq!(module.description().worlds, [World::Consumer]);
@@ -162,31 +162,31 @@ fn a_later_compatible_version_is_accepted() {
 fn a_truncated_component_is_invalid() {
     let whole = consumer("(i32.const 0)");
     for length in (4..whole.len()).step_by(97) {
-        let error = refused(&whole[..length]);
+        let error = rejected(&whole[..length]);
         assert!(
             matches!(error, Error::Invalid(_) | Error::NoKnownExport { .. } | Error::CoreModule),
             "{length}: {error}"
         );
     }
-    assert!(matches!(refused(b"\0asm\x07\0\0\0"), Error::Invalid(_)));
+    assert!(matches!(rejected(b"\0asm\x07\0\0\0"), Error::Invalid(_)));
     // No damaged byte may cause a panic.
     let mut damaged = whole.clone();
-    for place in (8..whole.len()).step_by(5) {
-        damaged[place] ^= 0x55;
+    for at in (8..whole.len()).step_by(5) {
+        damaged[at] ^= 0x55;
         let _ = runtime().compile(&damaged);
-        damaged[place] = whole[place];
+        damaged[at] = whole[at];
     }
 }
 
 #[test]
-fn a_file_that_is_too_large_is_refused_unread() {
-    let error = refused(&vec![0; 64 * 1024 * 1024 + 1]);
+fn a_file_that_is_too_large_is_rejected_unread() {
+    let error = rejected(&vec![0; 64 * 1024 * 1024 + 1]);
     assert!(matches!(error, Error::TooLarge { bytes: 67_108_865 }), "{error}");
 }
 
 /// Forty components, each of which instantiates the one before it twice: a trillion instances.
 #[test]
-fn components_that_double_each_other_are_refused() {
+fn components_that_double_each_other_are_rejected() {
     let mut all = String::from("(component $c0 (core module $m) (core instance (instantiate $m)))");
     for level in 1..40 {
         let below = level - 1;
@@ -201,33 +201,33 @@ fn components_that_double_each_other_are_refused() {
             (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#
     ));
     assert!(bytes.len() < 10_000);
-    let error = refused(&bytes);
+    let error = rejected(&bytes);
     assert!(matches!(error, Error::TooComplex { .. }), "{error}");
 }
 
 #[test]
-fn a_component_as_an_argument_is_refused() {
+fn a_component_as_an_argument_is_rejected() {
     let bytes = text(
         r#"(component
             (component $twice (import "c" (component $c)) (instance (instantiate $c)) (instance (instantiate $c)))
             (component $one) (instance (instantiate $twice (with "c" (component $one))))
             (instance $i) (export "logmill:module/consumer@0.1.0" (instance $i)))"#,
     );
-    assert!(matches!(refused(&bytes), Error::TooComplex { .. }));
+    assert!(matches!(rejected(&bytes), Error::TooComplex { .. }));
 }
 
 #[test]
-fn functions_of_too_many_locals_are_refused() {
+fn functions_of_too_many_locals_are_rejected() {
     let locals = " i64".repeat(40_000);
     let functions = format!("(func (local{locals}))").repeat(110);
     let bytes = component("consumer-module", &consumer_text(&functions, "(i32.const 0)"));
-    let error = refused(&bytes);
+    let error = rejected(&bytes);
     assert!(matches!(error, Error::TooComplex { .. }), "{error}");
 }
 
 #[test]
-fn a_function_that_is_too_long_is_refused() {
+fn a_function_that_is_too_long_is_rejected() {
     let body = "(drop (i32.const 1))".repeat(800_000);
     let bytes = consumer(&format!("{body} (i32.const 0)"));
-    assert!(matches!(refused(&bytes), Error::TooComplex { .. }));
+    assert!(matches!(rejected(&bytes), Error::TooComplex { .. }));
 }

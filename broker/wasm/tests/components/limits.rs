@@ -10,7 +10,7 @@ use logmill_wasm::{Called, CancelFlag, Limits};
 const LOOP: &str = "(loop $again (br $again)) (unreachable)";
 
 #[test]
-fn a_guest_that_does_nothing_wrong_is_done() {
+fn a_well_behaved_guest_succeeds() {
     let mut guest = guest("(i32.const 0)", limits());
     for _ in 0..1000 {
         assert_eq!(guest.handle(), Ok(Verdict::Done(vec![])));
@@ -76,7 +76,7 @@ fn canceled<T>(cancel: &CancelFlag, run: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn a_canceled_call_ends_without_a_failure_and_loses_its_instance() {
+fn a_canceled_call_stops_without_a_failure_and_loses_its_instance() {
     let (module, limits) = (compiled(&consumer(LOOP)), Limits { deadline_ms: 60_000, ..limits() });
     let cancel = CancelFlag::default();
     let mut guest = start_with(&module, World::Consumer, limits, &cancel).unwrap();
@@ -86,7 +86,7 @@ fn a_canceled_call_ends_without_a_failure_and_loses_its_instance() {
 }
 
 #[test]
-fn a_canceled_init_ends() {
+fn a_canceled_init_stops() {
     let text = consumer_text(&format!("(func $start {LOOP}) (start $start)"), "(i32.const 0)");
     let module = compiled(&component("consumer-module", &text));
     let limits = Limits { init_deadline_ms: 60_000, ..limits() };
@@ -155,7 +155,7 @@ fn endless_recursion_is_a_trap() {
 }
 
 #[test]
-fn memory_that_is_refused_is_the_reason_of_the_trap_after_it() {
+fn denied_memory_is_the_reason_of_the_trap_after_it() {
     let body = "(if (i32.eq (memory.grow (i32.const 1000)) (i32.const -1)) (then (unreachable)))
         (i32.const 0)";
     let failure = guest(body, Limits { memory_bytes: 1 << 20, ..limits() }).failure();
@@ -170,7 +170,7 @@ fn memory_that_is_refused_is_the_reason_of_the_trap_after_it() {
 }
 
 #[test]
-fn memory_that_is_refused_is_the_reason_of_the_err_after_it() {
+fn denied_memory_is_the_reason_of_the_err_after_it() {
     let body = format!("(drop (memory.grow (i32.const 1000))) {RETURN_ERR}");
     let failure = guest(&body, Limits { memory_bytes: 1 << 20, ..limits() }).failure();
     assert_eq!(failure.reason, FailureReason::Memory);
@@ -178,14 +178,14 @@ fn memory_that_is_refused_is_the_reason_of_the_err_after_it() {
 }
 
 #[test]
-fn a_guest_that_copes_with_refused_memory_is_done() {
+fn a_guest_that_copes_with_denied_memory_is_done() {
     let body = "(drop (memory.grow (i32.const 1000))) (i32.const 0)";
     let mut guest = guest(body, Limits { memory_bytes: 1 << 20, ..limits() });
     assert_eq!(guest.handle(), Ok(Verdict::Done(vec![])));
 }
 
 #[test]
-fn a_memory_that_is_too_large_from_the_start_is_refused() {
+fn a_memory_that_is_too_large_from_the_start_is_rejected() {
     let module = compiled(&consumer("(i32.const 0)"));
     let limits = Limits { memory_bytes: 65_536, ..limits() };
     let failure = start(&module, World::Consumer, limits).err().unwrap();
@@ -289,7 +289,7 @@ fn text_that_is_not_utf8_is_a_trap() {
 }
 
 #[test]
-fn too_much_log_is_cut_off_and_reported() {
+fn excess_log_is_truncated_and_reported() {
     let body = "(loop $again
             (call $log (i32.const 2) (i32.const 512) (i32.const 21))
             (local.set $n (i32.add (local.get $n) (i32.const 1)))
@@ -304,7 +304,7 @@ fn too_much_log_is_cut_off_and_reported() {
         let last = guest.log.last().unwrap();
         assert_eq!(last.0, LogLevel::Warn);
         assert!(
-            last.1.contains("lines were cut or dropped: a call may log 65536 bytes"),
+            last.1.contains("lines were truncated or dropped: a call may log 65536 bytes"),
             "{last:?}"
         );
     }
@@ -324,7 +324,7 @@ fn random_bytes_are_bounded() {
     let failure =
         guest("(call $random (i32.const -1) (i32.const 64)) (i32.const 0)", limits()).failure();
     assert_eq!(failure.reason, FailureReason::Trap);
-    assert!(failure.detail.starts_with("asked for 4294967295 random bytes at once"), "{failure}");
+    assert!(failure.detail.starts_with("requested 4294967295 random bytes at once"), "{failure}");
 }
 
 /// A body that returns the bytes 96..128 as the value of an output.
@@ -342,7 +342,7 @@ fn value(verdict: Verdict) -> bytes::Bytes {
 }
 
 #[test]
-fn clock_and_random_are_those_of_the_call() {
+fn clock_and_random_come_from_the_call_context() {
     let body = format!(
         "(call $random (i32.const 16) (i32.const 160))
         (memory.copy (i32.const 96) (i32.load (i32.const 160)) (i32.const 16))

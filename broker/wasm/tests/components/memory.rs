@@ -41,12 +41,12 @@ impl Fake {
         Self { value: None, claim: Claim::First, is_full: false, requests: Vec::new() }
     }
 
-    fn ask<T>(&mut self, requests: String, answer: T) -> Result<T, StateLimitExceeded> {
+    fn respond<T>(&mut self, requests: String, response: T) -> Result<T, StateLimitExceeded> {
         self.requests.push(requests);
         if self.is_full {
             Err(StateLimitExceeded { what: "state", bytes_max: 7 })
         } else {
-            Ok(answer)
+            Ok(response)
         }
     }
 }
@@ -58,16 +58,16 @@ impl StateBackend for Fake {
     }
 
     fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateLimitExceeded> {
-        self.ask(format!("set {key} {}", String::from_utf8_lossy(&value)), ())
+        self.respond(format!("set {key} {}", String::from_utf8_lossy(&value)), ())
     }
 
     fn delete(&mut self, key: &str) -> Result<(), StateLimitExceeded> {
-        self.ask(format!("delete {key}"), ())
+        self.respond(format!("delete {key}"), ())
     }
 
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
         let claim = self.claim.clone();
-        self.ask(format!("claim {key}"), claim)
+        self.respond(format!("claim {key}"), claim)
     }
 }
 
@@ -186,7 +186,7 @@ fn an_empty_key_cannot_be_claimed() {
     let body = "(call $claim (i32.const 600) (i32.const 0) (i32.const 96)) (i32.const 0)";
     for memory in [None, Some(Arc::new(Mutex::new(Fake::new())))] {
         let requests = memory.clone();
-        let failure = guest(body).call(memory.map(|it| it as _)).unwrap_err();
+        let failure = guest(body).call(memory.map(|fake| fake as _)).unwrap_err();
         assert_eq!(failure.reason, FailureReason::MissingKey, "{failure}");
         assert!(failure.detail.contains("claims an empty key"), "{failure}");
         assert!(requests.is_none_or(|fake| fake.lock().requests.is_empty()));

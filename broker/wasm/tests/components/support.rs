@@ -124,7 +124,9 @@ pub(crate) fn message(value: &'static [u8]) -> Message {
 impl Guest {
     pub(crate) fn handle(&mut self) -> Result<logmill_model::Verdict, Failure> {
         let called = self.call(None)?;
-        let Called::Verdict(verdict) = called else { unreachable!("there is nobody else") };
+        let Called::Verdict(verdict) = called else {
+            unreachable!("the call cannot be busy or canceled")
+        };
         Ok(verdict)
     }
 

@@ -234,7 +234,7 @@ fn clocks_restart_with_each_call() {
 }
 
 #[test]
-fn random_numbers_are_those_of_the_call() {
+fn random_numbers_come_from_the_call_seed() {
     let body = "(i64.store (i32.const 96) (call $random_u64))
         (i64.store (i32.const 104) (call $random_u64))
         (call $random_bytes (i64.const 8) (i32.const 160))
@@ -316,14 +316,14 @@ fn there_is_no_network() {
         (i64.store (i32.const 104) (i64.and (i64.load (i32.const 168)) (i64.const 0xff000000ff)))
         (i64.store (i32.const 112) (i64.and (i64.load (i32.const 176)) (i64.const 0xff000000ff)))";
     let [tcp, udp, resolve, _] = numbers(body);
-    for (answer, codes) in [(tcp, [1, 2]), (udp, [1, 2]), (resolve, [18, 20])] {
-        assert_eq!(answer & 0xff, 1, "{answer:x}");
-        assert!(codes.contains(&(answer >> 32)), "{answer:x}");
+    for (result, codes) in [(tcp, [1, 2]), (udp, [1, 2]), (resolve, [18, 20])] {
+        assert_eq!(result & 0xff, 1, "{result:x}");
+        assert!(codes.contains(&(result >> 32)), "{result:x}");
     }
 }
 
 #[test]
-fn exit_ends_the_instance_and_not_the_broker() {
+fn exit_terminates_the_instance_and_not_the_broker() {
     let failure = guest("(call $exit (i32.const 1)) (i32.const 0)", limits()).failure();
     assert_eq!(failure.reason, FailureReason::Trap);
     assert!(failure.detail.starts_with("called exit with status 1"), "{failure}");

@@ -7,7 +7,7 @@ use logmill_model::{
     ModuleLimits, ModuleLogLine, MovedLane, Offset, OnExpired, OnFull, Order, OutputGrant,
     PartitionDescription, PolicyChange, Record, RecordFilter, ResetRequest, RetentionLimit,
     ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, ShardId, StartOffset,
-    StartPosition, StateEntry, StatePlace, StateQuery, Timestamp, TopicDescription, TopicPolicy,
+    StartPosition, StateEntry, StateKey, StateQuery, Timestamp, TopicDescription, TopicPolicy,
     Unrouted, WebhookScheme, World,
 };
 use proptest::prelude::*;
@@ -18,7 +18,7 @@ use crate::{
     Upload, Welcome, ops,
 };
 
-fn there_and_back<M: Message + PartialEq + std::fmt::Debug>(message: M) {
+fn round_trip<M: Message + PartialEq + std::fmt::Debug>(message: M) {
     let bytes = message.to_bytes().unwrap();
     assert_eq!(M::from_bytes(&bytes).unwrap(), message);
 }
@@ -135,8 +135,8 @@ fn deployment() -> DeploymentDescription {
     }
 }
 
-fn state_place() -> StatePlace {
-    StatePlace { topic: name("t"), partition: 1, key: "é".into() }
+fn state_place() -> StateKey {
+    StateKey { topic: name("t"), partition: 1, key: "é".into() }
 }
 
 fn alter(change: PolicyChange) -> Request {
@@ -151,7 +151,7 @@ fn alter(change: PolicyChange) -> Request {
 }
 
 #[test]
-fn every_request_decodes_to_the_same() {
+fn every_request_round_trips() {
     let deployment = || name("triage");
     for request in [
         Request::TopicWebhook(ops::TopicWebhook {
@@ -233,12 +233,12 @@ fn every_request_decodes_to_the_same() {
             wait_ms: 500,
         }),
     ] {
-        there_and_back(request);
+        round_trip(request);
     }
 }
 
 #[test]
-fn a_request_for_a_webhook_decodes_to_the_same() {
+fn a_request_for_a_webhook_round_trips() {
     let deployment = || name("triage");
     for request in [
         Request::WebhookRotate(ops::WebhookRotate { name: deployment() }),
@@ -255,7 +255,7 @@ fn a_request_for_a_webhook_decodes_to_the_same() {
             order: None,
         }))),
     ] {
-        there_and_back(request);
+        round_trip(request);
     }
 }
 
@@ -282,7 +282,7 @@ fn deployed() -> logmill_model::Deployed {
 }
 
 #[test]
-fn every_response_decodes_to_the_same() {
+fn every_response_round_trips() {
     let status = BrokerStatus {
         version: "0.1.0".into(),
         cluster: "c".into(),
@@ -348,12 +348,12 @@ fn every_response_decodes_to_the_same() {
         }]),
         Response::Module(module),
     ] {
-        there_and_back(response);
+        round_trip(response);
     }
 }
 
 #[test]
-fn dead_letter_messages_decode_to_the_same() {
+fn dead_letter_messages_round_trip() {
     let deployment = || name("triage");
     for request in [
         Request::DlqLs(ops::DlqLs {
@@ -388,7 +388,7 @@ fn dead_letter_messages_decode_to_the_same() {
             offsets: vec![Offset(4)],
         }),
     ] {
-        there_and_back(request);
+        round_trip(request);
     }
     let dead_letter = logmill_model::DeadLetterSummary {
         offset: Offset(7),
@@ -398,7 +398,7 @@ fn dead_letter_messages_decode_to_the_same() {
     };
     let page =
         logmill_model::DeadLettersPage { dead_letters: vec![dead_letter], next: Some(Offset(8)) };
-    let left = logmill_model::DeadLettersLeft { why: "full".into(), offsets: vec![Offset(3)] };
+    let left = logmill_model::SkippedDeadLetters { why: "full".into(), offsets: vec![Offset(3)] };
     let marked = logmill_model::DeadLettersMarked {
         marked: 3,
         no_room: vec![left],
@@ -407,12 +407,12 @@ fn dead_letter_messages_decode_to_the_same() {
     for response in
         [Response::DeadLetters(page), Response::Marked(marked), Response::Edited(Offset(8))]
     {
-        there_and_back(response);
+        round_trip(response);
     }
 }
 
 #[test]
-fn messages_about_time_decode_to_the_same() {
+fn messages_about_time_round_trip() {
     let record = Record {
         key: Some(Bytes::from_static(b"\xff")),
         value: None,
@@ -443,7 +443,7 @@ fn messages_about_time_decode_to_the_same() {
         Request::CronLs(ops::CronLs),
         Request::CronDelete(ops::CronDelete { name: name("c") }),
     ] {
-        there_and_back(request);
+        round_trip(request);
     }
     let (topic, deliver_ts) = (name("t"), Timestamp(9));
     let schedule = ScheduleDescription { id, topic, deliver_ts, duplicate: true };
@@ -456,13 +456,13 @@ fn messages_about_time_decode_to_the_same() {
         Response::Cron(cron.clone().into()),
         Response::Crons(vec![cron]),
     ] {
-        there_and_back(response);
+        round_trip(response);
     }
 }
 
 #[test]
-fn stream_messages_decode_to_the_same() {
-    there_and_back(Hello { version: 1, client: "c".into(), token: "t".into(), shard: ShardId(0) });
+fn stream_messages_round_trip() {
+    round_trip(Hello { version: 1, client: "c".into(), token: "t".into(), shard: ShardId(0) });
     let limits = Limits {
         record_bytes_max: 1,
         batch_bytes_max: 2,
@@ -471,7 +471,7 @@ fn stream_messages_decode_to_the_same() {
         produce_bytes_max: 5,
     };
     let (server, shard, epoch) = ("0.1.0".into(), ShardId(0), Epoch(7));
-    there_and_back(Welcome {
+    round_trip(Welcome {
         version: 1,
         server,
         shard,
@@ -481,10 +481,10 @@ fn stream_messages_decode_to_the_same() {
         shards: vec![],
         brokers: Vec::new(),
     });
-    there_and_back(ProduceOpen { topic: name("t"), partition: None, producer: None });
+    round_trip(ProduceOpen { topic: name("t"), partition: None, producer: None });
     let producer = Some(logmill_model::ProducerIdentity { id: 7, epoch: 2 });
-    there_and_back(ProduceOpen { topic: name("t"), partition: Some(3), producer });
-    there_and_back(ProduceOpened { partitions: 3 });
+    round_trip(ProduceOpen { topic: name("t"), partition: Some(3), producer });
+    round_trip(ProduceOpened { partitions: 3 });
     for (from, filter) in [
         (StartPosition::Earliest, None),
         (
@@ -493,7 +493,7 @@ fn stream_messages_decode_to_the_same() {
         ),
         (StartPosition::Ago(900_000), Some(RecordFilter::Expression { expression: "true".into() })),
     ] {
-        there_and_back(SubscribeOpen {
+        round_trip(SubscribeOpen {
             topic: name("t"),
             partition: 1,
             from,
@@ -502,11 +502,11 @@ fn stream_messages_decode_to_the_same() {
             topic_id: Some(3),
         });
     }
-    there_and_back(SubscribeOpened { start: Offset(1), end: Offset(2), topic_id: None });
-    there_and_back(Upload::of_module(u64::MAX));
+    round_trip(SubscribeOpened { start: Offset(1), end: Offset(2), topic_id: None });
+    round_trip(Upload::for_module(u64::MAX));
     let (partition, offset) = (3, Offset(42));
     let edit = logmill_model::DeadLetterEdit { name: name("triage"), partition, offset };
-    there_and_back(Upload { length: 5, edit: Some(edit), copy: None });
+    round_trip(Upload { length: 5, edit: Some(edit), copy: None });
 }
 
 #[test]
@@ -520,14 +520,14 @@ fn cbor(value: &impl Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn unknown_keys_are_ignored_and_invalid_values_refused() {
+fn unknown_keys_are_ignored_and_invalid_values_rejected() {
     #[derive(Serialize)]
     struct Later {
         length: u64,
         colour: Vec<Vec<u8>>,
     }
     let later = cbor(&Later { length: 5, colour: vec![vec![1], vec![]] });
-    assert_eq!(Upload::from_bytes(&later), Ok(Upload::of_module(5)));
+    assert_eq!(Upload::from_bytes(&later), Ok(Upload::for_module(5)));
 
     #[derive(Serialize)]
     struct Describe {
@@ -536,7 +536,7 @@ fn unknown_keys_are_ignored_and_invalid_values_refused() {
     }
     let bad_name = cbor(&Describe { op: "topic.describe", topic: "a b" });
     let error = Request::from_bytes(&bad_name).unwrap_err().to_string();
-    assert!(error.contains("bad topic name \"a b\""), "{error}");
+    assert!(error.contains("invalid topic name \"a b\""), "{error}");
     let bad_op = cbor(&Describe { op: "topic.paint", topic: "t" });
     let error = Request::from_bytes(&bad_op).unwrap_err().to_string();
     assert!(error.contains("topic.paint"), "{error}");
@@ -546,12 +546,12 @@ fn unknown_keys_are_ignored_and_invalid_values_refused() {
 #[test]
 fn maps_of_indefinite_length_are_decoded() {
     let bytes = [&[0xbf, 0x66][..], b"length", &[0x18, 0x2a, 0xff]].concat();
-    assert_eq!(Upload::from_bytes(&bytes), Ok(Upload::of_module(42)));
+    assert_eq!(Upload::from_bytes(&bytes), Ok(Upload::for_module(42)));
 }
 
 #[test]
-fn unsupported_cbor_is_refused() {
-    let upload = Upload::of_module(5).to_bytes().unwrap();
+fn unsupported_cbor_is_rejected() {
+    let upload = Upload::for_module(5).to_bytes().unwrap();
     let trailing = [&upload[..], &[0]].concat();
     let deep = [&[0xa1, 0x62][..], b"op", &[0x81; 20_000], &[0x80]].concat();
     let deep_map = [0xbf, 0x60].repeat(10_000);
@@ -559,18 +559,18 @@ fn unsupported_cbor_is_refused() {
     let long_map = [&[0xbb][..], &(u64::MAX / 2).to_be_bytes()].concat();
     let long_text = [&[0x7b][..], &u64::MAX.to_be_bytes()].concat();
     for (bytes, what) in [
-        (&trailing[..], "bytes follow its end"),
-        (&deep, "it is nested too deeply"),
-        (&deep_map, "it is nested too deeply"),
-        (&long_array, "a count is wrong"),
-        (&long_map, "a count is wrong"),
-        (&long_text, "a length is wrong"),
-        (&[], "it ends early"),
-        (&[0xa1], "a count is wrong"),
-        (&[0xff], "it has an unexpected break, tag or chunked string"),
-        (&[0xc1, 0], "it has an unexpected break, tag or chunked string"),
-        (&[0x7f, 0xff], "it has an unexpected break, tag or chunked string"),
-        (&[0x1c], "it is not CBOR"),
+        (&trailing[..], "trailing bytes"),
+        (&deep, "nested too deeply"),
+        (&deep_map, "nested too deeply"),
+        (&long_array, "invalid item count"),
+        (&long_map, "invalid item count"),
+        (&long_text, "invalid length"),
+        (&[], "unexpected end of input"),
+        (&[0xa1], "invalid item count"),
+        (&[0xff], "unexpected break, tag or chunked string"),
+        (&[0xc1, 0], "unexpected break, tag or chunked string"),
+        (&[0x7f, 0xff], "unexpected break, tag or chunked string"),
+        (&[0x1c], "not CBOR"),
     ] {
         let expected = Error::Message { message: "request", what: what.to_owned() };
         assert_eq!(Request::from_bytes(bytes), Err(expected));

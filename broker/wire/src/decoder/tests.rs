@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{Ack, Append, AppendBatch, Data, ErrorCode, Fault, Produce, Progress, StreamKind};
 
-const ALL: Accepts = Accepts::of(FrameType::ALL);
+const ALL: Accepts = Accepts::new(FrameType::ALL);
 
 fn bytes_up_to(max: usize) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), 0..=max).prop_map(Bytes::from)
@@ -186,15 +186,15 @@ proptest! {
 }
 
 #[test]
-fn a_length_above_its_limit_is_refused_by_the_header_alone() {
+fn a_length_above_its_limit_is_rejected_by_the_header_alone() {
     for frame in FrameType::ALL {
         let max = frame.body_bytes_max();
-        for (length, refused) in [(max, false), (max + 1, true), (u32::MAX as usize, true)] {
+        for (length, rejected) in [(max, false), (max + 1, true), (u32::MAX as usize, true)] {
             let length = u32::try_from(length).unwrap();
             let mut header = vec![0x4c, frame.number(), 0, 0];
             header.extend_from_slice(&length.to_le_bytes());
             let decoded = Decoder::new(ALL).feed(&mut Bytes::from(header));
-            if refused {
+            if rejected {
                 let error = Error::TooLong { frame: *frame, bytes: length, max };
                 assert_eq!(decoded, Decoded::Malformed(error));
             } else {
@@ -205,7 +205,7 @@ fn a_length_above_its_limit_is_refused_by_the_header_alone() {
 }
 
 #[test]
-fn an_unexpected_frame_is_refused_by_its_header() {
+fn an_unexpected_frame_is_rejected_by_its_header() {
     let roles = [
         (Accepts::HELLO, vec![FrameType::Hello]),
         (Accepts::PRODUCER, vec![FrameType::Produce, FrameType::Append]),
@@ -256,7 +256,7 @@ fn a_frame_has_an_allocation_of_its_own_size() {
 }
 
 #[test]
-fn headers_of_other_protocols_are_refused() {
+fn headers_of_other_protocols_are_rejected() {
     for bytes in [&b"GET / HT"[..], &[0x4c, 0, 0, 0, 0, 0, 0, 0], &[0x4c, 16, 1, 0, 0, 0, 0, 0]] {
         let decoded = Decoder::new(ALL).feed(&mut Bytes::from_static(bytes));
         let start = bytes[..4].try_into().unwrap();
@@ -265,8 +265,8 @@ fn headers_of_other_protocols_are_refused() {
 }
 
 #[test]
-fn a_data_frame_with_a_wrong_length_in_its_envelope_is_refused() {
-    let batch = RecordBatch::of([&Default::default()]).unwrap();
+fn a_data_frame_with_a_wrong_length_in_its_envelope_is_rejected() {
+    let batch = RecordBatch::from_records([&Default::default()]).unwrap();
     let mut envelope = Envelope {
         base_offset: Offset(1),
         append_ts: Timestamp(2),
@@ -302,7 +302,7 @@ fn a_batch_above_the_limit_is_not_encoded() {
 
 #[test]
 fn a_fault_has_the_flags_of_its_code_and_truncates_its_text_at_a_character() {
-    let fault = Fault::new(ErrorCode::DiskFull, "é".repeat(4000)).of_request(9).at_record(Some(3));
+    let fault = Fault::new(ErrorCode::DiskFull, "é".repeat(4000)).for_request(9).at_record(Some(3));
     assert_eq!(fault.text.len(), crate::limits::FAULT_TEXT_BYTES_MAX);
     assert!(fault.retryable && fault.no_side_effects);
     let frame = Frame::Fault(fault);

@@ -57,8 +57,9 @@ impl Append {
         if let [only] = &self.batches[..] {
             return only.batch.clone();
         }
-        let mut bytes = BytesMut::with_capacity(self.batches.iter().map(|it| it.batch.len()).sum());
-        self.batches.iter().for_each(|it| bytes.extend_from_slice(&it.batch));
+        let mut bytes =
+            BytesMut::with_capacity(self.batches.iter().map(|part| part.batch.len()).sum());
+        self.batches.iter().for_each(|part| bytes.extend_from_slice(&part.batch));
         bytes.freeze()
     }
 
@@ -87,7 +88,7 @@ impl Append {
             return Err("reserved bytes are not zero".into());
         }
         if !(1..=APPEND_BATCHES_MAX).contains(&count) {
-            return Err(format!("it does not have 1 to {APPEND_BATCHES_MAX} batches"));
+            return Err(format!("must have 1 to {APPEND_BATCHES_MAX} batches, got {count}"));
         }
         let heads = count * APPEND_BATCH_HEAD_BYTES;
         let mut body = at_least(body, heads)?;
@@ -100,10 +101,10 @@ impl Append {
             let first_sequence = optional(flags & HAS_SEQUENCE != 0, sequence)?;
             let expected_end = optional(flags & HAS_EXPECTED_END != 0, end)?.map(Offset);
             if flags & !(HAS_SEQUENCE | HAS_EXPECTED_END) != 0 {
-                return Err("it has unknown flags".into());
+                return Err("unknown flags".into());
             }
             if length > rest.len() {
-                return Err("a length is wrong".into());
+                return Err("invalid batch length".into());
             }
             let batch = rest.split_to(length);
             batches.push(AppendBatch { partition, crc, first_sequence, expected_end, batch });
@@ -111,7 +112,7 @@ impl Append {
         if rest.is_empty() {
             Ok(Self { request, batches })
         } else {
-            Err("a length is wrong".into())
+            Err("invalid batch length".into())
         }
     }
 }
@@ -120,11 +121,11 @@ fn length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn optional(is_there: bool, value: u64) -> Result<Option<u64>, String> {
-    match (is_there, value) {
+fn optional(is_present: bool, value: u64) -> Result<Option<u64>, String> {
+    match (is_present, value) {
         (true, value) => Ok(Some(value)),
         (false, 0) => Ok(None),
-        (false, _) => Err("a field is not zero although its flags exclude it".into()),
+        (false, _) => Err("a field whose flag is unset must be zero".into()),
     }
 }
 
@@ -190,17 +191,17 @@ impl Ack {
         };
         let flags = body.get_u16_le();
         if flags & !IS_DUPLICATE != 0 {
-            return Err("it has unknown flags".into());
+            return Err("unknown flags".into());
         }
         ack.is_duplicate = flags & IS_DUPLICATE != 0;
         if !body.len().is_multiple_of(DUPLICATE_RECORD_BYTES) {
-            return Err("it ends inside a duplicate record".into());
+            return Err("truncated duplicate record".into());
         }
         while body.has_remaining() {
             let (index, partition) = (body.get_u32_le(), body.get_u32_le());
             let offset = Offset(body.get_u64_le());
             if ack.duplicates.last().is_some_and(|last| last.index >= index) {
-                return Err("the indices of its records do not ascend".into());
+                return Err("duplicate record indices must be ascending".into());
             }
             ack.duplicates.push(DuplicateRecord { index, partition, offset });
         }

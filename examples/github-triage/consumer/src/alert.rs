@@ -28,7 +28,7 @@ pub(crate) fn kinds(event: &Event, alert_labels: &[String]) -> Vec<String> {
     if event.action == "opened" && !event.has_description {
         kinds.push("no-description".to_owned());
     }
-    let conflict = event.pull_request.as_ref().is_some_and(|it| it.mergeable == Some(false));
+    let conflict = event.pull_request.as_ref().is_some_and(|pr| pr.mergeable == Some(false));
     if conflict && event.state == "open" {
         kinds.push("conflict".to_owned());
     }

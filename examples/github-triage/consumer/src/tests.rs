@@ -90,7 +90,11 @@ impl From<Output> for Produced {
             topic: format!("triage.{}", output.topic.unwrap()),
             key: output.key.map(text),
             value: output.value.map(text),
-            headers: output.headers.into_iter().map(|it| (it.name, text(it.value))).collect(),
+            headers: output
+                .headers
+                .into_iter()
+                .map(|header| (header.name, text(header.value)))
+                .collect(),
         }
     }
 }
@@ -226,7 +230,7 @@ fn a_conflict_is_an_alert_and_is_logged() {
 }
 
 #[test]
-fn it_does_not_start_without_a_team() {
+fn init_fails_without_a_team() {
     let Err(error) = Triage::init(&Config::default()) else { unreachable!() };
     assert!(error.to_string().contains("--config team=VALUE"), "{error}");
 }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_does_not_match() {
+    fn unreadable_records_do_not_match() {
         for value in ["", "not JSON", "[]", "{}", r#"{"action": 1}"#] {
             assert!(!matches([("action", "opened")], Message::new(value)), "{value}");
         }

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_goes_to_the_topic_of_its_kind_as_it_is() {
+    fn an_event_goes_to_the_topic_of_its_kind_unchanged() {
         let message = Message::new("{}")
             .with_key("octo-org/octo-repo")
             .with_header("event", "issues")

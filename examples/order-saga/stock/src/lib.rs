@@ -117,7 +117,7 @@ mod tests {
 
     fn topics(verdict: &Verdict) -> Vec<&str> {
         let Verdict::Done(outputs) = verdict else { return Vec::new() };
-        outputs.iter().map(|it| it.topic.as_deref().unwrap()).collect()
+        outputs.iter().map(|output| output.topic.as_deref().unwrap()).collect()
     }
 
     #[test]

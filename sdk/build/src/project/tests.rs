@@ -106,7 +106,7 @@ world = "router"
 path = "router"
 [module.deploy]
 on = ["a"]
-unrouted = "refuse"
+unrouted = "reject"
 [[module]]
 name = "triage"
 path = "consumer"
@@ -148,8 +148,8 @@ fn errors_name_the_key_or_line() {
         ("name = \"a\"\n[deploy]\nmax-attempts = 3", "unknown field `max-attempts`"),
         ("name = \"a\"\n[deploy]\ninstance = \"fresh\"", "unknown field `instance`"),
         ("name = \"a\"\n[deploy]\nmax_attempts = -1", "max_attempts"),
-        ("name = \"a\"\n[deploy]\nmemory = \"64 MB\"", "bad size \"64 MB\""),
-        ("name = \"a\"\n[deploy]\ndeadline = \"1\"", "bad time \"1\""),
+        ("name = \"a\"\n[deploy]\nmemory = \"64 MB\"", "invalid size \"64 MB\""),
+        ("name = \"a\"\n[deploy]\ndeadline = \"1\"", "invalid duration \"1\""),
         ("name = \"a\"\n[deploy]\nunrouted = \"drop\"", "unknown variant `drop`"),
         ("name = \"a\"\n[deploy.config]\nteam = [1]", "text, a number or a boolean"),
         ("name = \"a\"\ninput = { topic = \"t\" }", "missing field `file`"),

@@ -17,7 +17,7 @@ pub(super) trait Machine {
     /// Debian's compiler, if it is installed with its sources, new enough, and there is a linker.
     fn debian_toolchain(&self) -> Option<Toolchain>;
     /// Whether this installer is available.
-    fn can(&self, installer: Installer) -> bool;
+    fn has_installer(&self, installer: Installer) -> bool;
     /// Runs an installer. The error is its last message.
     fn install(&mut self, installer: Installer) -> Result<(), String>;
 }
@@ -30,7 +30,7 @@ pub(super) struct ThisMachine<'a> {
 
 impl Machine for ThisMachine<'_> {
     fn active_toolchain_has_target(&self) -> Result<bool, Error> {
-        match self.ask("rustc", &["--print", "target-libdir", "--target", TARGET]) {
+        match self.capture("rustc", &["--print", "target-libdir", "--target", TARGET]) {
             Ok(libraries) => Ok(has_file(Path::new(&libraries), "libstd-")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::NoCargo),
             // The compiler doesn't know the target.
@@ -41,20 +41,20 @@ impl Machine for ThisMachine<'_> {
     fn debian_toolchain(&self) -> Option<Toolchain> {
         let rustc = PathBuf::from("/usr/bin/rustc");
         let sources = Path::new("/usr/lib/rustlib/src/rust/library/std/Cargo.toml");
-        let version = self.ask("/usr/bin/rustc", &["--version"]).ok()?;
+        let version = self.capture("/usr/bin/rustc", &["--version"]).ok()?;
         if !sources.exists() || parse_version(&version)? < RUSTC_MIN {
             return None;
         }
         Some(Toolchain::Debian { rustc, linker: self.linker()? })
     }
 
-    fn can(&self, installer: Installer) -> bool {
+    fn has_installer(&self, installer: Installer) -> bool {
         match installer {
-            Installer::Rustup => self.ask("rustup", &["--version"]).is_ok(),
+            Installer::Rustup => self.capture("rustup", &["--version"]).is_ok(),
             Installer::Apt => {
                 Path::new("/etc/debian_version").exists()
-                    && self.ask("apt-get", &["--version"]).is_ok()
-                    && self.ask("id", &["-u"]).is_ok_and(|user| user == "0")
+                    && self.capture("apt-get", &["--version"]).is_ok()
+                    && self.capture("id", &["-u"]).is_ok_and(|user| user == "0")
             }
         }
     }
@@ -79,7 +79,7 @@ impl ThisMachine<'_> {
     }
 
     /// The output of a program, if it succeeds.
-    fn ask(&self, program: &str, arguments: &[&str]) -> io::Result<String> {
+    fn capture(&self, program: &str, arguments: &[&str]) -> io::Result<String> {
         let output = self.command(program, arguments).output()?;
         if !output.status.success() {
             return Err(io::Error::other(format!("{program}: {}", output.status)));
@@ -100,7 +100,7 @@ impl ThisMachine<'_> {
 
     /// The active toolchain's own lld, else one of the system.
     fn linker(&self) -> Option<PathBuf> {
-        let sysroot = self.ask("rustc", &["--print", "sysroot"]).ok()?;
+        let sysroot = self.capture("rustc", &["--print", "sysroot"]).ok()?;
         let hosts = Path::new(&sysroot).join("lib/rustlib").read_dir().ok()?;
         let bundled = hosts.flatten().map(|host| host.path().join("bin/rust-lld"));
         let system = ["/usr/bin/rust-lld", "/usr/bin/lld", "/usr/bin/wasm-ld"].map(PathBuf::from);

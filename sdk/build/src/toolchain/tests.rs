@@ -30,7 +30,7 @@ impl Machine for Fake {
         self.debian.then(debian)
     }
 
-    fn can(&self, installer: Installer) -> bool {
+    fn has_installer(&self, installer: Installer) -> bool {
         match installer {
             Installer::Rustup => self.rustup.is_some(),
             Installer::Apt => self.apt.is_some(),
@@ -79,14 +79,14 @@ fn apt_is_used_when_rustup_fails() {
 #[test]
 fn an_installation_is_announced_and_may_be_declined() {
     let notes = RefCell::new(Vec::new());
-    let asked = RefCell::new(Vec::new());
+    let prompts = RefCell::new(Vec::new());
     let progress = |progress: Progress<'_>| {
         if let Progress::Note(text) = progress {
             notes.borrow_mut().push(text.to_owned());
         }
     };
     let may_install = |command: &str| {
-        asked.borrow_mut().push(command.to_owned());
+        prompts.borrow_mut().push(command.to_owned());
         false
     };
     let options = Options { progress: &progress, may_install: &may_install, ..Options::default() };
@@ -94,7 +94,7 @@ fn an_installation_is_announced_and_may_be_declined() {
         Fake { rustup: Some(Err("no network")), apt: Some(Ok(true)), ..Fake::default() };
     let error = search(&mut machine, &options).unwrap_err().to_string();
     assert_eq!(machine.installed, [Installer::Rustup]);
-    assert_eq!(*asked.borrow(), [APT_COMMAND]);
+    assert_eq!(*prompts.borrow(), [APT_COMMAND]);
     assert_eq!(notes.borrow().len(), 1);
     assert!(notes.borrow()[0].contains(RUSTUP_COMMAND));
     for part in ["failed: no network", "was declined", RUSTUP_COMMAND, APT_COMMAND] {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use logmill_model::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, DeploymentName, Offset};
 use logmill_wire::{Response, ops};
 
-use super::{Admin, wrong_answer};
+use super::{Admin, unexpected_response};
 use crate::Error;
 
 impl Admin {
@@ -15,7 +15,7 @@ impl Admin {
     /// the next page.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, unknown topic, unknown partition; bad request if the
+    /// [`Error::Rejected`]: unknown deployment, unknown topic, unknown partition; bad request if the
     /// deployment is not a consumer.
     pub async fn dead_letters(
         &self,
@@ -32,7 +32,7 @@ impl Admin {
     /// per call. A `dry_run` only reports what would change.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, unknown partition, disk full; overloaded if other
+    /// [`Error::Rejected`]: unknown deployment, unknown partition, disk full; overloaded if other
     /// requests change dead letters at the same time.
     pub async fn redrive(
         &self,
@@ -61,7 +61,7 @@ impl Admin {
     /// copy, in the same partition.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, unknown partition; bad request if there is no open
+    /// [`Error::Rejected`]: unknown deployment, unknown partition; bad request if there is no open
     /// dead letter at the offset; record too large.
     pub async fn edit_dead_letter(
         &self,
@@ -70,7 +70,7 @@ impl Admin {
     ) -> Result<Offset, Error> {
         match self.send(Some(edit), value).await? {
             Response::Edited(offset) => Ok(offset),
-            _ => Err(wrong_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 }

@@ -20,7 +20,7 @@ impl Admin {
     pub async fn groups(&self) -> Result<Vec<GroupDescription>, Error> {
         let mut groups = self.call(ops::GroupLs).await?;
         for group in &mut groups {
-            self.add_ends(group).await?;
+            self.fill_end_offsets(group).await?;
         }
         Ok(groups)
     }
@@ -28,30 +28,31 @@ impl Admin {
     /// Describes a group: its members and their progress.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown group.
+    /// [`Error::Rejected`]: unknown group.
     pub async fn group(&self, group: GroupName) -> Result<GroupDescription, Error> {
         let request = ops::GroupDescribe { group };
         let mut group = self.call(request).await?;
-        self.add_ends(&mut group).await?;
+        self.fill_end_offsets(&mut group).await?;
         Ok(group)
     }
 
-    /// Adds the ends of partitions in other shards than that of the groups.
-    async fn add_ends(&self, group: &mut GroupDescription) -> Result<(), Error> {
+    /// Fills in the end offsets and lag of partitions outside the shard that stores the groups.
+    async fn fill_end_offsets(&self, group: &mut GroupDescription) -> Result<(), Error> {
         let mut topics = BTreeMap::new();
-        for it in group.partitions.iter_mut().filter(|it| it.shard.is_some()) {
-            if !topics.contains_key(&it.topic) {
-                let found = match self.topic(it.topic.clone()).await {
+        for entry in group.partitions.iter_mut().filter(|entry| entry.shard.is_some()) {
+            if !topics.contains_key(&entry.topic) {
+                let found = match self.topic(entry.topic.clone()).await {
                     Ok(found) => found.partitions,
                     // It was deleted a moment ago.
                     Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => Vec::new(),
                     Err(error) => return Err(error),
                 };
-                topics.insert(it.topic.clone(), found);
+                topics.insert(entry.topic.clone(), found);
             }
-            if let Some(found) = topics[&it.topic].get(it.partition as usize) {
-                it.end = found.end;
-                it.lag = it.committed.unwrap_or_default().max(found.start).distance_to(found.end);
+            if let Some(found) = topics[&entry.topic].get(entry.partition as usize) {
+                entry.end = found.end;
+                entry.lag =
+                    entry.committed.unwrap_or_default().max(found.start).distance_to(found.end);
             }
         }
         Ok(())
@@ -60,19 +61,19 @@ impl Admin {
     /// Resets the offsets of a group without members. A dry run only reports what would change.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if the group has members, unknown topic, offset out of range.
+    /// [`Error::Rejected`]: bad request if the group has members, unknown topic, offset out of range.
     pub async fn reset_group(&self, reset: GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let mut locate = self.client.retry();
         let describe =
             |connection| call_once(connection, ops::TopicDescribe { topic: reset.topic.clone() });
-        let topic = locate.run(Error::is_of_connection, describe).await?;
+        let topic = locate.run(Error::is_connection_error, describe).await?;
         let (owner, to) = (locate.client(), reset.to);
         if owner.is_same(&self.client) || matches!(to, StartPosition::Offset(_)) {
             return self.call(ops::GroupReset(reset)).await;
         }
         // The shard that stores the groups cannot resolve positions in this topic.
         let mut moved = Vec::new();
-        for partition in topic.partitions.iter().map(|it| it.partition) {
+        for partition in topic.partitions.iter().map(|description| description.partition) {
             if reset.partition.is_some_and(|only| only != partition) {
                 continue;
             }
@@ -88,7 +89,7 @@ impl Admin {
     /// Deletes a group without members.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown group, bad request if the group has members.
+    /// [`Error::Rejected`]: unknown group, bad request if the group has members.
     pub async fn delete_group(&self, group: GroupName) -> Result<(), Error> {
         self.call(ops::GroupDelete { group }).await
     }

@@ -7,7 +7,7 @@ use logmill_model::{
 use logmill_wire::{Data, Frame, Response, Upload, limits::COPY_BYTES_MAX, ops};
 use tokio::task::JoinSet;
 
-use super::{call_once, send, wrong_answer};
+use super::{call_once, send, unexpected_response};
 use crate::{Admin, Client, Error, SubscribeOptions};
 
 /// Target size of one upload; a single batch may exceed it.
@@ -15,11 +15,11 @@ const COPY_BYTES: usize = COPY_BYTES_MAX / 2;
 /// Maximum batches per upload.
 const COPY_BATCHES: usize = 1000;
 /// How many partitions are copied at the same time.
-const PARTITIONS_AT_ONCE: usize = 8;
-/// How often to copy what was produced meanwhile, before producers have to wait.
+const CONCURRENT_PARTITIONS_MAX: usize = 8;
+/// Maximum catch-up rounds before producers are paused.
 const ROUNDS_MAX: usize = 10;
-/// The records that may be missing when the topic is sealed: copying them takes a moment.
-const LEFT_MAX: u64 = 10_000;
+/// Maximum lag, in records, at which the topic is sealed; copying that many takes only a moment.
+const LAG_MAX: u64 = 10_000;
 
 impl Admin {
     /// Moves a topic to another shard, preserving record offsets and group offsets. Producers and
@@ -27,7 +27,7 @@ impl Admin {
     /// interrupted, call this again. No deployment may use the topic.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, topic in use; bad request without a cluster, or if the topic is there already.
+    /// [`Error::Rejected`]: unknown topic, topic in use; bad request without a cluster, or if the topic is there already.
     pub async fn move_topic(
         &self,
         topic: TopicName,
@@ -36,22 +36,24 @@ impl Admin {
         let step = |step| ops::TopicMove { topic: topic.clone(), shard: to, step };
         let mut locate = self.client.retry();
         let begin = |connection| call_once(connection, step(MoveStep::Begin));
-        locate.run(Error::is_of_connection, begin).await?;
+        locate.run(Error::is_connection_error, begin).await?;
         let (source, target) = (locate.client().admin(), self.client.shard(to).await?.admin());
         let receive = MoveStep::Receive { from: source.client.shard_id() };
         let mut copied: Vec<Offset> = ends(&target.call(step(receive)).await?);
         for _ in 0..ROUNDS_MAX {
             let now = source.topic(topic.clone()).await?;
-            let left = copied.iter().zip(&now.partitions);
-            let left: u64 = left.map(|(next, it)| next.max(&it.start).distance_to(it.end)).sum();
-            if left < LEFT_MAX {
+            let lag = copied.iter().zip(&now.partitions);
+            let lag: u64 = lag
+                .map(|(next, partition)| next.max(&partition.start).distance_to(partition.end))
+                .sum();
+            if lag < LAG_MAX {
                 break;
             }
             copied = copy(&source.client, &target.client, &now, copied).await?;
         }
         let sealed = source.call(step(MoveStep::Seal)).await?;
         copy(&source.client, &target.client, &sealed, copied).await?;
-        let starts = sealed.partitions.iter().map(|it| it.start).collect();
+        let starts = sealed.partitions.iter().map(|partition| partition.start).collect();
         let moved = target.call(step(MoveStep::Finish { starts })).await?;
         source.call(step(MoveStep::End)).await?;
         Ok(moved)
@@ -59,7 +61,7 @@ impl Admin {
 }
 
 fn ends(topic: &TopicDescription) -> Vec<Offset> {
-    topic.partitions.iter().map(|it| it.end).collect()
+    topic.partitions.iter().map(|partition| partition.end).collect()
 }
 
 /// Copies all partitions from the given offsets to their current ends. Returns the new end offsets.
@@ -78,24 +80,24 @@ async fn copy(
         if next >= partition.end {
             continue;
         }
-        if copying.len() >= PARTITIONS_AT_ONCE
+        if copying.len() >= CONCURRENT_PARTITIONS_MAX
             && let Some(done) = copying.join_next().await
         {
-            note(&mut copied, done)?;
+            record_progress(&mut copied, done)?;
         }
         let to = TopicPartition { topic: topic.name.clone(), partition: partition.partition };
         let (source, target) = (source.clone(), target.clone());
         copying.spawn(async move { (index, copy_partition(&source, &target, to, next).await) });
     }
     while let Some(done) = copying.join_next().await {
-        note(&mut copied, done)?;
+        record_progress(&mut copied, done)?;
     }
     Ok(copied)
 }
 
 type Copied = Result<(usize, Result<Offset, Error>), tokio::task::JoinError>;
 
-fn note(copied: &mut [Offset], done: Copied) -> Result<(), Error> {
+fn record_progress(copied: &mut [Offset], done: Copied) -> Result<(), Error> {
     let (index, end) = done.map_err(|error| Error::Options(error.to_string()))?;
     copied[index] = end?;
     Ok(())
@@ -113,9 +115,9 @@ async fn copy_partition(
     let (mut frames, mut batches) = (BytesMut::new(), 0);
     loop {
         let batch = reading.next_batch().await.transpose()?;
-        let frame = batch
-            .as_ref()
-            .map(|it| Frame::Data(Data { envelope: it.envelope, batch: it.batch.bytes().clone() }));
+        let frame = batch.as_ref().map(|consumed| {
+            Frame::Data(Data { envelope: consumed.envelope, batch: consumed.batch.bytes().clone() })
+        });
         let is_full = frames.len() >= COPY_BYTES || batches >= COPY_BATCHES;
         if batches > 0 && (is_full || frame.is_none()) {
             next = target.copy_to(&to, frames.split().freeze()).await?;
@@ -132,7 +134,7 @@ impl Client {
     async fn copy_to(&self, to: &TopicPartition, frames: Bytes) -> Result<Offset, Error> {
         let upload = Upload { length: frames.len() as u64, edit: None, copy: Some(to.clone()) };
         let sent = self.run(|connection| send(connection, upload.clone(), frames.clone())).await?;
-        let Response::Copied(end) = sent else { return Err(wrong_answer()) };
+        let Response::Copied(end) = sent else { return Err(unexpected_response()) };
         Ok(end)
     }
 }

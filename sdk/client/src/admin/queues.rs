@@ -10,7 +10,7 @@ impl Admin {
     /// [`Worker`](crate::Worker) instead.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, or bad request if it is not a queue.
+    /// [`Error::Rejected`]: unknown deployment, or bad request if it is not a queue.
     pub async fn poll_queue(&self, poll: QueuePoll) -> Result<QueueReply, Error> {
         self.call(ops::QueuePoll(Box::new(poll))).await
     }

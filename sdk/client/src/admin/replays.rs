@@ -12,7 +12,7 @@ impl Admin {
     /// Traces a record.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic or partition, offset out of range.
+    /// [`Error::Rejected`]: unknown topic or partition, offset out of range.
     pub async fn trace(
         &self,
         topic: TopicName,
@@ -25,7 +25,7 @@ impl Admin {
     /// Lists decisions of a deployment, a page at a time.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn decisions(&self, query: DecisionQuery) -> Result<DecisionsPage, Error> {
         self.call(ops::TraceOf(query)).await
     }
@@ -33,7 +33,7 @@ impl Admin {
     /// Starts a replay without waiting for it to finish.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment; bad request, with the reason.
+    /// [`Error::Rejected`]: unknown deployment; bad request, with the reason.
     pub async fn replay(&self, request: ReplayRequest) -> Result<ReplayDescription, Error> {
         self.call(ops::ReplayStart(request)).await
     }
@@ -49,7 +49,7 @@ impl Admin {
     /// Describes a replay; with `examples`, also with the differences that were kept.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if there is none with this id.
+    /// [`Error::Rejected`]: bad request if the replay does not exist.
     pub async fn describe_replay(
         &self,
         replay: ReplayId,
@@ -61,7 +61,7 @@ impl Admin {
     /// Pauses, resumes or cancels a replay.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if it has ended.
+    /// [`Error::Rejected`]: bad request if the replay has finished.
     pub async fn set_replay(
         &self,
         replay: ReplayId,

@@ -29,7 +29,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic; bad request for more than 365 days, or for a record of more than 250 KiB.
+    /// [`Error::Rejected`]: unknown topic; bad request for more than 365 days, or for a record of more than 250 KiB.
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         self.call(ops::ScheduleCreate(Box::new(request))).await
     }
@@ -49,7 +49,7 @@ impl Admin {
     /// Shows a delayed record.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if it doesn't wait any more.
+    /// [`Error::Rejected`]: bad request if the record is no longer pending.
     pub async fn delayed_record(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         self.call(ops::ScheduleDescribe { id }).await
     }
@@ -65,7 +65,7 @@ impl Admin {
     /// Creates a cron entry: the broker produces its record on schedule.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic; bad request if the name is in use, or the expression has no next time.
+    /// [`Error::Rejected`]: unknown topic; bad request if the name is in use, or the expression has no next time.
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.call(ops::CronCreate(Box::new(entry))).await
     }
@@ -81,21 +81,21 @@ impl Admin {
     /// Deletes a cron entry.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if there is none of this name.
+    /// [`Error::Rejected`]: bad request if the entry does not exist.
     pub async fn delete_cron(&self, name: CronName) -> Result<(), Error> {
-        let mut refused = None;
-        // The shard of its topic has it.
+        let mut not_found = None;
+        // The entry is stored in the shard of its topic.
         for client in self.client.all_shards().await? {
             let admin = client.admin();
             let request = ops::CronDelete { name: name.clone() };
             match admin.call(request).await {
                 Ok(_) => return Ok(()),
-                Err(error @ Error::Refused { code: ErrorCode::BadRequest, .. }) => {
-                    refused = Some(error);
+                Err(error @ Error::Rejected { code: ErrorCode::BadRequest, .. }) => {
+                    not_found = Some(error);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.unwrap_or_else(crate::admin::wrong_answer))
+        Err(not_found.unwrap_or_else(crate::admin::unexpected_response))
     }
 }

@@ -10,14 +10,14 @@ use super::*;
 use crate::fake_broker::{FakeBroker, Peer, soon, welcome};
 
 /// Replies to one request, and returns it.
-async fn answer(peer: &Peer, response: Result<Response, Fault>) -> Request {
+async fn respond(peer: &Peer, response: Result<Response, Fault>) -> Request {
     let mut stream = peer.stream().await;
     assert_eq!(stream.kind, StreamKind::Control);
     let request = stream.message();
     assert_eq!(stream.next().await, None, "only the request is sent");
     match response {
         Ok(response) => stream.reply(&response).await,
-        Err(fault) => stream.refuse(fault).await,
+        Err(fault) => stream.reject(fault).await,
     }
     stream.writer.finish();
     request
@@ -48,8 +48,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     let name = || "t".parse().unwrap();
 
     let created = admin.create_topic(name(), 3);
-    let answered = answer(&peer, Ok(Response::Topic(topic())));
-    let (created, request) = soon(async { tokio::join!(created, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Topic(topic())));
+    let (created, request) = soon(async { tokio::join!(created, responded) }).await;
     assert_eq!(created, Ok(topic()));
     let policy = TopicPolicy::default();
     assert_eq!(
@@ -66,8 +66,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
         PolicyChange { retention_bytes: Some(RetentionLimit::Unlimited), ..Default::default() };
     let altered =
         admin.alter_topic(name(), crate::TopicChange { policy: change, ..Default::default() });
-    let answered = answer(&peer, Ok(Response::Topic(topic())));
-    let (altered, request) = soon(async { tokio::join!(altered, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Topic(topic())));
+    let (altered, request) = soon(async { tokio::join!(altered, responded) }).await;
     assert_eq!(
         (altered, request),
         (
@@ -83,18 +83,18 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     );
 
     let listed = admin.topics();
-    let answered = answer(&peer, Ok(Response::Topics(vec![topic()])));
-    let (listed, request) = soon(async { tokio::join!(listed, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Topics(vec![topic()])));
+    let (listed, request) = soon(async { tokio::join!(listed, responded) }).await;
     assert_eq!((listed, request), (Ok(vec![topic()]), Request::TopicLs(ops::TopicLs)));
 
     let deleted = admin.delete_topic(name());
-    let answered = answer(&peer, Ok(Response::Status(status().into())));
-    let (deleted, _) = soon(async { tokio::join!(deleted, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Status(status().into())));
+    let (deleted, _) = soon(async { tokio::join!(deleted, responded) }).await;
     assert!(matches!(deleted, Err(Error::Protocol(_))), "{deleted:?}");
 
     let asked = admin.status();
-    let answered = answer(&peer, Ok(Response::Status(status().into())));
-    let (asked, request) = soon(async { tokio::join!(asked, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Status(status().into())));
+    let (asked, request) = soon(async { tokio::join!(asked, responded) }).await;
     assert_eq!((asked, request), (Ok(status()), Request::Status(ops::Status)));
 }
 
@@ -137,8 +137,8 @@ async fn a_log_query_has_a_sequence_and_a_wait() {
     let admin = client.admin();
     let name = || "triage".parse().unwrap();
     let asked = admin.module_logs(name(), query);
-    let answered = answer(&peer, Ok(Response::Log(vec![line.clone()])));
-    let (lines, request) = soon(async { tokio::join!(asked, answered) }).await;
+    let responded = respond(&peer, Ok(Response::Log(vec![line.clone()])));
+    let (lines, request) = soon(async { tokio::join!(asked, responded) }).await;
     assert_eq!(lines, Ok(vec![line]));
     let expected = Request::ModuleLogs(ops::ModuleLogs {
         name: name(),
@@ -150,13 +150,13 @@ async fn a_log_query_has_a_sequence_and_a_wait() {
 }
 
 #[tokio::test]
-async fn a_refusal_has_the_code_and_flags_of_the_fault() {
+async fn a_rejection_has_the_code_and_flags_of_the_fault() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let fault = Fault::new(ErrorCode::UnknownTopic, "no topic t");
     let admin = client.admin();
     let asked = admin.topic("t".parse().unwrap());
-    let (asked, _) = soon(async { tokio::join!(asked, answer(&peer, Err(fault))) }).await;
+    let (asked, _) = soon(async { tokio::join!(asked, respond(&peer, Err(fault))) }).await;
     let error = asked.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::UnknownTopic));
     assert!(!error.is_retryable() && error.has_no_side_effects());
@@ -165,7 +165,7 @@ async fn a_refusal_has_the_code_and_flags_of_the_fault() {
 
 /// The connection is lost after the request was read.
 #[tokio::test]
-async fn an_unanswered_change_has_an_unknown_outcome_and_an_unanswered_query_does_not() {
+async fn an_interrupted_change_has_an_unknown_outcome_but_a_query_does_not() {
     let broker = FakeBroker::start();
     for change in [true, false] {
         let once = broker.options().retry_for(Duration::ZERO);
@@ -192,16 +192,16 @@ async fn an_unanswered_change_has_an_unknown_outcome_and_an_unanswered_query_doe
 }
 
 #[tokio::test]
-async fn an_unanswered_query_is_repeated_on_a_new_connection() {
+async fn an_interrupted_query_is_retried_on_a_new_connection() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let admin = client.admin();
     let serve = async {
         let _unanswered = peer.stream().await;
         peer.close(0, "");
-        let peer = broker.let_in().await;
-        answer(&peer, Err(Fault::new(ErrorCode::ShuttingDown, "SIGTERM"))).await;
-        (answer(&peer, Ok(Response::Topic(topic()))).await, peer)
+        let peer = broker.accept_client().await;
+        respond(&peer, Err(Fault::new(ErrorCode::ShuttingDown, "SIGTERM"))).await;
+        (respond(&peer, Ok(Response::Topic(topic()))).await, peer)
     };
     let (asked, (request, _peer)) =
         soon(async { tokio::join!(admin.topic("t".parse().unwrap()), serve) }).await;
@@ -219,8 +219,8 @@ async fn a_change_is_sent_on_a_new_connection_if_the_old_one_was_lost_before() {
     soon(client.connection().closed()).await;
     let admin = client.admin();
     let serve = async {
-        let peer = broker.let_in().await;
-        (answer(&peer, Ok(Response::Done)).await, peer)
+        let peer = broker.accept_client().await;
+        (respond(&peer, Ok(Response::Done)).await, peer)
     };
     let (deleted, (request, _peer)) =
         soon(async { tokio::join!(admin.delete_topic("t".parse().unwrap()), serve) }).await;
@@ -260,22 +260,22 @@ async fn uploaded_bytes_arrive_unchanged() {
 
 /// The broker reads only the opening.
 #[tokio::test]
-async fn an_upload_that_is_refused_midway_reports_the_reason() {
+async fn an_upload_that_is_rejected_midway_reports_the_reason() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
-    let refuse = async {
+    let reject = async {
         let mut stream = peer.stream().await;
         stream.reader.stop();
-        stream.refuse(Fault::new(ErrorCode::DiskFull, "no room for it")).await;
+        stream.reject(Fault::new(ErrorCode::DiskFull, "no room for it")).await;
         stream.writer.finish();
         stream
     };
     let admin = client.admin();
     let uploaded = admin.upload(vec![0; 20_000_000].into());
-    let (uploaded, _stream) = soon(async { tokio::join!(uploaded, refuse) }).await;
+    let (uploaded, _stream) = soon(async { tokio::join!(uploaded, reject) }).await;
     assert_eq!(uploaded.unwrap_err().code(), Some(ErrorCode::DiskFull));
     let too_large = soon(admin.upload(vec![0; MODULE_BYTES_MAX + 1].into())).await;
-    assert_eq!(too_large.unwrap_err().code(), Some(ErrorCode::ModuleRefused));
+    assert_eq!(too_large.unwrap_err().code(), Some(ErrorCode::ModuleRejected));
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ async fn pages_are_joined_to_one_reply() {
     let (client, peer) = broker.connect().await;
     let topics = vec![topic(); 100];
     let admin = client.admin();
-    let answered = async {
+    let responded = async {
         let mut stream = peer.stream().await;
         let mut bytes = Response::Topics(topics.clone()).to_bytes().unwrap();
         for page in [1, 0, 700] {
@@ -293,7 +293,7 @@ async fn pages_are_joined_to_one_reply() {
         stream.send(&Frame::Reply(bytes)).await;
         stream.writer.finish();
     };
-    let (listed, ()) = soon(async { tokio::join!(admin.topics(), answered) }).await;
+    let (listed, ()) = soon(async { tokio::join!(admin.topics(), responded) }).await;
     assert_eq!(listed, Ok(topics));
 }
 
@@ -305,13 +305,13 @@ async fn a_request_follows_its_topic_to_another_shard() {
     let described = admin.topic("t".parse().unwrap());
     let served = async {
         let moved = Fault::new(ErrorCode::OtherShard, "topic t is in shard 3").at_record(Some(3));
-        answer(&first, Err(moved)).await;
+        respond(&first, Err(moved)).await;
         let peer = broker.accept().await;
         let mut stream = peer.stream().await;
         let hello: Hello = stream.message();
         stream.reply(&Welcome { shard: hello.shard, ..welcome() }).await;
         stream.writer.finish();
-        answer(&peer, Ok(Response::Topic(topic()))).await;
+        respond(&peer, Ok(Response::Topic(topic()))).await;
         (hello.shard, peer)
     };
     let (described, (shard, _peer)) = soon(async { tokio::join!(described, served) }).await;

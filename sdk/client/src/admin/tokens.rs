@@ -34,16 +34,16 @@ impl Admin {
     /// same name. The name `anonymous` stands for clients without a token; its secret is empty.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if there are too many; confirmation required if the name is in use.
+    /// [`Error::Rejected`]: bad request if there are too many; confirmation required if the name is in use.
     pub async fn create_token(
         &self,
         name: TokenName,
         rights: Rights,
-        lasts: Option<Duration>,
+        ttl: Option<Duration>,
         replace: bool,
     ) -> Result<String, Error> {
-        let lasts_ms = lasts.map(as_ms);
-        self.call(ops::TokenCreate { name, rights, lasts_ms, aws: false, replace })
+        let ttl_ms = ttl.map(as_ms);
+        self.call(ops::TokenCreate { name, rights, ttl_ms, aws: false, replace })
             .await
             .map(|created| created.token)
     }
@@ -56,11 +56,11 @@ impl Admin {
         &self,
         name: TokenName,
         rights: Rights,
-        lasts: Option<Duration>,
+        ttl: Option<Duration>,
         replace: bool,
     ) -> Result<AwsToken, Error> {
-        let lasts_ms = lasts.map(as_ms);
-        let request = ops::TokenCreate { name, rights, lasts_ms, aws: true, replace };
+        let ttl_ms = ttl.map(as_ms);
+        let request = ops::TokenCreate { name, rights, ttl_ms, aws: true, replace };
         let ops::CreatedToken { token, access_key, secret_key, .. } = self.call(request).await?;
         Ok(AwsToken {
             token,
@@ -80,7 +80,7 @@ impl Admin {
     /// Shows the brokers that share a log.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if the broker is on its own.
+    /// [`Error::Rejected`]: bad request on a standalone broker.
     pub async fn cluster(&self) -> Result<ClusterDescription, Error> {
         self.call(ops::ClusterStatus).await
     }
@@ -88,7 +88,7 @@ impl Admin {
     /// Revokes a token immediately.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bad request if there is none of this name.
+    /// [`Error::Rejected`]: bad request if the token does not exist.
     pub async fn revoke_token(&self, name: TokenName) -> Result<(), Error> {
         self.call(ops::TokenRevoke { name }).await
     }

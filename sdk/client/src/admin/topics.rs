@@ -25,7 +25,7 @@ impl Admin {
     /// Creates a topic that keeps all its records.
     ///
     /// # Errors
-    /// [`Error::Refused`]: topic exists, bad request. See [`Error`] for errors of all calls.
+    /// [`Error::Rejected`]: topic exists, bad request. See [`Error`] for errors of all calls.
     pub async fn create_topic(
         &self,
         topic: TopicName,
@@ -37,7 +37,7 @@ impl Admin {
     /// Creates a topic with this policy.
     ///
     /// # Errors
-    /// [`Error::Refused`]: topic exists, bad request.
+    /// [`Error::Rejected`]: topic exists, bad request.
     pub async fn create_topic_with(
         &self,
         topic: TopicName,
@@ -65,7 +65,7 @@ impl Admin {
     /// Changes a topic's policy, its partition count, or both.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, topic in use, confirmation required, bad request. Nothing has
+    /// [`Error::Rejected`]: unknown topic, topic in use, confirmation required, bad request. Nothing has
     /// changed then.
     pub async fn alter_topic(
         &self,
@@ -80,7 +80,7 @@ impl Admin {
     /// Sets the secret that verifies webhooks sent to the topic over HTTP; None removes it.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, bad request; confirmation required if another secret is set
+    /// [`Error::Rejected`]: unknown topic, bad request; confirmation required if another secret is set
     /// and the change is not `confirmed`.
     pub async fn set_webhook(
         &self,
@@ -102,7 +102,7 @@ impl Admin {
     /// Describes a topic.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic.
+    /// [`Error::Rejected`]: unknown topic.
     pub async fn topic(&self, topic: TopicName) -> Result<TopicDescription, Error> {
         self.call(ops::TopicDescribe { topic }).await
     }
@@ -110,7 +110,7 @@ impl Admin {
     /// Deletes a topic with its records.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown topic, topic in use.
+    /// [`Error::Rejected`]: unknown topic, topic in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
         self.call(ops::TopicDelete { topic }).await
     }

@@ -11,7 +11,7 @@ impl Admin {
     /// Lists the versions of a deployment, newest first.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment.
+    /// [`Error::Rejected`]: unknown deployment.
     pub async fn versions(&self, name: DeploymentName) -> Result<Vec<VersionDescription>, Error> {
         self.call(ops::ModuleVersions { name }).await
     }
@@ -19,7 +19,7 @@ impl Admin {
     /// Returns the settings that differ between two versions.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment; deployment refused if a version is not kept.
+    /// [`Error::Rejected`]: unknown deployment; deployment refused if a version is not kept.
     pub async fn compare_versions(
         &self,
         name: DeploymentName,
@@ -33,7 +33,7 @@ impl Admin {
     /// Removing a source that has module state or unprocessed records must be `confirmed`.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment; deployment refused if the version is not kept.
+    /// [`Error::Rejected`]: unknown deployment; deployment refused if the version is not kept.
     pub async fn rollback(
         &self,
         name: DeploymentName,
@@ -47,7 +47,7 @@ impl Admin {
     /// None keeps a limit. Returns all limits.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, deployment refused.
+    /// [`Error::Rejected`]: unknown deployment, deployment refused.
     pub async fn set_limits(
         &self,
         name: DeploymentName,

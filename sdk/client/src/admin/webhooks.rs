@@ -10,7 +10,7 @@ impl Admin {
     /// only by this call.
     ///
     /// # Errors
-    /// [`Error::Refused`]: deployment refused, with the reason.
+    /// [`Error::Rejected`]: deployment refused, with the reason.
     pub async fn create_webhook(&self, webhook: CreateWebhook) -> Result<WebhookSecret, Error> {
         self.call(ops::WebhookCreate(Box::new(webhook))).await
     }
@@ -18,7 +18,7 @@ impl Admin {
     /// Replaces the secret of a webhook. Requests are signed with both for a day.
     ///
     /// # Errors
-    /// [`Error::Refused`]: unknown deployment, or deployment refused if it is no webhook.
+    /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook.
     pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
         self.call(ops::WebhookRotate { name }).await
     }

@@ -43,7 +43,7 @@ async fn a_client_sends_a_hello_and_gets_the_limits() {
 }
 
 #[tokio::test]
-async fn a_certificate_other_than_the_pinned_one_is_refused_and_reported() {
+async fn a_certificate_other_than_the_pinned_one_is_rejected_and_reported() {
     let broker = FakeBroker::start();
     let expected = Identity::new().fingerprint();
     let trust = Trust::Fingerprint(expected);
@@ -66,7 +66,7 @@ impl ResolvesServerCert for Impostor {
 
 /// Certificates are public: only the handshake's signature proves the identity.
 #[tokio::test]
-async fn the_pinned_certificate_without_its_key_is_refused() {
+async fn the_pinned_certificate_without_its_key_is_rejected() {
     let (victim, own) = (Identity::new(), Identity::new());
     let key = ring::sign::any_supported_type(&own.key).unwrap();
     let shown = CertifiedKey::new(vec![victim.certificate.clone()], key);
@@ -82,18 +82,18 @@ async fn the_pinned_certificate_without_its_key_is_refused() {
 async fn an_authority_is_trusted_for_the_names_it_signed() {
     let broker = FakeBroker::start();
     let port = broker.address.port();
-    let own = Trust::roots_of_pem(broker.identity.pem.as_bytes()).unwrap();
+    let own = Trust::from_pem(broker.identity.pem.as_bytes()).unwrap();
     let options = ConnectOptions::new(format!("localhost:{port}"), own.clone(), TOKEN);
     let (client, _) =
         soon(async { tokio::join!(Client::connect(options), serve_hello(&broker)) }).await;
     client.unwrap();
-    let other = Trust::roots_of_pem(Identity::new().pem.as_bytes()).unwrap();
+    let other = Trust::from_pem(Identity::new().pem.as_bytes()).unwrap();
     for (host, trust) in [("localhost", other), ("127.0.0.1", own)] {
         let options = ConnectOptions::new(format!("{host}:{port}"), trust, TOKEN);
         let error = broker.rejected(options).await;
         assert!(error.to_string().contains("certificate"), "{error}");
     }
-    assert!(matches!(Trust::roots_of_pem(b"no PEM"), Err(Error::Options(_))));
+    assert!(matches!(Trust::from_pem(b"no PEM"), Err(Error::Options(_))));
 }
 
 /// `openssl req -x509` creates such certificates.
@@ -101,18 +101,18 @@ async fn an_authority_is_trusted_for_the_names_it_signed() {
 async fn a_self_signed_authority_is_trusted_for_its_name_and_dates() {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    for (host, expires, refused) in [
+    for (host, expires, rejected) in [
         ("localhost", 4000, None),
         ("127.0.0.1", 4000, Some("not valid for name")),
         ("localhost", 2000, Some("expired")),
     ] {
         params.not_after = date_time_ymd(expires, 1, 1);
-        let identity = Identity::of(&params);
-        let (tls, trust) = (identity.tls(), Trust::roots_of_pem(identity.pem.as_bytes()).unwrap());
+        let identity = Identity::from_params(&params);
+        let (tls, trust) = (identity.tls(), Trust::from_pem(identity.pem.as_bytes()).unwrap());
         let broker = FakeBroker::start_with(identity, tls, EndpointConfig::default());
         let address = format!("{host}:{}", broker.address.port());
         let options = ConnectOptions::new(address, trust, TOKEN);
-        if let Some(says) = refused {
+        if let Some(says) = rejected {
             let error = broker.rejected(options).await;
             assert!(error.to_string().contains(says), "{error}");
         } else {
@@ -135,7 +135,7 @@ async fn a_changed_certificate_of_an_operator_is_a_retryable_error() {
 }
 
 #[tokio::test]
-async fn a_broker_of_another_protocol_is_refused() {
+async fn a_broker_of_another_protocol_is_rejected() {
     let identity = Identity::new();
     let mut tls = identity.tls();
     tls.alpn_protocols = vec![b"h3".to_vec()];
@@ -146,21 +146,21 @@ async fn a_broker_of_another_protocol_is_refused() {
 }
 
 #[tokio::test]
-async fn a_refused_token_is_reported_even_if_the_close_overtakes_the_reply() {
+async fn a_rejected_token_is_reported_even_if_the_close_overtakes_the_reply() {
     let broker = FakeBroker::start();
     for with_fault in [true, false] {
-        let refuse = async {
+        let reject = async {
             let peer = broker.accept().await;
             let mut stream = peer.stream().await;
             if with_fault {
-                stream.refuse(Fault::new(ErrorCode::Unauthenticated, "no such token")).await;
+                stream.reject(Fault::new(ErrorCode::Unauthenticated, "no such token")).await;
                 return (peer, Some(stream));
             }
             peer.close(ErrorCode::Unauthenticated.number(), "no such token");
             (peer, None)
         };
         let (client, _) =
-            soon(async { tokio::join!(Client::connect(broker.options()), refuse) }).await;
+            soon(async { tokio::join!(Client::connect(broker.options()), reject) }).await;
         let error = client.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::Unauthenticated));
         assert_eq!(error.to_string(), "unauthenticated: no such token");

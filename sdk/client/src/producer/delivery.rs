@@ -14,9 +14,9 @@ pub(super) type AckCell = Arc<SetOnce<Result<logmill_wire::Ack, Failed>>>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failed {
     pub(super) error: Error,
-    /// The record that caused the refusal, if known.
-    pub(super) refused_record: Option<u32>,
-    /// The answer to the records before it, which are sent again without it.
+    /// The record that caused the rejection, if known.
+    pub(super) rejected_record: Option<u32>,
+    /// The response for the preceding records, which are resent without the rejected one.
     pub(super) before: Option<AckCell>,
 }
 
@@ -25,11 +25,11 @@ pub(super) struct Failed {
 /// # Errors
 /// The first failure.
 pub(super) async fn settled(batch: &AckCell) -> Result<(), Error> {
-    let (mut answer, mut result) = (batch, Ok(()));
-    while let Err(Failed { error, before, .. }) = answer.wait().await {
+    let (mut response, mut result) = (batch, Ok(()));
+    while let Err(Failed { error, before, .. }) = response.wait().await {
         result = Err(error.clone());
         let Some(before) = before else { break };
-        answer = before;
+        response = before;
     }
     result
 }
@@ -38,7 +38,7 @@ pub(super) async fn settled(batch: &AckCell) -> Result<(), Error> {
 #[derive(Debug, Clone)]
 #[must_use = "only the handle reports whether the record became durable"]
 pub struct DeliveryHandle {
-    pub(super) answer: AckCell,
+    pub(super) response: AckCell,
     pub(super) delta: u32,
 }
 
@@ -46,19 +46,19 @@ impl DeliveryHandle {
     /// Waits until the record is durable or rejected, or its outcome cannot be determined.
     ///
     /// # Errors
-    /// [`Error::Refused`], [`Error::Disconnected`] (it was not sent), [`Error::OutcomeUnknown`].
+    /// [`Error::Rejected`], [`Error::Disconnected`] (it was not sent), [`Error::OutcomeUnknown`].
     pub async fn wait(&self) -> Result<Ack, Error> {
-        let mut answer = &self.answer;
+        let mut response = &self.response;
         loop {
-            match answer.wait().await {
+            match response.wait().await {
                 Ok(ack) => return Ok(self.ack(ack)),
-                Err(Failed { refused_record: Some(index), before: Some(before), .. })
+                Err(Failed { rejected_record: Some(index), before: Some(before), .. })
                     if self.delta < *index =>
                 {
-                    answer = before;
+                    response = before;
                 }
-                Err(Failed { error, refused_record: Some(index), .. }) if self.delta != *index => {
-                    return Err(error.of_neighbor());
+                Err(Failed { error, rejected_record: Some(index), .. }) if self.delta != *index => {
+                    return Err(error.for_neighbor());
                 }
                 Err(Failed { error, .. }) => return Err(error.clone()),
             }
@@ -66,14 +66,14 @@ impl DeliveryHandle {
     }
 
     fn ack(&self, ack: &logmill_wire::Ack) -> Ack {
-        let found = ack.duplicates.binary_search_by_key(&self.delta, |it| it.index);
+        let found = ack.duplicates.binary_search_by_key(&self.delta, |duplicate| duplicate.index);
         let (partition, offset) = match found {
             Ok(at) => (ack.duplicates[at].partition, ack.duplicates[at].offset),
             // The others follow each other without gaps.
-            Err(left_out) => {
-                let left_out = u32::try_from(left_out).unwrap_or(u32::MAX);
-                let place = self.delta.saturating_sub(left_out);
-                (ack.partition, RecordBatch::offset_at(ack.base_offset, place))
+            Err(skipped) => {
+                let skipped = u32::try_from(skipped).unwrap_or(u32::MAX);
+                let position = self.delta.saturating_sub(skipped);
+                (ack.partition, RecordBatch::offset_at(ack.base_offset, position))
             }
         };
         Ack {

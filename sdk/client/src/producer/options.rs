@@ -49,8 +49,8 @@ impl Default for ProducerOptions {
 }
 
 impl ProducerOptions {
-    /// Clamps the options to what works.
-    pub(super) fn within(self, batch_bytes_max: usize) -> Self {
+    /// Clamps the options to their valid ranges.
+    pub(super) fn clamped(self, batch_bytes_max: usize) -> Self {
         Self {
             batch_bytes: self.batch_bytes.clamp(1, batch_bytes_max),
             in_flight: self.in_flight.max(1),

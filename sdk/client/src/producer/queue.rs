@@ -51,7 +51,7 @@ struct OrderGroup {
 #[derive(Debug, Default)]
 struct Open {
     builder: BatchBuilder,
-    answer: AckCell,
+    response: AckCell,
     permits: u32,
 }
 
@@ -136,7 +136,7 @@ impl Queue {
             return Err(error.into());
         }
         open.permits += permits;
-        let handle = DeliveryHandle { answer: AckCell::clone(&open.answer), delta };
+        let handle = DeliveryHandle { response: AckCell::clone(&open.response), delta };
         if delta == 0 && self.groups[group].outstanding == 0 {
             self.due.push_back(group);
             return Ok((handle, Due::Now));
@@ -168,7 +168,8 @@ impl Queue {
         permits: u32,
     ) -> Result<(Vec<DeliveryHandle>, Due), Error> {
         self.check()?;
-        let parts: Vec<Part> = batches.into_iter().map(|(to, it)| Part::new(to, it)).collect();
+        let parts: Vec<Part> =
+            batches.into_iter().map(|(to, batch)| Part::new(to, batch)).collect();
         let handles = parts.iter().map(Part::handle).collect();
         self.add(None, parts, permits);
         Ok((handles, Due::Now))
@@ -182,7 +183,7 @@ impl Queue {
     }
 
     fn close_batch(&mut self, group: usize) {
-        let Some(Open { builder, answer, permits }) = self.groups[group].open.take() else {
+        let Some(Open { builder, response, permits }) = self.groups[group].open.take() else {
             return;
         };
         let partition = match u32::try_from(group) {
@@ -193,7 +194,7 @@ impl Queue {
                 partition
             }
         };
-        let part = Part { answer, is_accumulated: true, ..Part::new(partition, builder.seal()) };
+        let part = Part { response, is_accumulated: true, ..Part::new(partition, builder.seal()) };
         self.add(Some(group), vec![part], permits);
     }
 
@@ -225,10 +226,10 @@ impl Queue {
 
     /// The next batch to send. From then on, only a response determines its outcome.
     pub(super) fn next_batch(&mut self) -> Option<Outgoing> {
-        let goes_alone = |batch: &InFlightBatch| batch.only_partition().is_none();
-        // With a batch that goes alone, nothing else is in flight.
-        let is_alone = self.sent.first_key_value().is_some_and(|(_, batch)| goes_alone(batch));
-        if is_alone || self.sent.len() >= self.in_flight_max {
+        let is_exclusive = |batch: &InFlightBatch| batch.only_partition().is_none();
+        // Nothing else is in flight alongside a multi-partition batch.
+        let is_blocked = self.sent.first_key_value().is_some_and(|(_, batch)| is_exclusive(batch));
+        if is_blocked || self.sent.len() >= self.in_flight_max {
             return None;
         }
         if !self.atomic.is_empty() {
@@ -287,9 +288,9 @@ impl Queue {
     pub(super) fn outstanding(&self) -> Vec<AckCell> {
         let waiting = self.queues.iter().flat_map(|queue| &queue.waiting);
         let batches = self.sent.values().chain(waiting).chain(&self.atomic);
-        let closed = batches.flat_map(|batch| &batch.parts).map(|part| &part.answer);
+        let closed = batches.flat_map(|batch| &batch.parts).map(|part| &part.response);
         let open =
-            self.groups.iter().filter_map(|group| group.open.as_ref().map(|open| &open.answer));
+            self.groups.iter().filter_map(|group| group.open.as_ref().map(|open| &open.response));
         closed.chain(open).cloned().collect()
     }
 }

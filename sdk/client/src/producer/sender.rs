@@ -88,7 +88,7 @@ async fn ensure_registered(
         if shared.queue().is_idle() {
             tokio::select! {
                 () = shared.work.notified() => continue,
-                frame = stream.reader.next() => return Err(end_of(frame)),
+                frame = stream.reader.next() => return Err(end_error(frame)),
             }
         }
         match register_producer(stream.connection.clone(), sender.name.clone()).await {
@@ -97,7 +97,7 @@ async fn ensure_registered(
                 stream.writer.finish();
                 stream = open(stream.connection, sender.open.clone()).await?.0;
             }
-            Err(error @ Error::Refused { .. }) => shared.queue().refuse(&error),
+            Err(error @ Error::Rejected { .. }) => shared.queue().fail_unsent(&error),
             Err(error) => return Err(error),
         }
     }
@@ -105,7 +105,7 @@ async fn ensure_registered(
 }
 
 /// The error of a stream that ends with this frame.
-fn end_of(frame: Result<Option<Frame>, Error>) -> Error {
+fn end_error(frame: Result<Option<Frame>, Error>) -> Error {
     match frame {
         Ok(Some(Frame::Fault(fault))) => fault.into(),
         Ok(Some(other)) => unexpected(&other),
@@ -125,7 +125,7 @@ async fn resume(
     if !sender.idempotent || !(must_register || is_transient(&error)) {
         return Err(error);
     }
-    let is_final_fault = matches!(error, Error::Refused { no_side_effects: true, .. });
+    let is_final_fault = matches!(error, Error::Rejected { no_side_effects: true, .. });
     shared.queue().suspend(must_register || !is_final_fault);
     if must_register {
         shared.queue().renew(&error);
@@ -174,7 +174,7 @@ async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
                     // Do not hold buffered frames back during compression.
                     writer.flush().await?;
                 }
-                writer.push(&framed(batch).await)?;
+                writer.push(&encode_frame(batch).await)?;
                 if writer.buffered() >= WRITE_BYTES {
                     writer.flush().await?;
                 }
@@ -190,7 +190,7 @@ async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
 }
 
 /// Encodes a batch, compressing it if configured.
-async fn framed(mut batch: Outgoing) -> Frame {
+async fn encode_frame(mut batch: Outgoing) -> Frame {
     if !batch.compresses(COMPRESS_INLINE_BYTES_MAX) {
         return batch.into_frame();
     }
@@ -205,7 +205,7 @@ async fn framed(mut batch: Outgoing) -> Frame {
 
 async fn receive(shared: &Shared, reader: &mut FrameReader, retry: &mut Retry) -> StreamFailure {
     loop {
-        let (request, answer) = match reader.next().await {
+        let (request, response) = match reader.next().await {
             Ok(Some(Frame::Ack(ack))) => {
                 // Streams that open but never get an ack don't reset the time limit.
                 retry.succeeded();
@@ -214,9 +214,9 @@ async fn receive(shared: &Shared, reader: &mut FrameReader, retry: &mut Retry) -
             Ok(Some(Frame::Fault(fault))) if fault.request != 0 => {
                 (fault.request, Err(fault.into()))
             }
-            other => return end_of(other).into(),
+            other => return end_error(other).into(),
         };
-        if let Err(failure) = shared.queue().answer(request, answer) {
+        if let Err(failure) = shared.queue().handle_response(request, response) {
             return failure;
         }
         shared.work.notify_one();
@@ -224,5 +224,5 @@ async fn receive(shared: &Shared, reader: &mut FrameReader, retry: &mut Retry) -
 }
 
 fn ended() -> Error {
-    Error::Disconnected { code: None, reason: "the broker has ended the stream".to_owned() }
+    Error::Disconnected { code: None, reason: "the broker closed the stream".to_owned() }
 }

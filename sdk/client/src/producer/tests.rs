@@ -33,19 +33,19 @@ fn once() -> ProducerOptions {
 
 fn batch_of(values: std::ops::Range<u32>) -> RecordBatch {
     let records: Vec<_> = values.map(|n| record(n.to_string())).collect();
-    RecordBatch::of(&records).unwrap()
+    RecordBatch::from_records(&records).unwrap()
 }
 
 #[tokio::test]
-async fn an_unknown_topic_is_reported_at_once() {
+async fn an_unknown_topic_is_reported_immediately() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
-    let refuse = async {
+    let reject = async {
         let mut stream = peer.stream().await;
-        stream.refuse(Fault::new(ErrorCode::UnknownTopic, "no topic t")).await;
+        stream.reject(Fault::new(ErrorCode::UnknownTopic, "no topic t")).await;
     };
     let opened = client.producer("t".parse().unwrap());
-    let (opened, ()) = soon(async { tokio::join!(opened, refuse) }).await;
+    let (opened, ()) = soon(async { tokio::join!(opened, reject) }).await;
     assert_eq!(opened.unwrap_err().code(), Some(ErrorCode::UnknownTopic));
 }
 
@@ -145,37 +145,37 @@ async fn records_with_the_same_key_go_to_one_partition_in_order() {
 }
 
 #[tokio::test]
-async fn a_refused_batch_does_not_end_the_stream() {
+async fn a_rejected_batch_does_not_end_the_stream() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let (producer, mut stream) = open(&client, &peer, 1).await;
-    let refused = soon(producer.send_batch(0, batch_of(0..3))).await.unwrap();
+    let rejected = soon(producer.send_batch(0, batch_of(0..3))).await.unwrap();
     let kept = soon(producer.send_batch(0, batch_of(3..4))).await.unwrap();
     let (frame, _) = stream.produced().await;
-    let fault = Fault::new(ErrorCode::RouterRefused, "record 2 has no route")
-        .of_request(frame.request)
+    let fault = Fault::new(ErrorCode::RouterRejected, "record 2 has no route")
+        .for_request(frame.request)
         .at_record(Some(2));
-    stream.refuse(fault).await;
+    stream.reject(fault).await;
     let (frame, _) = stream.produced().await;
     stream.ack(&frame, 0).await;
-    let error = soon(refused.wait()).await.unwrap_err();
-    assert_eq!(error.code(), Some(ErrorCode::RouterRefused));
-    assert!(matches!(error, Error::Refused { index: Some(2), .. }));
+    let error = soon(rejected.wait()).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::RouterRejected));
+    assert!(matches!(error, Error::Rejected { index: Some(2), .. }));
     assert!(!error.is_retryable() && error.has_no_side_effects());
     soon(kept.wait()).await.unwrap();
 }
 
 #[tokio::test]
-async fn flush_reports_a_refusal() {
+async fn flush_reports_a_rejection() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let (producer, mut stream) = open(&client, &peer, 1).await;
     let _ticket = soon(producer.send(record("x"))).await.unwrap();
-    let refuse = async {
+    let reject = async {
         let (frame, _) = stream.produced().await;
-        stream.refuse(Fault::new(ErrorCode::DiskFull, "no room").of_request(frame.request)).await;
+        stream.reject(Fault::new(ErrorCode::DiskFull, "no room").for_request(frame.request)).await;
     };
-    let (flushed, ()) = soon(async { tokio::join!(producer.flush(), refuse) }).await;
+    let (flushed, ()) = soon(async { tokio::join!(producer.flush(), reject) }).await;
     let error = flushed.unwrap_err();
     assert!(error.is_retryable() && error.has_no_side_effects(), "{error}");
 }
@@ -216,7 +216,7 @@ async fn a_final_fault_ends_the_stream_with_its_reason() {
     let sent = soon(producer.send(record("x"))).await.unwrap();
     stream.produced().await;
     stream.reader.stop();
-    stream.refuse(Fault::new(ErrorCode::UnknownTopic, "topic t was deleted")).await;
+    stream.reject(Fault::new(ErrorCode::UnknownTopic, "topic t was deleted")).await;
     for error in
         [soon(sent.wait()).await.unwrap_err(), soon(producer.send(record("x"))).await.unwrap_err()]
     {
@@ -228,7 +228,7 @@ async fn a_final_fault_ends_the_stream_with_its_reason() {
 
 /// Responses come before the fault: it applies only to in-flight batches.
 #[tokio::test]
-async fn a_final_fault_tells_whether_unanswered_batches_were_appended() {
+async fn a_final_fault_reports_whether_in_flight_batches_were_appended() {
     let broker = FakeBroker::start();
     for (code, happened) in [(ErrorCode::ShuttingDown, "no"), (ErrorCode::Internal, "unknown")] {
         let (client, peer) = broker.connect().await;
@@ -238,7 +238,7 @@ async fn a_final_fault_tells_whether_unanswered_batches_were_appended() {
         let (frame, _) = stream.produced().await;
         stream.produced().await;
         stream.ack(&frame, 0).await;
-        stream.refuse(Fault::new(code, "the end")).await;
+        stream.reject(Fault::new(code, "the end")).await;
         stream.writer.finish();
         soon(answered.wait()).await.unwrap();
         let error = soon(unanswered.wait()).await.unwrap_err();
@@ -248,7 +248,7 @@ async fn a_final_fault_tells_whether_unanswered_batches_were_appended() {
 }
 
 #[tokio::test]
-async fn a_truncated_answer_leaves_the_outcome_unknown() {
+async fn a_truncated_response_leaves_the_outcome_unknown() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let (producer, mut stream) = open(&client, &peer, 1).await;
@@ -380,7 +380,7 @@ async fn batches_are_compressed_unless_they_were_sent_as_a_whole() {
             assert_eq!(soon(handle.wait()).await.unwrap().offset, Offset(offset));
             offset += 1;
         }
-        let whole = RecordBatch::of(&vec![record("again"); 100]).unwrap();
+        let whole = RecordBatch::from_records(&vec![record("again"); 100]).unwrap();
         let handle = soon(producer.send_batch(0, whole.clone())).await.unwrap();
         let (frame, batch) = stream.produced().await;
         assert_eq!(batch, whole);

@@ -37,8 +37,8 @@ const SESSION_MAX: Duration = Duration::from_secs(30);
 const FINISH_MAX: Duration = Duration::from_secs(3);
 /// More partitions than this are read round-robin, because a connection has limited streams.
 const STREAMS_MAX: usize = 128;
-/// How long a partition that is read in turns rests.
-const TURN_WAIT: Duration = Duration::from_millis(200);
+/// Delay between reads of a partition that is read round-robin.
+const ROUND_ROBIN_WAIT: Duration = Duration::from_millis(200);
 
 /// The application's progress in this member's partitions.
 #[derive(Debug, Default)]
@@ -71,7 +71,7 @@ impl Progress {
     /// partition was revoked, in which case it must be skipped.
     pub(super) fn begin(&self, partition: u32, after: Offset, from: &Arc<ReturnedCredit>) -> bool {
         let mut tracks = self.tracks.lock();
-        let reader = tracks.by_partition.get(&partition).and_then(|it| it.reader.as_ref());
+        let reader = tracks.by_partition.get(&partition).and_then(|track| track.reader.as_ref());
         let is_valid = reader.is_some_and(|reader| Arc::ptr_eq(reader, from));
         if is_valid {
             tracks.current = Some((partition, after));
@@ -116,8 +116,10 @@ impl Progress {
         is_committed: bool,
     ) {
         let mut tracks = self.tracks.lock();
-        let known =
-            tracks.by_partition.get(&partition).filter(|it| it.committed != Some(Offset::ZERO));
+        let known = tracks
+            .by_partition
+            .get(&partition)
+            .filter(|track| track.committed != Some(Offset::ZERO));
         let (next, committed) = match known {
             Some(track) => (track.next, track.committed),
             None => (next, is_committed.then_some(next)),
@@ -129,12 +131,12 @@ impl Progress {
     /// Accepts no more batches of revoked partitions.
     fn stop(&self, partitions: &[u32]) {
         let mut tracks = self.tracks.lock();
-        let moved = |(it, _): &(&u32, &mut Track)| partitions.contains(it);
-        tracks.by_partition.iter_mut().filter(moved).for_each(|(_, it)| it.reader = None);
+        let moved = |(partition, _): &(&u32, &mut Track)| partitions.contains(partition);
+        tracks.by_partition.iter_mut().filter(moved).for_each(|(_, track)| track.reader = None);
     }
 
     fn forget(&self, partitions: &[u32]) {
-        self.tracks.lock().by_partition.retain(|it, _| !partitions.contains(it));
+        self.tracks.lock().by_partition.retain(|partition, _| !partitions.contains(partition));
     }
 
     fn partitions(&self) -> Vec<u32> {
@@ -145,8 +147,11 @@ impl Progress {
     async fn wait_until_finished(&self, partitions: &[u32]) {
         loop {
             let changed = self.changed.notified();
-            let is_busy =
-                self.tracks.lock().current.is_some_and(|(it, _)| partitions.contains(&it));
+            let is_busy = self
+                .tracks
+                .lock()
+                .current
+                .is_some_and(|(partition, _)| partitions.contains(&partition));
             if !is_busy {
                 return;
             }
@@ -156,27 +161,28 @@ impl Progress {
 
     /// Commits the offsets processed since the last commit.
     pub(super) async fn commit(&self, member: &Member) -> Result<(), Error> {
-        let turn = Arc::clone(&self.committing).lock_owned().await;
-        let uncommitted = |(partition, it): (&u32, &Track)| {
-            (it.committed != Some(it.next)).then_some((*partition, it.next))
+        let guard = Arc::clone(&self.committing).lock_owned().await;
+        let uncommitted = |(partition, track): (&u32, &Track)| {
+            (track.committed != Some(track.next)).then_some((*partition, track.next))
         };
         let offsets: Vec<(u32, Offset)> =
             self.tracks.lock().by_partition.iter().filter_map(uncommitted).collect();
         if offsets.is_empty() {
             return Ok(());
         }
-        let named = offsets.iter().map(|(it, next)| (member.partition(*it), *next)).collect();
+        let named =
+            offsets.iter().map(|(partition, next)| (member.partition(*partition), *next)).collect();
         let (member, id) = (member.clone(), Some(member.id.clone()));
         // Runs to completion even if the caller is canceled; a later commit could otherwise
         // overtake it.
         let committing = tokio::spawn(async move {
-            let _turn = turn;
+            let _guard = guard;
             member.client.admin().commit_group(member.group, id, named).await
         });
         committing.await.unwrap_or_else(|error| Err(Error::Options(error.to_string())))?;
         let mut tracks = self.tracks.lock();
         for (partition, next) in offsets {
-            tracks.by_partition.entry(partition).and_modify(|it| it.committed = Some(next));
+            tracks.by_partition.entry(partition).and_modify(|track| track.committed = Some(next));
         }
         Ok(())
     }
@@ -194,7 +200,7 @@ pub(super) struct Member {
 impl Member {
     pub(super) fn new(client: &Client, group: &GroupName, topic: &TopicName) -> Self {
         // Random, and unique among the members.
-        let random = [RandomState::new(), RandomState::new()].map(|it| it.hash_one(0));
+        let random = [RandomState::new(), RandomState::new()].map(|state| state.hash_one(0));
         let id = format!("{:016x}{:016x}", random[0], random[1]);
         Self { client: client.clone(), group: group.clone(), id, topic: topic.clone() }
     }
@@ -222,8 +228,8 @@ impl GroupReader {
         let progress = Arc::clone(&self.progress);
         // The channel has to close at the requested end.
         let errors = self.events.as_ref().map(mpsc::Sender::downgrade);
-        let ended = tokio::select! {
-            ended = self.read() => ended,
+        let result = tokio::select! {
+            result = self.read() => result,
             () = progress.closed() => Ok(()),
         };
         if self.options.commits
@@ -233,14 +239,14 @@ impl GroupReader {
         }
         // On failure, the broker removes the member after the session timeout.
         let _ = self.member.client.admin().leave_group(self.member.group, self.member.id).await;
-        if let (Err(error), Some(errors)) = (ended, errors.and_then(|it| it.upgrade())) {
+        if let (Err(error), Some(errors)) = (result, errors.and_then(|sender| sender.upgrade())) {
             // Sending fails if the subscriber was dropped.
             let _ = errors.send(Err(error)).await;
         }
     }
 
     async fn read(&mut self) -> Result<(), Error> {
-        let (mut readers, turns) = (Readers::new(), Arc::new(Semaphore::new(STREAMS_MAX / 2)));
+        let (mut readers, slots) = (Readers::new(), Arc::new(Semaphore::new(STREAMS_MAX / 2)));
         let mut retry = Retry::new(self.member.client.clone(), self.options.retry_for);
         let mut session = SESSION_MAX;
         loop {
@@ -262,11 +268,12 @@ impl GroupReader {
             retry.succeeded();
             session = Duration::from_millis(assignment.session_ms);
             let is_settling = assignment.is_settling;
-            let is_unchanged = self.apply(assignment, &mut readers, &turns).await?;
+            let is_unchanged = self.apply(assignment, &mut readers, &slots).await?;
             if self.options.commits {
                 self.progress.commit(&self.member).await.or_else(ignore_lost)?;
             }
-            let is_done = |it: &mut JoinSet<()>| it.try_join_next().is_some() || it.is_empty();
+            let is_done =
+                |tasks: &mut JoinSet<()>| tasks.try_join_next().is_some() || tasks.is_empty();
             if self.options.until_end
                 && is_unchanged
                 && !is_settling
@@ -285,7 +292,7 @@ impl GroupReader {
             member: id.clone(),
             client: client.name().to_owned(),
             topics: vec![topic.clone()],
-            owned: owned.iter().map(|it| self.member.partition(*it)).collect(),
+            owned: owned.iter().map(|partition| self.member.partition(*partition)).collect(),
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         };
         client.admin().poll_group(poll).await
@@ -296,15 +303,18 @@ impl GroupReader {
         &self,
         assignment: GroupAssignment,
         readers: &mut Readers,
-        turns: &Arc<Semaphore>,
+        slots: &Arc<Semaphore>,
     ) -> Result<bool, Error> {
-        let assigned: BTreeMap<u32, Option<Offset>> =
-            assignment.partitions.into_iter().map(|(it, offset)| (it.partition, offset)).collect();
+        let assigned: BTreeMap<u32, Option<Offset>> = assignment
+            .partitions
+            .into_iter()
+            .map(|(assigned, offset)| (assigned.partition, offset))
+            .collect();
         let owned = self.progress.partitions();
         let moved: Vec<u32> =
-            owned.iter().copied().filter(|it| !assigned.contains_key(it)).collect();
+            owned.iter().copied().filter(|partition| !assigned.contains_key(partition)).collect();
         if !moved.is_empty() {
-            readers.retain(|it, _| !moved.contains(it));
+            readers.retain(|partition, _| !moved.contains(partition));
             self.progress.stop(&moved);
             // If it takes longer, another member processes the record as well.
             let _ = timeout(FINISH_MAX, self.progress.wait_until_finished(&moved)).await;
@@ -314,21 +324,23 @@ impl GroupReader {
             self.progress.forget(&moved);
         }
         let Some(events) = &self.events else { return Ok(true) };
-        let (mut is_unchanged, is_crowded) = (moved.is_empty(), assigned.len() > STREAMS_MAX);
-        for (partition, committed) in assigned.iter().filter(|(it, _)| !owned.contains(it)) {
+        let (mut is_unchanged, is_round_robin) = (moved.is_empty(), assigned.len() > STREAMS_MAX);
+        for (partition, committed) in
+            assigned.iter().filter(|(partition, _)| !owned.contains(partition))
+        {
             is_unchanged = false;
             let from = committed.map_or(self.options.from, StartPosition::Offset);
             let reading = Reading {
                 client: self.member.client.clone(),
                 options: self.options.clone().from(from),
                 partition: *partition,
-                credit: self.options.credit_of_each(assigned.len()),
+                credit: self.options.credit_per_partition(assigned.len()),
                 events: events.clone(),
                 progress: Arc::clone(&self.progress),
                 is_committed: committed.is_some(),
             };
-            let turns = is_crowded.then(|| Arc::clone(turns));
-            readers.insert(*partition, reading.start(turns).await?);
+            let slots = is_round_robin.then(|| Arc::clone(slots));
+            readers.insert(*partition, reading.start(slots).await?);
         }
         Ok(is_unchanged)
     }

@@ -48,15 +48,16 @@ impl SubscribeOptions {
         }
     }
 
-    /// Shares the partitions with the other members of a group. Each continues where the group was; the start position only
-    /// counts where it has not been yet. A record is processed when the application asks for the next one. This is committed
-    /// every second, and when the subscriber is closed; see [`commit_by_hand`](Self::commit_by_hand).
+    /// Joins a consumer group, which divides the partitions among its members. Reading resumes at
+    /// the committed offsets; the start position applies only to partitions without one. A record
+    /// counts as processed when the application requests the next. Offsets are committed every
+    /// second and on close; see [`manual_commit`](Self::manual_commit).
     pub fn group(self, group: GroupName) -> Self {
         Self { group: Some(group), ..self }
     }
 
     /// Commits only when [`Subscriber::commit`](crate::Subscriber::commit) is called.
-    pub fn commit_by_hand(self) -> Self {
+    pub fn manual_commit(self) -> Self {
         Self { commits: false, ..self }
     }
 
@@ -111,7 +112,7 @@ impl SubscribeOptions {
         Self { retry_for: limit, ..self }
     }
 
-    pub(super) fn credit_of_each(&self, partitions: usize) -> u64 {
+    pub(super) fn credit_per_partition(&self, partitions: usize) -> u64 {
         let partitions = u64::try_from(partitions).unwrap_or(u64::MAX).max(1);
         (self.credit / partitions).max(CREDIT_BYTES_MIN.min(self.credit)).max(1)
     }

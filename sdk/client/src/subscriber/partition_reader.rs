@@ -127,7 +127,7 @@ impl PartitionReader {
 
     /// Reads to the stop offset, and waits until the application has finished all of it, to free its
     /// memory for other partitions. Returns the offset to continue at.
-    pub(super) async fn read_turn(mut self) -> Result<Offset, Error> {
+    pub(super) async fn read_round(mut self) -> Result<Offset, Error> {
         self.read_to_stop().await?;
         while self.held > 0 {
             tokio::select! {
@@ -195,5 +195,5 @@ pub(super) fn bad_batch(base: Offset, partition: u32, error: &logmill_model::Err
 }
 
 fn ended() -> Error {
-    Error::Disconnected { code: None, reason: "the broker has ended the subscription".to_owned() }
+    Error::Disconnected { code: None, reason: "the broker closed the subscription".to_owned() }
 }

@@ -209,7 +209,7 @@ async fn a_fault_ends_the_subscription_after_earlier_batches() {
     let (client, peer) = broker.connect().await;
     let (mut subscriber, mut stream, _) = open(&client, &peer, options(), (0, 0)).await;
     stream.send(&Frame::Data(data(0, &values(0..1)))).await;
-    stream.refuse(Fault::new(ErrorCode::FilterFailed, "trap at offset 1")).await;
+    stream.reject(Fault::new(ErrorCode::FilterFailed, "trap at offset 1")).await;
     stream.writer.finish();
     assert!(soon(subscriber.next()).await.unwrap().is_ok());
     let error = soon(subscriber.next()).await.unwrap().unwrap_err();
@@ -245,15 +245,15 @@ async fn a_stream_that_ends_inside_a_batch_returns_none_of_its_records() {
 }
 
 #[tokio::test]
-async fn an_unknown_filter_is_reported_at_once() {
+async fn an_unknown_filter_is_reported_immediately() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
-    let refuse = async {
+    let reject = async {
         let mut stream = peer.stream().await;
-        stream.refuse(Fault::new(ErrorCode::UnknownDeployment, "no filter f")).await;
+        stream.reject(Fault::new(ErrorCode::UnknownDeployment, "no filter f")).await;
     };
     let opened = client.subscribe(options());
-    let (opened, ()) = soon(async { tokio::join!(opened, refuse) }).await;
+    let (opened, ()) = soon(async { tokio::join!(opened, reject) }).await;
     assert_eq!(opened.unwrap_err().code(), Some(ErrorCode::UnknownDeployment));
 }
 
@@ -304,7 +304,7 @@ async fn all_partitions_are_read_in_order() {
 }
 
 #[tokio::test]
-async fn more_partitions_than_streams_are_read_in_turns_and_in_order() {
+async fn more_partitions_than_streams_are_read_round_robin_and_in_order() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let serve = async {
@@ -362,7 +362,7 @@ async fn compressed_batches_are_read_like_others() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let records: Vec<_> = (0..50).map(|n| record(value(n))).collect();
-    let plain = RecordBatch::of(&records).unwrap();
+    let plain = RecordBatch::from_records(&records).unwrap();
     for compression in [Compression::Lz4, Compression::Zstd] {
         let batch = plain.compress(compression);
         assert_eq!(batch.compression(), compression);
@@ -371,7 +371,7 @@ async fn compressed_batches_are_read_like_others() {
         stream.send(&Frame::Data(framed(&batch))).await;
         let read = soon(subscriber.next_batch()).await.unwrap().unwrap();
         assert_eq!(read.batch, batch, "the batch is returned as it was sent");
-        assert!(read.records().map(|it| it.record).eq(records.iter().cloned()));
+        assert!(read.records().map(|consumed| consumed.record).eq(records.iter().cloned()));
         assert!(soon(subscriber.next()).await.is_none());
     }
 }
@@ -383,7 +383,8 @@ async fn a_batch_that_does_not_decompress_ends_the_subscription_and_is_located()
     let (client, peer) = broker.connect().await;
     let records: Vec<_> = (0..50).map(|n| record(value(n))).collect();
     for compression in [Compression::Lz4, Compression::Zstd] {
-        let mut bytes = RecordBatch::of(&records).unwrap().compress(compression).bytes().to_vec();
+        let mut bytes =
+            RecordBatch::from_records(&records).unwrap().compress(compression).bytes().to_vec();
         bytes[12] ^= 1;
         let crc = match RecordBatch::check(bytes.clone().into(), 0) {
             Err(logmill_model::Error::Checksum { actual, .. }) => actual,

@@ -1,8 +1,8 @@
 //! Round-robin reading of topics with more partitions than a connection may have streams.
 //!
-//! Each round reads what every partition had at its start, [`TURNS_MAX`] partitions at a time,
-//! lowest numbers first. So a busy partition can't delay others forever, and memory is limited to
-//! that of [`TURNS_MAX`] partitions.
+//! Each round reads the records that existed at its start, [`READERS_MAX`] partitions at a time,
+//! lowest numbers first. A busy partition therefore cannot starve the others, and memory is limited
+//! to that of [`READERS_MAX`] partitions.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 
 /// How many partitions to read at a time; leaves streams for other requests.
-const TURNS_MAX: usize = 64;
+const READERS_MAX: usize = 64;
 /// How long to wait before polling for new records.
 const POLL_WAIT: Duration = Duration::from_millis(200);
 
-/// Reads all partitions of a topic in turns.
-pub(super) struct Turns {
+/// Reads all partitions of a topic round-robin.
+pub(super) struct RoundRobinReader {
     client: Client,
     options: SubscribeOptions,
     events: mpsc::Sender<Event>,
@@ -32,7 +32,7 @@ pub(super) struct Turns {
     positions: Vec<Option<StartPosition>>,
 }
 
-impl Turns {
+impl RoundRobinReader {
     pub(super) async fn open(
         client: &Client,
         options: SubscribeOptions,
@@ -42,12 +42,13 @@ impl Turns {
         // Checks the request on one partition: a rejection applies to all of them.
         let topic_id = open_reader(client, &options, 0, 1, events.clone()).await?.open.topic_id;
         let options = SubscribeOptions { topic_id, ..options };
-        let position = |it: &PartitionDescription| match options.from {
+        let position = |partition: &PartitionDescription| match options.from {
             from @ StartPosition::Offset(_) => from,
-            from if from != StartPosition::Latest && it.start < it.end => from,
-            _ => StartPosition::Offset(it.end),
+            from if from != StartPosition::Latest && partition.start < partition.end => from,
+            _ => StartPosition::Offset(partition.end),
         };
-        let positions = topic.partitions.iter().map(|it| Some(position(it))).collect();
+        let positions =
+            topic.partitions.iter().map(|partition| Some(position(partition))).collect();
         Ok(Self { client: client.clone(), options, events, opened: Instant::now(), positions })
     }
 
@@ -86,22 +87,23 @@ impl Turns {
 
     /// Reads each partition up to its end in `topic`. Returns whether there were new records.
     async fn round(&mut self, topic: &TopicDescription) -> Result<bool, Error> {
-        let (mut turns, mut has_read) = (JoinSet::new(), false);
+        let (mut readers, mut has_read) = (JoinSet::new(), false);
         for PartitionDescription { partition, end, .. } in topic.partitions.iter().copied() {
             let position = self.positions.get(partition as usize).copied().flatten();
-            let Some(from) = position.filter(|it| *it != StartPosition::Offset(end)) else {
+            let Some(from) = position.filter(|position| *position != StartPosition::Offset(end))
+            else {
                 continue;
             };
             has_read = true;
-            if turns.len() >= TURNS_MAX {
-                self.end_turn(&mut turns).await?;
+            if readers.len() >= READERS_MAX {
+                self.join_reader(&mut readers).await?;
             }
             let (client, events) = (self.client.clone(), self.events.clone());
             let options = self.options.clone().from(self.since_opened(from));
-            turns.spawn(take_turn(client, events, options, partition, end));
+            readers.spawn(read_partition(client, events, options, partition, end));
         }
-        while !turns.is_empty() {
-            self.end_turn(&mut turns).await?;
+        while !readers.is_empty() {
+            self.join_reader(&mut readers).await?;
         }
         Ok(has_read)
     }
@@ -115,9 +117,12 @@ impl Turns {
         }
     }
 
-    async fn end_turn(&mut self, turns: &mut JoinSet<Result<Taken, Error>>) -> Result<(), Error> {
-        if let Some(Ok(taken)) = turns.join_next().await {
-            let (partition, position) = taken?;
+    async fn join_reader(
+        &mut self,
+        readers: &mut JoinSet<Result<NextPosition, Error>>,
+    ) -> Result<(), Error> {
+        if let Some(Ok(result)) = readers.join_next().await {
+            let (partition, position) = result?;
             self.positions[partition as usize] = position;
         }
         Ok(())
@@ -125,22 +130,22 @@ impl Turns {
 }
 
 /// A partition, and its next position.
-type Taken = (u32, Option<StartPosition>);
+type NextPosition = (u32, Option<StartPosition>);
 
 /// Reads one partition up to `end`.
-async fn take_turn(
+async fn read_partition(
     client: Client,
     events: mpsc::Sender<Event>,
     options: SubscribeOptions,
     partition: u32,
     end: Offset,
-) -> Result<Taken, Error> {
-    let (to, credit) = (options.to, options.credit_of_each(TURNS_MAX));
+) -> Result<NextPosition, Error> {
+    let (to, credit) = (options.to, options.credit_per_partition(READERS_MAX));
     let stop = to.map_or(end, |to| to.min(end));
     let options = SubscribeOptions { until_end: false, ..options.to(stop) };
     let reader = open_reader(&client, &options, partition, credit, events).await?;
-    let next = reader.read_turn().await?;
-    // If it stops before the end, it found the first record that is too late.
+    let next = reader.read_round().await?;
+    // If it stops before the end, it found the first record that is past `to_time`.
     let is_over = next < stop || to.is_some_and(|to| next >= to);
     Ok((partition, (!is_over).then_some(StartPosition::Offset(next))))
 }

@@ -46,13 +46,13 @@ impl Consumer for Stateful {
                 let key = word(2)?;
                 let count: u64 = state::get_text(key)?.as_deref().unwrap_or("0").parse()?;
                 state::set(key, (count + 1).to_string());
-                let said = Output::new().key(key).value(format!("{key} {}", count + 1));
-                finish(words.get(3), &message, said)
+                let output = Output::new().key(key).value(format!("{key} {}", count + 1));
+                finish(words.get(3), &message, output)
             }
             "get" => {
                 let value = state::get_text(word(2)?)?;
-                let said = format!("{} {}", word(2)?, value.as_deref().unwrap_or("-"));
-                Ok(Verdict::done([Output::new().value(said)]))
+                let output = format!("{} {}", word(2)?, value.as_deref().unwrap_or("-"));
+                Ok(Verdict::done([Output::new().value(output)]))
             }
             "delete" => {
                 state::delete(word(2)?);

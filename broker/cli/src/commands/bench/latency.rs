@@ -33,8 +33,8 @@ impl Latencies {
         self.0.value_at_quantile(quantile).div_ceil(1000)
     }
 
-    /// Median and tail; None when it is empty.
-    pub(super) fn middle_and_tail(&self) -> Option<Tail> {
+    /// Returns p50 and p99, or `None` if the histogram is empty.
+    pub(super) fn p50_and_p99(&self) -> Option<Tail> {
         (!self.0.is_empty()).then(|| Tail { p50: self.us(0.5), p99: self.us(0.99) })
     }
 
@@ -86,7 +86,7 @@ mod tests {
         {
             assert!(found >= expected && found <= expected + expected / 500 + 1, "{found}");
         }
-        assert_eq!(fast.middle_and_tail().map(|it| it.p50), Some(p50));
-        assert_eq!(Latencies::new().middle_and_tail(), None);
+        assert_eq!(fast.p50_and_p99().map(|tail| tail.p50), Some(p50));
+        assert_eq!(Latencies::new().p50_and_p99(), None);
     }
 }

@@ -109,7 +109,7 @@ impl Load {
             std::thread::Builder::new()
                 .name("pace".to_owned())
                 .spawn(move || beat(pace, total, started, &due))
-                .context("can't start a thread")?;
+                .context("failed to spawn the pacing thread")?;
         }
         let mut latencies = Latencies::new();
         while let Some(received) = receiving.join_next().await {
@@ -143,8 +143,8 @@ impl LoadConnection {
                 Codec::None => batch,
                 codec => tokio::task::block_in_place(|| batch.compress(codec.into())),
             };
-            let due = self.turn(number).await;
-            let slot = Arc::clone(&slots).acquire_owned().await.context("no more slots")?;
+            let due = self.wait_until_due(number).await;
+            let slot = Arc::clone(&slots).acquire_owned().await.context("semaphore closed")?;
             let since = due.unwrap_or_else(Instant::now);
             if let Some(times) = &self.sent_at {
                 times.set(number, since);
@@ -158,8 +158,8 @@ impl LoadConnection {
         Ok(())
     }
 
-    /// Waits until a batch is due, and returns that time; None without a rate.
-    async fn turn(&mut self, number: u64) -> Option<Instant> {
+    /// Waits until a batch is due and returns its scheduled time, or `None` without a rate limit.
+    async fn wait_until_due(&mut self, number: u64) -> Option<Instant> {
         let (pace, due) = self.beat.as_mut()?;
         // An error means that all batches are due and the pacing thread has exited.
         let _ = due.wait_for(|due| *due > number).await;

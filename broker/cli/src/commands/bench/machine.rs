@@ -19,7 +19,7 @@ impl Machine {
     pub(super) fn here(data: Option<&Path>) -> Self {
         Self {
             cores: std::thread::available_parallelism().map_or(1, NonZero::get),
-            cpu: std::fs::read_to_string("/proc/cpuinfo").ok().and_then(|text| model_of(&text)),
+            cpu: std::fs::read_to_string("/proc/cpuinfo").ok().and_then(|text| cpu_model(&text)),
             fs: data.and_then(file_system_of),
         }
     }
@@ -28,7 +28,7 @@ impl Machine {
 /// The type of the file system that holds a directory.
 pub(super) fn file_system_of(dir: &Path) -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    kind_in(&mounts, &dir.canonicalize().ok()?)
+    mount_type(&mounts, &dir.canonicalize().ok()?)
 }
 
 /// Whether a file system is memory-backed, which makes syncs free.
@@ -36,14 +36,14 @@ pub(super) fn is_memory(file_system: &str) -> bool {
     matches!(file_system, "tmpfs" | "ramfs")
 }
 
-fn model_of(cpuinfo: &str) -> Option<String> {
+fn cpu_model(cpuinfo: &str) -> Option<String> {
     let line = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
     Some(line.split_once(':')?.1.trim().to_owned())
 }
 
-/// The file system type of the mount that holds a path. A line of the table: id, parent, device,
-/// root, mount point, options, further fields, `-`, type, source.
-fn kind_in(mounts: &str, path: &Path) -> Option<String> {
+/// Returns the file system type of the mount containing `path`. The fields of a `mountinfo` line
+/// are ID, parent, device, root, mount point, options, optional fields, `-`, type and source.
+fn mount_type(mounts: &str, path: &Path) -> Option<String> {
     let mount = |line: &str| {
         let (before, after) = line.split_once(" - ")?;
         let point = unescaped(before.split(' ').nth(4)?);
@@ -70,15 +70,19 @@ pub(super) struct CpuTicks {
 impl CpuTicks {
     /// Reads the current values.
     pub(super) fn now() -> Option<Self> {
-        Self::of(&std::fs::read_to_string("/proc/stat").ok()?)
+        Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
-    /// The first line: cpu, then user, nice, system, idle, waiting for a disk, and others that are busy.
-    fn of(stat: &str) -> Option<Self> {
+    /// Parses the first line of `/proc/stat`: `cpu`, user, nice, system, idle, iowait, other busy
+    /// time.
+    fn parse(stat: &str) -> Option<Self> {
         let line = stat.lines().next()?.strip_prefix("cpu ")?;
-        // Guest time, after the eighth, is part of user time.
-        let ticks: Vec<u64> =
-            line.split_whitespace().take(8).map(|it| it.parse().ok()).collect::<Option<_>>()?;
+        // Guest time (after the eighth field) is already included in user time.
+        let ticks: Vec<u64> = line
+            .split_whitespace()
+            .take(8)
+            .map(|field| field.parse().ok())
+            .collect::<Option<_>>()?;
         let idle = ticks.get(3)? + ticks.get(4)?;
         let all = ticks.iter().sum::<u64>();
         Some(Self { busy: all - idle, all })
@@ -96,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_has_the_file_system_of_the_nearest_mount_and_of_the_last_one_there() {
+    fn longest_and_latest_mount_determines_file_system() {
         let mounts = "22 1 8:1 / / rw - ext4 /dev/vda rw\n\
             30 22 0:5 / /tmp rw shared:1 - tmpfs tmpfs rw\n\
             31 22 8:2 / /data\\040disk rw - ext4 /dev/vdb rw\n\
@@ -107,27 +111,27 @@ mod tests {
             ("/tmpx", "ext4"),
             ("/data disk/broker", "xfs"),
         ] {
-            assert_eq!(kind_in(mounts, Path::new(path)).as_deref(), Some(kind), "{path}");
+            assert_eq!(mount_type(mounts, Path::new(path)).as_deref(), Some(kind), "{path}");
         }
-        assert_eq!(kind_in("nonsense", Path::new("/")), None);
+        assert_eq!(mount_type("nonsense", Path::new("/")), None);
         assert!(is_memory("tmpfs") && !is_memory("ext4"));
     }
 
     #[test]
-    fn processors_that_idle_or_wait_for_the_disk_are_not_busy() {
-        let at = |text| CpuTicks::of(text).unwrap();
+    fn idle_and_iowait_are_not_busy() {
+        let at = |text| CpuTicks::parse(text).unwrap();
         let before = at("cpu  10 0 10 100 0 0 0 0 5 0\ncpu0 1 1 1 1");
         let after = at("cpu  40 10 20 150 20 0 0 0 35 0");
         assert_eq!(before, CpuTicks { busy: 20, all: 120 });
         assert_eq!(after.busy_since(before), Some(50.0 / 120.0));
         assert_eq!(before.busy_since(before), None);
-        assert_eq!(CpuTicks::of("intr 5"), None);
+        assert_eq!(CpuTicks::parse("intr 5"), None);
     }
 
     #[test]
-    fn the_processor_has_a_name() {
+    fn parses_cpu_model() {
         let text = "processor\t: 0\nmodel name\t: A CPU @ 2 GHz\nflags\t: x\n";
-        assert_eq!(model_of(text).as_deref(), Some("A CPU @ 2 GHz"));
-        assert_eq!(model_of("processor: 0"), None);
+        assert_eq!(cpu_model(text).as_deref(), Some("A CPU @ 2 GHz"));
+        assert_eq!(cpu_model("processor: 0"), None);
     }
 }

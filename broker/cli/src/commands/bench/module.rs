@@ -31,8 +31,8 @@ use crate::quantity::format_bytes;
 use crate::{Output, Result, Session, terminal, usage};
 use consumer::Task;
 
-/// How long the module is called alone.
-const ALONE: Duration = Duration::from_millis(700);
+/// Duration of the baseline, which calls the module without a broker.
+const BASELINE_DURATION: Duration = Duration::from_millis(700);
 /// Batches in flight while the input is produced.
 const IN_FLIGHT: usize = 16;
 /// Records per batch, if they fit.
@@ -105,7 +105,7 @@ struct Ratio {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         if session.connect.is_some() {
-            let text = "bench module measures a broker in this process; leave out --connect";
+            let text = "bench module uses an in-process broker; remove --connect";
             return Err(usage(text.to_owned()));
         }
         let plans: Vec<Plan> =
@@ -126,7 +126,7 @@ impl Args {
         let machine = Machine::here(target.data.as_deref().ok());
         let output = &mut session.output;
         let done = tokio::select! {
-            done = measure(&plans, output, (&target, &component), &native, &machine) => done,
+            done = measure(&plans, output, &target, &component, &native, &machine) => done,
             () = stop.requested() => Err(canceled()),
         };
         target.end().await?;
@@ -164,22 +164,23 @@ impl Report {
 async fn measure(
     plans: &[Plan],
     output: &mut Output,
-    (target, component): (&Target, &[u8]),
+    target: &Target,
+    component: &[u8],
     native: &Mutex<Option<Task>>,
     machine: &Machine,
 ) -> Result<()> {
-    let engine = target.engine().context("the broker is in this process")?;
-    let data = target.data.as_deref().ok().context("the data is on this machine")?;
+    let engine = target.engine().context("the broker must run in-process")?;
+    let data = target.data.as_deref().ok().context("the data directory must be local")?;
     let mut rows = Vec::new();
     for plan @ Plan { size, batch, .. } in plans.iter().copied() {
         let payload = Payload::new(size);
         let chunk = payload.batch(0, batch, Timestamp::ZERO)?.bytes().clone();
-        for task in Task::of_size(size) {
+        for task in Task::for_size(size) {
             let disk = RawDisk::measure(data, &chunk)?;
             let raw = Raw {
-                calls_per_s: rounded(call_alone(component, (&payload, batch), task)?, 10.0),
+                calls_per_s: rounded(measure_baseline(component, &payload, batch, task)?, 10.0),
                 disk_mb_s: rounded(disk.mb_per_s(), 1000.0),
-                fdatasync_us: disk.syncs.middle_and_tail(),
+                fdatasync_us: disk.syncs.p50_and_p99(),
             };
             for handler in [Handler::Wasm, Handler::Native] {
                 if handler == Handler::Native && !task.is_native() {
@@ -188,7 +189,7 @@ async fn measure(
                 let is_native = handler == Handler::Native;
                 *native.lock() = is_native.then_some(task);
                 let name = format!("bench-{size}-{}-{is_native}", task.as_str());
-                let elapsed = consume(engine, component, (&payload, plan), task, &name).await?;
+                let elapsed = consume(engine, component, &payload, plan, task, &name).await?;
                 let records_per_s = plan.records as f64 / elapsed.as_secs_f64();
                 let report = Report {
                     work: "module",
@@ -210,23 +211,23 @@ async fn measure(
         }
     }
     output.table(
-        &["task", "size", "handler", "records/s", "MB/s", "module alone, calls/s", "share"],
+        &["task", "size", "handler", "records/s", "MB/s", "baseline calls/s", "ratio"],
         rows,
     )?;
     output.lines(format_args!(
-        "\nThe share is that of the module alone. Native code has no module state; short values are not JSON.\n\
+        "\nThe baseline calls the module without a broker. Native code has no module state; short values are not JSON.\n\
          machine  {} cores, {}",
         machine.cores,
-        machine.cpu.as_deref().unwrap_or("processor unknown")
+        machine.cpu.as_deref().unwrap_or("unknown CPU")
     ))
 }
 
 fn canceled() -> anyhow::Error {
-    anyhow!("canceled; nothing more was measured")
+    anyhow!("canceled; the remaining benchmarks were skipped")
 }
 
-/// Calls the module without a broker. Returns how often a second.
-fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -> Result<f64> {
+/// Calls the module without a broker and returns the calls per second.
+fn measure_baseline(component: &[u8], payload: &Payload, batch: u32, task: Task) -> Result<f64> {
     let module = Runtime::new(logmill_wasm::Settings::default())?.compile(component)?;
     let (config, limits) = (task.config(), Limits::from(ModuleLimits::default()));
     let cancel = CancelFlag::default();
@@ -238,7 +239,7 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
     let mut instance = module.instantiate(options, call)?;
     let topic: TopicName = "bench".parse()?;
     let batch = payload.batch(0, batch, now)?;
-    let batch = batch.plain().context("the batch is not compressed")?;
+    let batch = batch.plain().context("the batch must not be compressed")?;
     let message = |(_, record)| Message {
         topic: topic.clone(),
         partition: 0,
@@ -250,7 +251,7 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
     };
     let messages: Vec<Message> = batch.to_records().map(message).collect();
     let (started, mut calls) = (Instant::now(), 0_u64);
-    while started.elapsed() < ALONE {
+    while started.elapsed() < BASELINE_DURATION {
         for message in &messages {
             let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };
             match instance.handle(message, call)? {
@@ -266,7 +267,8 @@ fn call_alone(component: &[u8], (payload, batch): (&Payload, u32), task: Task) -
 async fn consume(
     engine: &Engine,
     component: &[u8],
-    (payload, plan): (&Payload, Plan),
+    payload: &Payload,
+    plan: Plan,
     task: Task,
     name: &str,
 ) -> Result<Duration> {

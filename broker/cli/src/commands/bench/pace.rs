@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_due_by_its_time_and_not_before_it() {
+    fn batch_is_never_due_early() {
         for (rate, batch) in [(1, 1), (3, 7), (999_983, 64), (u64::MAX, 1), (1, 65_536)] {
             let pace = Pace::new(rate, batch);
             for number in [0, 1, 2, 3, 1000, 12_345] {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_beat_ends_when_all_are_due_or_no_receiver_is_left() {
+    fn pacer_exits_when_all_are_due_or_receivers_are_dropped() {
         let (due, published) = watch::channel(0);
         beat(Pace::new(1_000_000, 1), 50, Instant::now(), &due);
         assert_eq!(*published.borrow(), 50);

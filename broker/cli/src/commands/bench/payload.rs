@@ -61,7 +61,8 @@ impl Payload {
         now: Timestamp,
     ) -> Result<RecordBatch, logmill_model::Error> {
         let mut builder = BatchBuilder::default();
-        let nth = |of: &[Bytes], number: u64| of[(number % of.len() as u64) as usize].clone();
+        let nth =
+            |items: &[Bytes], number: u64| items[(number % items.len() as u64) as usize].clone();
         for number in (first..).take(records as usize) {
             builder.push(&Record {
                 key: Some(nth(&self.keys, number)),
@@ -116,19 +117,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_has_the_size_that_was_planned_and_the_broker_takes_it() {
+    fn batch_has_planned_size() {
         for (size, records) in [(0, 3), (1, 1), (100, 64), (1024, 64), (1 << 20, 1)] {
             let batch = Payload::new(size).batch(7, records, Timestamp(1)).unwrap();
             assert_eq!(batch.bytes().len(), Payload::batch_bytes(size, records as usize), "{size}");
             assert_eq!(batch.record_count(), records);
             let plain = batch.plain().unwrap();
-            let values = plain.to_records().map(|(_, it)| it.value.unwrap().len());
+            let values = plain.to_records().map(|(_, record)| record.value.unwrap().len());
             assert!(values.into_iter().all(|len| len == size), "{size}");
         }
     }
 
     #[test]
-    fn values_are_json_differ_and_are_the_same_in_every_run() {
+    fn values_are_distinct_deterministic_json() {
         let (one, again) = (Payload::new(1024), Payload::new(1024));
         assert_eq!(one.values, again.values);
         let distinct: std::collections::HashSet<_> = one.values.iter().collect();

@@ -65,7 +65,7 @@ impl Plan {
             * Payload::batch_bytes(self.size, batch) as u64;
         if in_flight_bytes > IN_FLIGHT_BYTES_MAX as u64 {
             return Err(usage(format!(
-                "too much in flight: {in_flight_bytes} bytes, at most {IN_FLIGHT_BYTES_MAX}; lower --batch, --connections or --in-flight"
+                "in-flight data must be at most {IN_FLIGHT_BYTES_MAX} bytes, got {in_flight_bytes}; lower --batch, --connections or --in-flight"
             )));
         }
         Ok(self)
@@ -113,10 +113,11 @@ mod tests {
 
     #[test]
     fn every_record_is_sent_once_by_one_connection() {
-        let mut batches: Vec<u64> = (0..3).flat_map(|it| PLAN.batches_of(it)).collect();
+        let mut batches: Vec<u64> =
+            (0..3).flat_map(|connection| PLAN.batches_of(connection)).collect();
         batches.sort_unstable();
         assert_eq!(batches, (0..16).collect::<Vec<_>>());
-        let records: u64 = batches.iter().map(|it| u64::from(PLAN.records_of(*it))).sum();
+        let records: u64 = batches.iter().map(|batch| u64::from(PLAN.records_of(*batch))).sum();
         assert_eq!(records, 1000);
         assert_eq!((PLAN.records_of(14), PLAN.records_of(15), PLAN.records_of(16)), (64, 40, 0));
         let few = Plan { records: 1, connections: 3, ..PLAN };
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_no_broker_accepts_is_rejected_with_the_limit() {
+    fn oversized_plan_is_rejected_with_limit() {
         let fits = Plan { size: RECORD_BYTES_MAX - Payload::record_bytes(0), batch: 1, ..PLAN };
         assert_eq!(fits.check().unwrap(), fits);
         let most = Payload::records_max(1024);

@@ -77,12 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_leaves_nothing_behind_and_two_measurements_add_up() {
+    fn leaves_no_files_and_measurements_add_up() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = RawDisk::measure(dir.path(), &[7; 4096]).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(disk.bytes >= 4096 * CHUNKS_MIN && disk.mb_per_s() > 0.0);
-        assert!(disk.syncs.middle_and_tail().is_some());
+        assert!(disk.syncs.p50_and_p99().is_some());
         let (bytes, elapsed) = (disk.bytes, disk.elapsed);
         disk.add(&disk.clone());
         assert_eq!((disk.bytes, disk.elapsed), (2 * bytes, 2 * elapsed));

@@ -14,12 +14,12 @@ use super::latency::{Latencies, Tail};
 use crate::Result;
 
 /// Duration of the throughput measurement.
-const FLOW: Duration = Duration::from_millis(1000);
+const THROUGHPUT_DURATION: Duration = Duration::from_millis(1000);
 /// Duration of the latency measurement, and its maximum number of echoes.
-const ECHO: Duration = Duration::from_millis(500);
+const ECHO_DURATION: Duration = Duration::from_millis(500);
 const ECHOES_MAX: u32 = 2000;
-/// The answer to a chunk, about as large as an ack.
-const ANSWER: [u8; 64] = [0; 64];
+/// The response to a chunk, about the size of an ack.
+const RESPONSE: [u8; 64] = [0; 64];
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The result of a measurement.
@@ -41,13 +41,13 @@ pub(super) async fn measure(
     let trust = Trust::Fingerprint(endpoint.fingerprint().parse()?);
     let options = ConnectOptions::new(endpoint.address().to_string(), trust, "");
     let mut receiver = JoinSet::new();
-    receiver.spawn(answer_all(endpoint, chunk.len()));
+    receiver.spawn(serve(endpoint, chunk.len()));
     let mut open = Vec::with_capacity(connections as usize);
     for _ in 0..connections {
         open.push(RawConnection::open(&options).await?);
     }
-    let mb_per_s = flow(&open, &chunk).await?;
-    let echo = echo(&open[0], &chunk).await?.middle_and_tail();
+    let mb_per_s = measure_throughput(&open, &chunk).await?;
+    let echo = echo(&open[0], &chunk).await?.p50_and_p99();
     for connection in open {
         connection.close().await;
     }
@@ -55,7 +55,7 @@ pub(super) async fn measure(
 }
 
 /// Sends chunks on all connections at once.
-async fn flow(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
+async fn measure_throughput(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
     let started = Instant::now();
     let mut flows: JoinSet<Result<u64>> = JoinSet::new();
     for connection in connections {
@@ -64,7 +64,7 @@ async fn flow(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
         flows.spawn(async move {
             let sending = async {
                 let mut bytes = 0;
-                while started.elapsed() < FLOW {
+                while started.elapsed() < THROUGHPUT_DURATION {
                     send.write_chunk(chunk.clone()).await?;
                     bytes += chunk.len() as u64;
                 }
@@ -90,13 +90,13 @@ async fn flow(connections: &[RawConnection], chunk: &Bytes) -> Result<f64> {
 async fn echo(connection: &RawConnection, chunk: &Bytes) -> Result<Latencies> {
     let (mut send, mut receive) = open(connection).await?;
     let (mut latencies, started) = (Latencies::new(), Instant::now());
-    let mut answer = ANSWER;
+    let mut response = RESPONSE;
     for _ in 0..ECHOES_MAX {
         let sent = Instant::now();
         send.write_chunk(chunk.clone()).await.context("raw QUIC")?;
-        receive.read_exact(&mut answer).await.context("raw QUIC")?;
+        receive.read_exact(&mut response).await.context("raw QUIC")?;
         latencies.record(sent.elapsed(), 1);
-        if started.elapsed() >= ECHO {
+        if started.elapsed() >= ECHO_DURATION {
             break;
         }
     }
@@ -107,21 +107,21 @@ async fn open(connection: &RawConnection) -> Result<(SendStream, RecvStream)> {
     connection.quic().open_bi().await.context("raw QUIC")
 }
 
-/// The receiver: answers each chunk.
-async fn answer_all(endpoint: RawEndpoint, chunk: usize) {
+/// Runs the receiver, which responds to each chunk.
+async fn serve(endpoint: RawEndpoint, chunk: usize) {
     let mut connections = JoinSet::new();
     while let Some(connection) = endpoint.accept().await {
         connections.spawn(async move {
             let mut streams = JoinSet::new();
             while let Ok((send, receive)) = connection.quic.accept_bi().await {
-                streams.spawn(answer(send, receive, chunk));
+                streams.spawn(serve_stream(send, receive, chunk));
             }
         });
     }
 }
 
-/// An error: the client disconnected, and reports the reason itself.
-async fn answer(
+/// Fails if the client disconnects; the client reports the reason.
+async fn serve_stream(
     mut send: SendStream,
     mut receive: RecvStream,
     chunk: usize,
@@ -131,7 +131,7 @@ async fn answer(
         bytes += read.bytes.len();
         while bytes >= chunk {
             bytes -= chunk;
-            send.write_all(&ANSWER).await?;
+            send.write_all(&RESPONSE).await?;
         }
     }
     Ok(send.finish()?)
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn chunks_flow_and_each_is_answered() {
+    async fn measures_throughput_and_round_trip() {
         let settings = Settings::check(Config::new("unused".into())).unwrap();
         let measured = measure(&settings, 2, Bytes::from(vec![7; 10_000])).await.unwrap();
         assert!(measured.mb_per_s > 0.0);

@@ -95,10 +95,10 @@ async fn read(
 ) -> Result<Latencies> {
     let mut latencies = Latencies::new();
     for number in plan.batches_of(connection) {
-        let batch = subscriber.next_batch().await.context("the subscription has ended early")??;
+        let batch = subscriber.next_batch().await.context("the subscription closed early")??;
         let records = batch.records().count() as u64;
         if records != u64::from(plan.records_of(number)) {
-            bail!("another program writes to the topic of the benchmark");
+            bail!("another client is producing to the benchmark topic");
         }
         if let Some(sent) = &sent {
             latencies.record(sent.elapsed(number), records);

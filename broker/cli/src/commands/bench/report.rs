@@ -87,8 +87,9 @@ struct Ratio {
 }
 
 impl Report {
-    pub(super) fn of(
-        (work, plan): (Work, Plan),
+    pub(super) fn new(
+        work: Work,
+        plan: Plan,
         measured: &Measured,
         target: &Target,
         machine: Machine,
@@ -100,9 +101,10 @@ impl Report {
         let batches = plan.records as f64 / f64::from(plan.batch);
         let chunks_mb_per_s = batches * *chunk_bytes as f64 / 1e6 / seconds;
         // Existing records are only read.
-        let disk_ratio = |alone: f64| (work != Work::CatchUp).then(|| chunks_mb_per_s / alone);
+        let disk_ratio =
+            |baseline: f64| (work != Work::CatchUp).then(|| chunks_mb_per_s / baseline);
         let at_sync = synced.as_ref().map(|synced| synced.disk.mb_per_s());
-        let shares = Shares {
+        let utilization = Utilization {
             rate: plan.rate.map(|rate| plan.records as f64 / seconds / rate as f64),
             in_flight: u64::from(plan.connections) * u64::from(plan.in_flight),
             disk: at_sync.and_then(disk_ratio),
@@ -119,11 +121,11 @@ impl Report {
             elapsed_ms: u64::try_from(done.elapsed.as_millis()).unwrap_or(u64::MAX),
             records_per_s: rounded(plan.records as f64 / seconds, 10.0),
             mb_per_s: round(mb_per_s),
-            latency_us: done.latencies.middle_and_tail().map(|_| done.latencies.percentiles()),
+            latency_us: done.latencies.p50_and_p99().map(|_| done.latencies.percentiles()),
             raw: Raw {
                 chunk_bytes: *chunk_bytes,
                 disk_mb_s: disk.as_ref().map(|disk| round(disk.mb_per_s())),
-                fdatasync_us: disk.as_ref().and_then(|disk| disk.syncs.middle_and_tail()),
+                fdatasync_us: disk.as_ref().and_then(|disk| disk.syncs.p50_and_p99()),
                 quic_mb_s: round(quic.mb_per_s),
                 quic_echo_us: quic.echo,
                 sync_bytes: synced.as_ref().map(|synced| synced.bytes),
@@ -134,7 +136,7 @@ impl Report {
                 of_quic: round(chunks_mb_per_s / quic.mb_per_s),
             },
             cpu_busy: cpu.map(round),
-            limit: shares.limit(),
+            limit: utilization.limit(),
             machine,
             command: std::env::args().collect::<Vec<_>>().join(" "),
         }
@@ -161,8 +163,8 @@ impl Report {
         output.text(format_args!("limit    {}", self.limit_text()))?;
         output.text(format_args!(
             "machine  {cores} cores, {}, {}",
-            cpu.as_deref().unwrap_or("processor unknown"),
-            fs.as_deref().unwrap_or("file system unknown"),
+            cpu.as_deref().unwrap_or("unknown CPU"),
+            fs.as_deref().unwrap_or("unknown file system"),
         ))?;
         output.text(format_args!("command  {}", self.command))
     }
@@ -175,13 +177,14 @@ impl Report {
         };
         let none = String::new;
         let tail = |tail: Option<Tail>| {
-            let (p50, p99) = tail.map_or_else(Default::default, |it| (us(it.p50), us(it.p99)));
+            let (p50, p99) =
+                tail.map_or_else(Default::default, |tail| (us(tail.p50), us(tail.p99)));
             [none(), p50, none(), p99, none(), none()]
         };
         let raw = &self.raw;
-        let [p50, p90, p99, p999, max] = self
-            .latency_us
-            .map_or_else(Default::default, |it| [it.p50, it.p90, it.p99, it.p999, it.max].map(us));
+        let [p50, p90, p99, p999, max] = self.latency_us.map_or_else(Default::default, |latency| {
+            [latency.p50, latency.p90, latency.p99, latency.p999, latency.max].map(us)
+        });
         let records = format!("{:.0}", self.records_per_s);
         let name = match self.from {
             Some(from) => format!("{} from {from}", self.work),
@@ -203,12 +206,13 @@ impl Report {
             None if self.raw.disk_mb_s.is_some() => {}
             None => output.text("disk     not measured: the broker's data directory is not on this machine")?,
         }
-        if let (Some(bytes), Some(alone)) = (self.raw.sync_bytes, self.raw.disk_at_sync_bytes_mb_s)
+        if let (Some(bytes), Some(baseline)) =
+            (self.raw.sync_bytes, self.raw.disk_at_sync_bytes_mb_s)
         {
             output.text(format_args!(
                 "         the broker wrote {} per fdatasync; at that size the raw disk reaches {} MB/s",
                 format_bytes(bytes),
-                mb(alone)
+                mb(baseline)
             ))?;
         }
         output.text(format_args!(
@@ -219,19 +223,16 @@ impl Report {
 
     fn limit_text(&self) -> String {
         let busy = self.cpu_busy.map_or_else(String::new, |busy| {
-            format!(
-                " (this machine's processors were {:.0} % busy, other programs included)",
-                busy * 100.0
-            )
+            format!(" (CPU utilization was {:.0} %, including other processes)", busy * 100.0)
         });
         let what = match self.limit {
             Limit::Rate => "the requested rate",
             Limit::RoundTrip => "the round trip: only one batch is in flight",
             Limit::Disk => "the disk",
             Limit::Network => "the network",
-            Limit::Cpu => "the processors",
+            Limit::Cpu => "the CPU",
             Limit::Unknown => {
-                "unknown: disk, network and processors had capacity left; try more --in-flight or --connections"
+                "unknown: disk, network and CPU had spare capacity; try more --in-flight or --connections"
             }
         };
         format!("{what}{busy}")
@@ -252,8 +253,8 @@ enum Limit {
 
 /// The utilization of each resource, from 0 to 1.
 #[derive(Debug, Clone, Copy)]
-struct Shares {
-    /// The reached share of the requested rate.
+struct Utilization {
+    /// The achieved fraction of the requested rate.
     rate: Option<f64>,
     /// Maximum batches in flight over all connections.
     in_flight: u64,
@@ -262,10 +263,11 @@ struct Shares {
     cpu: Option<f64>,
 }
 
-impl Shares {
+impl Utilization {
     /// The first saturated resource, if any.
     fn limit(self) -> Limit {
-        let is_saturated = |share: Option<f64>| share.is_some_and(|share| share >= SATURATED);
+        let is_saturated =
+            |fraction: Option<f64>| fraction.is_some_and(|fraction| fraction >= SATURATED);
         if self.rate.is_some_and(|rate| rate >= REACHED) {
             Limit::Rate
         } else if self.in_flight == 1 {
@@ -304,21 +306,21 @@ fn us(us: u64) -> String {
 mod tests {
     use super::*;
 
-    const NONE: Shares =
-        Shares { rate: None, in_flight: 64, disk: Some(0.3), quic: 0.2, cpu: Some(0.5) };
+    const NONE: Utilization =
+        Utilization { rate: None, in_flight: 64, disk: Some(0.3), quic: 0.2, cpu: Some(0.5) };
 
     #[test]
     fn a_saturated_resource_is_the_limit() {
-        for (shares, limit) in [
+        for (utilization, limit) in [
             (NONE, Limit::Unknown),
-            (Shares { rate: Some(0.99), disk: Some(1.0), ..NONE }, Limit::Rate),
-            (Shares { rate: Some(0.9), disk: Some(1.0), ..NONE }, Limit::Disk),
-            (Shares { quic: 0.85, ..NONE }, Limit::Network),
-            (Shares { cpu: Some(0.97), ..NONE }, Limit::Cpu),
-            (Shares { disk: None, cpu: None, ..NONE }, Limit::Unknown),
-            (Shares { in_flight: 1, cpu: Some(1.0), ..NONE }, Limit::RoundTrip),
+            (Utilization { rate: Some(0.99), disk: Some(1.0), ..NONE }, Limit::Rate),
+            (Utilization { rate: Some(0.9), disk: Some(1.0), ..NONE }, Limit::Disk),
+            (Utilization { quic: 0.85, ..NONE }, Limit::Network),
+            (Utilization { cpu: Some(0.97), ..NONE }, Limit::Cpu),
+            (Utilization { disk: None, cpu: None, ..NONE }, Limit::Unknown),
+            (Utilization { in_flight: 1, cpu: Some(1.0), ..NONE }, Limit::RoundTrip),
         ] {
-            assert_eq!(shares.limit(), limit, "{shares:?}");
+            assert_eq!(utilization.limit(), limit, "{utilization:?}");
         }
     }
 

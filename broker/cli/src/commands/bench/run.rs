@@ -70,7 +70,7 @@ impl Args {
         let machine = Machine::here(target.data.as_deref().ok());
         if machine.fs.as_deref().is_some_and(is_memory) {
             terminal::note(
-                "note: the data directory is in memory, where a sync costs nothing; choose a disk with --data D",
+                "note: the data directory is in memory, so syncs are free; choose a disk with --data D",
             );
         }
         let run = async {
@@ -81,7 +81,7 @@ impl Args {
                     () = stop.requested() => Err(anyhow!("canceled; nothing was measured")),
                 };
                 let deleted = target.delete_topic(topic).await;
-                let report = Report::of((*work, plan), &measured?, &target, machine.clone());
+                let report = Report::new(*work, plan, &measured?, &target, machine.clone());
                 report.show(&mut session.output)?;
                 deleted?;
             }
@@ -116,7 +116,7 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
         Some(load)
     };
     let before = (target.synced(), CpuTicks::now());
-    let done = transfer(plan, (load, work.from()), (target, topic), &progress).await;
+    let done = transfer(plan, load, work.from(), target, topic, &progress).await;
     progress.finish_and_clear();
     let done = done?;
     let after = (target.synced(), CpuTicks::now());
@@ -124,7 +124,9 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
         disk.add(&again);
     }
     let synced = match (before.0, after.0) {
-        (Some(before), Some(after)) => synced(before, after, data, &chunk).await?,
+        (Some((bytes_before, syncs_before)), Some((bytes, syncs))) => {
+            synced(bytes - bytes_before, syncs - syncs_before, data, &chunk).await?
+        }
         _ => None,
     };
     let cpu = before.1.zip(after.1).and_then(|(before, after)| after.busy_since(before));
@@ -134,13 +136,15 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
 /// Sends the records, or reads them, or both at once.
 async fn transfer(
     plan: Plan,
-    (load, from): (Option<Load>, Option<StartPosition>),
-    (target, topic): (&Target, &TopicName),
+    load: Option<Load>,
+    from: Option<StartPosition>,
+    target: &Target,
+    topic: &TopicName,
     progress: &ProgressBar,
 ) -> Result<LoadResult> {
     let started = Instant::now();
     let Some(from) = from else {
-        let load = load.context("without subscribers, records are sent")?;
+        let load = load.context("a run without subscribers must produce records")?;
         return load.run(None, progress).await;
     };
     let readers = Readers::connect(plan, &target.options, topic, from).await?;
@@ -154,12 +158,12 @@ async fn transfer(
 
 /// Measures the raw disk at the broker's average write size per sync.
 async fn synced(
-    (bytes_before, syncs_before): (u64, u64),
-    (bytes, syncs): (u64, u64),
+    bytes: u64,
+    syncs: u64,
     data: Option<&Path>,
     chunk: &[u8],
 ) -> Result<Option<Synced>> {
-    let Some(bytes) = (bytes - bytes_before).checked_div(syncs - syncs_before) else {
+    let Some(bytes) = bytes.checked_div(syncs) else {
         return Ok(None);
     };
     let length = usize::try_from(bytes).unwrap_or(chunk.len());
@@ -176,7 +180,7 @@ async fn raw_disk(data: Option<&Path>, chunk: bytes::Bytes) -> Result<Option<Raw
     match measured? {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(None),
         measured => {
-            Ok(Some(measured.with_context(|| format!("can't measure the disk of {shown}"))?))
+            Ok(Some(measured.with_context(|| format!("cannot measure the disk of {shown}"))?))
         }
     }
 }

@@ -30,7 +30,7 @@ impl Target {
         if let Some(data) = data {
             if let Some(named) = &session.connect {
                 let text = format!(
-                    "--data starts a broker, but --connect names one: {named}; leave one of them out"
+                    "--data starts a broker, but --connect names one: {named}; use only one of them"
                 );
                 return Err(usage(text));
             }
@@ -38,7 +38,8 @@ impl Target {
         }
         match session.discover() {
             Ok(options) => {
-                let data = data_here(&options).ok_or("its data directory is not on this machine");
+                let data =
+                    local_data_dir(&options).ok_or("its data directory is not on this machine");
                 Ok(Self { options: options.client_name(CLIENT), own: None, data })
             }
             Err(Error::NoBroker | Error::BrokerStopped { .. }) => {
@@ -59,8 +60,8 @@ impl Target {
 
     async fn start(hooks: &Hooks, data: PathBuf, temporary: Option<TempDir>) -> Result<Self> {
         let settings = Settings::check(Config::with_free_ports(data.clone()))?;
-        let server = broker::start(settings, MissingTopics::Refuse, hooks).await?;
-        let options = broker::options_of(&server)?.client_name(CLIENT);
+        let server = broker::start(settings, MissingTopics::Reject, hooks).await?;
+        let options = broker::connect_options(&server)?.client_name(CLIENT);
         Ok(Self { options, data: Ok(data), own: Some((server, temporary)) })
     }
 
@@ -97,7 +98,7 @@ impl Target {
         let started = logmill_engine::clock::now().0;
         let topic: TopicName = format!("bench-{started}-{}", std::process::id())
             .parse()
-            .context("can't name a topic")?;
+            .context("cannot name a topic")?;
         client.admin().create_topic(topic.clone(), partitions).await?;
         client.close().await;
         Ok(topic)
@@ -124,16 +125,16 @@ fn temporary_dir() -> Result<TempDir> {
     let dir = std::env::temp_dir();
     let dir = match file_system_of(&dir) {
         Some(kind) if is_memory(&kind) => {
-            std::env::current_dir().context("can't find the current directory")?
+            std::env::current_dir().context("cannot find the current directory")?
         }
         _ => dir,
     };
     broker::temporary_dir(&dir, ".logmill-bench-")
 }
 
-/// The data directory that the connection file names, if it is on this machine: then its own
-/// connection file has the same address.
-fn data_here(options: &ConnectOptions) -> Option<PathBuf> {
+/// Returns the data directory from the connection file if it is local, which is the case if the
+/// connection file inside it has the same address.
+fn local_data_dir(options: &ConnectOptions) -> Option<PathBuf> {
     let data: &Path = options.data()?;
     let local = ConnectionFile::load(&data.join("connection.json")).ok()?;
     (local.address == options.address()).then(|| data.to_owned())
@@ -157,11 +158,11 @@ mod tests {
         let file = elsewhere.path().join("connection.json");
         write(&file, "broker.example:1");
         let options = || ConnectOptions::from(ConnectionFile::load(&file).unwrap());
-        assert_eq!(data_here(&options()), None);
+        assert_eq!(local_data_dir(&options()), None);
         let local = data.path().join("connection.json");
         write(&local, "other.example:1");
-        assert_eq!(data_here(&options()), None);
+        assert_eq!(local_data_dir(&options()), None);
         write(&local, "broker.example:1");
-        assert_eq!(data_here(&options()), Some(data.path().to_owned()));
+        assert_eq!(local_data_dir(&options()), Some(data.path().to_owned()));
     }
 }

@@ -47,7 +47,6 @@ pub(super) struct Wait {
     pub(super) later_of_key: usize,
 }
 
-/// An input of the consumer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Input {
     topic: String,
@@ -81,11 +80,12 @@ pub(super) async fn read_back(client: &Client, name: &DeploymentName) -> Result<
     let consumer = client.admin().deployment(name.clone()).await?;
     let mut found = Found::default();
     for topic in &consumer.sources {
-        for it in read(client, topic).await? {
+        for consumed in read(client, topic).await? {
             found.outcomes.inputs += 1;
-            let (topic, key) = (topic.to_string(), key(&it.record));
-            let input = Input { topic, partition: it.partition, offset: it.offset, key };
-            found.inputs.entry(delivery_id(&it.record)).or_insert(input);
+            let (topic, key) = (topic.to_string(), key(&consumed.record));
+            let input =
+                Input { topic, partition: consumed.partition, offset: consumed.offset, key };
+            found.inputs.entry(delivery_id(&consumed.record)).or_insert(input);
         }
     }
     found.read_dead_letters(client, &consumer).await?;
@@ -104,7 +104,7 @@ impl Found {
         client: &Client,
         consumer: &DeploymentDescription,
     ) -> Result<()> {
-        let mut dead_letters = DeadLetterPages::of(client, consumer).await?;
+        let mut dead_letters = DeadLetterPages::open(client, consumer).await?;
         while let Some(DeadLetterEntry { consumed, cause, status }) = dead_letters.next().await? {
             let source = cause.source;
             let (topic, partition, offset) = (source.topic, source.partition, source.offset);
@@ -125,13 +125,13 @@ impl Found {
     /// Adds the outputs of a topic, which must be distinct.
     fn add_outputs(&mut self, outputs: &[ConsumedRecord]) -> Result<()> {
         let mut seen = HashSet::new();
-        for it in outputs {
-            let id = delivery_id(&it.record);
-            ensure!(seen.insert((id.clone(), &it.record.value)), "{id} has an output twice");
+        for output in outputs {
+            let id = delivery_id(&output.record);
+            ensure!(seen.insert((id.clone(), &output.record.value)), "{id} has a duplicate output");
             let input = self.inputs.get(&id).with_context(|| format!("{id} was never sent"))?;
             if self.done.insert(id.clone()) {
                 let (input, is_redriven) = (input.clone(), self.redriven.contains(&id));
-                self.handled.push(Handled { input, at: it.append_ts, is_redriven });
+                self.handled.push(Handled { input, at: output.append_ts, is_redriven });
             }
         }
         self.outcomes.outputs += outputs.len() as u64;
@@ -181,14 +181,17 @@ impl Found {
         let pairs = attempts.windows(2).map(|pair| (pair[0].ts, &pair[1]));
         let longest = pairs.max_by_key(|(failed, next)| next.ts.0.saturating_sub(failed.0));
         let (failed, next) = longest.context("the record had only one attempt")?;
-        let in_partition = |it: &&Handled| {
-            (&it.input.topic, it.input.partition) == (&stuck.topic, stuck.partition)
+        let in_partition = |handled: &&Handled| {
+            (&handled.input.topic, handled.input.partition) == (&stuck.topic, stuck.partition)
         };
         let handled = || self.handled.iter().filter(in_partition);
-        let meanwhile =
-            |it: &&Handled| it.input.key != stuck.key && failed < it.at && it.at <= next.ts;
-        let later = |it: &&Handled| {
-            it.input.key == stuck.key && it.input.offset > stuck.offset && !it.is_redriven
+        let meanwhile = |handled: &&Handled| {
+            handled.input.key != stuck.key && failed < handled.at && handled.at <= next.ts
+        };
+        let later = |handled: &&Handled| {
+            handled.input.key == stuck.key
+                && handled.input.offset > stuck.offset
+                && !handled.is_redriven
         };
         let wait = Wait {
             key: stuck.key.clone(),

@@ -15,10 +15,10 @@ use tokio::time::timeout;
 
 use crate::Result;
 
-/// How long a broker may take to be ready: it recovers first.
-const READY_WITHIN: Duration = Duration::from_secs(30);
-/// How long a broker may take to stop, and a little more.
-const STOPPED_WITHIN: Duration = Duration::from_secs(15);
+/// Startup timeout, including recovery.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The broker's shutdown deadline, plus a margin.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const LOG_FILE: &str = "broker.log";
 
 /// A broker running the current executable. Killed on drop.
@@ -36,8 +36,8 @@ impl Broker {
             .create(true)
             .append(true)
             .open(&log)
-            .with_context(|| format!("can't write {}", log.display()))?;
-        let program = std::env::current_exe().context("can't tell this program's own file")?;
+            .with_context(|| format!("cannot write {}", log.display()))?;
+        let program = std::env::current_exe().context("cannot locate the current executable")?;
         let process = Command::new(&program)
             .arg("serve")
             .arg("--data")
@@ -50,9 +50,9 @@ impl Broker {
             .stderr(stderr)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("can't start {} serve", program.display()))?;
+            .with_context(|| format!("cannot start {} serve", program.display()))?;
         let mut broker = Self { process, log };
-        let ready = timeout(READY_WITHIN, broker.ready()).await;
+        let ready = timeout(STARTUP_TIMEOUT, broker.ready()).await;
         ready.map_err(|_| broker.failed("was not ready in time"))??;
         let file = ConnectionFile::load(&data.join("connection.json"))?;
         let client =
@@ -64,33 +64,33 @@ impl Broker {
     async fn ready(&mut self) -> Result<()> {
         let stdout = self.process.stdout.take().context("the broker has no stdout")?;
         let line = BufReader::new(stdout).lines().next_line().await;
-        match line.context("can't read what the broker prints")? {
+        match line.context("cannot read the broker's stdout")? {
             Some(_) => Ok(()),
-            None => Err(self.failed("ended before it was ready")),
+            None => Err(self.failed("exited before it was ready")),
         }
     }
 
     fn failed(&self, what: &str) -> anyhow::Error {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let last = log.lines().next_back().unwrap_or("it said nothing");
+        let last = log.lines().next_back().unwrap_or("no log output");
         anyhow!("the broker {what}: {last}")
     }
 
     /// Kills the broker with SIGKILL.
     pub(super) async fn kill(mut self) -> Result<()> {
-        self.process.kill().await.context("can't kill the broker")
+        self.process.kill().await.context("cannot kill the broker")
     }
 
     /// Sends SIGTERM and checks that the broker shuts down cleanly.
     pub(super) async fn stop(mut self) -> Result<()> {
         let pid = self.process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        let pid = pid.context("the broker has ended by itself")?;
-        kill_process(pid, Signal::TERM).context("can't stop the broker")?;
-        let stopped = timeout(STOPPED_WITHIN, self.process.wait()).await;
+        let pid = pid.context("the broker exited unexpectedly")?;
+        kill_process(pid, Signal::TERM).context("cannot stop the broker")?;
+        let stopped = timeout(SHUTDOWN_TIMEOUT, self.process.wait()).await;
         let stopped = stopped.map_err(|_| self.failed("did not stop in time"))?;
-        match stopped.context("can't wait for the broker")? {
+        match stopped.context("cannot wait for the broker")? {
             status if status.success() => Ok(()),
-            status => Err(self.failed(&format!("did not stop in order, {status}"))),
+            status => Err(self.failed(&format!("did not shut down cleanly, {status}"))),
         }
     }
 }

@@ -14,8 +14,8 @@ use crate::project::{self, ProjectInput};
 
 /// The example's directory in the repository.
 const DIR: &str = "examples/github-triage";
-/// Records that can't be handled, and some that need [`FIX`].
-const ODD_FILES: [&str; 2] = ["malformed.ndjson", "ghosts.ndjson"];
+/// Malformed records, and records that need [`FIX`].
+const EDGE_CASE_FILES: [&str; 2] = ["malformed.ndjson", "ghosts.ndjson"];
 /// The setting that fixes the consumer's bug.
 pub(super) const FIX: &str = "deleted_author";
 /// The header that identifies a delivery.
@@ -41,7 +41,7 @@ impl Example {
         let dirs = here.ancestors().chain([repository.as_path()]).map(|root| root.join(DIR));
         let dir = dirs.into_iter().find(|dir| dir.join(logmill_build::project::FILE).is_file());
         let dir = dir.with_context(|| {
-            format!("can't find {DIR} here or above; run the demo in a checkout of the repository")
+            format!("cannot find {DIR} in this directory or its parents; run the demo in a checkout of the repository")
         })?;
         let dir = dir.canonicalize().unwrap_or(dir);
         let project = project::load(&dir)?;
@@ -51,7 +51,7 @@ impl Example {
         };
         let (router, consumer) = (module(World::Router)?, module(World::Consumer)?);
         let input = project.input.as_ref().with_context(|| format!("{DIR} has no input"))?;
-        let input = ProjectInput::of(input)?;
+        let input = ProjectInput::new(input)?;
         Ok(Self { dir, router, consumer, input })
     }
 
@@ -67,16 +67,16 @@ impl Example {
         let originals = read(&self.input.file, self.input.mapping.clone()).await?;
         let mut all = Vec::with_capacity(originals.len() * (REPOSITORIES + REPOSITORIES / 6));
         for number in 0..REPOSITORIES {
-            all.extend(originals.iter().map(|record| of_repository(record, number)));
+            all.extend(originals.iter().map(|record| for_repository(record, number)));
             if number == REPOSITORIES / 2 {
-                for file in ODD_FILES {
+                for file in EDGE_CASE_FILES {
                     let mapping = Mapping { format: LineFormat::Record, ..Mapping::default() };
                     all.extend(read(&self.dir.join(file), mapping).await?);
                 }
             }
             if let Some(previous) = number.checked_sub(1) {
                 let repeated = originals.iter().skip(number % REPEAT_EVERY).step_by(REPEAT_EVERY);
-                all.extend(repeated.map(|record| of_repository(record, previous)));
+                all.extend(repeated.map(|record| for_repository(record, previous)));
             }
         }
         Ok(all)
@@ -92,14 +92,14 @@ async fn read(file: &Path, mapping: Mapping) -> Result<Vec<Record>> {
     let mut lines = Records::open(file, mapping)?;
     let mut records = Vec::new();
     while let Some(group) = lines.next().await {
-        let group = group.context("can't read the example's input")?;
+        let group = group.context("cannot read the example's input")?;
         records.extend(group.into_iter().map(|line| line.record));
     }
     Ok(records)
 }
 
-/// The same delivery from another repository: its id, key and repository get a suffix.
-fn of_repository(record: &Record, number: usize) -> Record {
+/// Copies a delivery to another repository by suffixing its ID, key and repository name.
+fn for_repository(record: &Record, number: usize) -> Record {
     let mut record = record.clone();
     for header in record.headers.iter_mut().filter(|header| header.name == DELIVERY) {
         header.value = [&header.value[..], format!("-{number:02}").as_bytes()].concat().into();
@@ -128,7 +128,7 @@ mod tests {
             ..Record::default()
         };
         let original = record(r#"{"a/b":1,"repository":{"full_name": "a/b"}}"#, "a/b", "d");
-        let copy = of_repository(&original, 5);
+        let copy = for_repository(&original, 5);
         assert_eq!(delivery_id(&copy), "d-05");
         let expected = r#"{"a/b-05":1,"repository":{"full_name": "a/b-05"}}"#;
         assert_eq!(copy, record(expected, "a/b-05", "d-05"));

@@ -27,24 +27,21 @@ use crate::{Output, Result, Session, cli, terminal};
 
 /// Long-poll timeout for module logs.
 const LOG_WAIT: Duration = Duration::from_secs(10);
-/// How often to request the counts.
-const COUNTS_EVERY: Duration = Duration::from_millis(500);
-/// How often to request the outcomes of records.
-const DECISIONS_EVERY: Duration = Duration::from_millis(200);
-/// How many of them are shown at once.
+/// Interval for polling the counts.
+const COUNTS_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval for polling record outcomes.
+const DECISIONS_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum outcomes shown per poll.
 const DECISIONS_SHOWN: usize = 20;
 /// Maximum events in the queue.
 const EVENTS_MAX: usize = 64;
 
-/// An event of a running project.
 enum Event {
-    /// A module has written to its log.
     Logged(DeploymentName, Vec<ModuleLogLine>),
     /// The current state of all deployments.
     Deployments(Vec<DeploymentDescription>),
     /// A consumer has handled records.
     Decided(DeploymentName, Vec<TracedDecision>),
-    /// A file of the project has changed.
     Changed,
     /// The user wants to feed the input again.
     Feed,
@@ -54,7 +51,7 @@ enum Event {
 pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
     let client = session.client().await?;
     let (dir, started) = (project.dir.clone(), Clock::machine().now());
-    let mut input = project.input.as_ref().map(ProjectInput::of).transpose()?;
+    let mut input = project.input.as_ref().map(ProjectInput::new).transpose()?;
     let mut names = deploy_all(session, project.modules, &Flags::default()).await?;
     cli::run_setup(&project.setup, session).await?;
     let mut events = watch(&client, &names, &dir, started);
@@ -72,8 +69,9 @@ pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
                 lines.iter().try_for_each(|line| logs::show(output, &name, line))?;
             }
             Event::Deployments(deployments) => {
-                let mut ours = deployments.iter().filter(|it| names.contains(&it.name));
-                ours.try_for_each(|it| show(output, it, &mut shown))?;
+                let mut ours =
+                    deployments.iter().filter(|deployment| names.contains(&deployment.name));
+                ours.try_for_each(|deployment| show(output, deployment, &mut shown))?;
             }
             Event::Decided(name, decisions) => show_decisions(output, &name, &decisions)?,
             Event::Changed => match redeploy(session, &dir).await {
@@ -95,7 +93,7 @@ async fn redeploy(
     dir: &Path,
 ) -> Result<(Vec<DeploymentName>, Option<ProjectInput>)> {
     let project = project::load(dir)?;
-    let input = project.input.as_ref().map(ProjectInput::of).transpose()?;
+    let input = project.input.as_ref().map(ProjectInput::new).transpose()?;
     Ok((deploy_all(session, project.modules, &Flags::default()).await?, input))
 }
 
@@ -105,10 +103,10 @@ fn show_decisions(
     name: &DeploymentName,
     decisions: &[TracedDecision],
 ) -> Result<()> {
-    for it in decisions.iter().take(DECISIONS_SHOWN) {
-        let TracedDecision { topic, partition, offset, verdict, reason, .. } = it;
-        let reason = reason.map(|it| format!(" ({it})")).unwrap_or_default();
-        let mut object = serde_json::to_value(it)?;
+    for decision in decisions.iter().take(DECISIONS_SHOWN) {
+        let TracedDecision { topic, partition, offset, verdict, reason, .. } = decision;
+        let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+        let mut object = serde_json::to_value(decision)?;
         object["deployment"] = serde_json::json!(name);
         let text = format!("{name}: {topic}/{partition}@{offset} {verdict}{reason}");
         output.show(&object, text)?;
@@ -120,7 +118,6 @@ fn show_decisions(
     Ok(())
 }
 
-/// Produces the input.
 async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>) -> Result<()> {
     let Some(ProjectInput { topic, file, mapping }) = input else { return Ok(()) };
     let records = Records::open(file, mapping.clone())?;
@@ -136,23 +133,23 @@ async fn feed(output: &mut Output, client: &Client, input: Option<&ProjectInput>
 /// Shows the state and counts of a deployment if they have changed.
 fn show(
     output: &mut Output,
-    it: &DeploymentDescription,
+    deployment: &DeploymentDescription,
     shown: &mut HashMap<DeploymentName, String>,
 ) -> Result<()> {
-    let DeploymentDescription { name, state, reason, .. } = it;
+    let DeploymentDescription { name, state, reason, .. } = deployment;
     let mut now = match reason {
         Some(reason) => format!("{}: {reason}", state.as_str()),
         None => state.as_str().to_owned(),
     };
-    let lag = it.lag();
-    if it.world == World::Consumer {
-        now = format!("{now}, {}, lag {lag}", counts(&it.counts));
+    let lag = deployment.lag();
+    if deployment.world == World::Consumer {
+        now = format!("{now}, {}, lag {lag}", counts(&deployment.counts));
     }
     if shown.get(name) == Some(&now) {
         return Ok(());
     }
     let object = serde_json::json!({
-        "deployment": name, "state": state, "reason": reason, "counts": it.counts, "lag": lag,
+        "deployment": name, "state": state, "reason": reason, "counts": deployment.counts, "lag": lag,
     });
     output.show(&object, format_args!("{name}: {now}"))?;
     shown.insert(name.clone(), now);
@@ -210,7 +207,7 @@ async fn follow_decisions(
     let from = StartPosition::Time(since);
     let mut query = DecisionQuery { name, version: None, reason: None, from, next: None };
     loop {
-        tokio::time::sleep(DECISIONS_EVERY).await;
+        tokio::time::sleep(DECISIONS_INTERVAL).await;
         let event = match admin.decisions(query.clone()).await {
             Ok(page) => {
                 query.next = page.next.or(query.next);
@@ -228,7 +225,7 @@ async fn follow_decisions(
 }
 
 async fn poll_counts(admin: Admin, events: mpsc::Sender<Result<Event>>) {
-    let mut clock = tokio::time::interval(COUNTS_EVERY);
+    let mut clock = tokio::time::interval(COUNTS_INTERVAL);
     clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         clock.tick().await;

@@ -5,9 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// How often to look.
-const EVERY: Duration = Duration::from_millis(300);
-/// The most files that are watched.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of watched files.
 const FILES_MAX: usize = 10_000;
 /// Build output and third-party directories.
 const IGNORED: [&str; 4] = ["target", "node_modules", "vendor", "__pycache__"];
@@ -30,7 +29,7 @@ impl Watched {
     pub(super) async fn changed(&mut self) {
         let mut is_changed = false;
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let dir = self.dir.clone();
             // An error means that the process is exiting.
             let Ok(now) = tokio::task::spawn_blocking(move || files(&dir)).await else { continue };

@@ -40,7 +40,7 @@ struct Statuses {
 }
 
 impl DeadLetterPages {
-    pub(crate) async fn of(client: &Client, deployment: &DeploymentDescription) -> Result<Self> {
+    pub(crate) async fn open(client: &Client, deployment: &DeploymentDescription) -> Result<Self> {
         let records = open(client, deployment.settings.dlq.clone()).await?;
         let (deployment, admin) = (deployment.name.clone(), client.admin());
         Ok(Self { deployment, admin, records, statuses: BTreeMap::new() })
@@ -50,7 +50,7 @@ impl DeadLetterPages {
         loop {
             let Some(records) = &mut self.records else { return Ok(None) };
             let Some(consumed) = records.next().await.transpose()? else { return Ok(None) };
-            match DeadLetter::of(&consumed.record) {
+            match DeadLetter::from_record(&consumed.record) {
                 Some(cause) if cause.deployment == self.deployment.as_str() => {
                     let status = self.status(consumed.partition, consumed.offset).await?;
                     return Ok(Some(DeadLetterEntry { consumed, cause, status }));
@@ -68,7 +68,8 @@ impl DeadLetterPages {
                 .admin
                 .dead_letters(self.deployment.clone(), partition, range, STATUSES_MAX)
                 .await?;
-            let by_offset = page.dead_letters.into_iter().map(|it| (it.offset, it.status));
+            let by_offset =
+                page.dead_letters.into_iter().map(|summary| (summary.offset, summary.status));
             statuses.by_offset = by_offset.collect();
             // The requested offset is always covered.
             statuses.next = page.next.unwrap_or(Offset(u64::MAX)).max(offset.next());
@@ -80,7 +81,7 @@ impl DeadLetterPages {
 async fn open(client: &Client, topic: TopicName) -> Result<Option<Subscriber>> {
     match client.subscribe(SubscribeOptions::new(topic).until_end()).await {
         Ok(records) => Ok(Some(records)),
-        Err(Error::Refused { code: ErrorCode::UnknownTopic, .. }) => Ok(None),
+        Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

@@ -68,7 +68,7 @@ impl Args {
 
 /// Reads a value, up to one byte beyond the record size limit.
 fn read(path: &Path) -> Result<Bytes> {
-    let what = || format!("can't read {}", path.display());
+    let what = || format!("cannot read {}", path.display());
     let file = File::open(path).with_context(what)?;
     let mut value = Vec::new();
     file.take(RECORD_BYTES_MAX as u64 + 1).read_to_end(&mut value).with_context(what)?;

@@ -8,7 +8,6 @@ use serde::Serialize;
 use super::selection::{Filter, Selection};
 use crate::{Result, Session};
 
-/// The dead letters of a deployment.
 #[derive(Debug, Serialize)]
 struct Summary {
     deployment: DeploymentName,
@@ -26,7 +25,7 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
         }
         let mut reasons = BTreeMap::new();
         let all = Filter::default();
-        let mut selection = Selection::of(admin.clone(), &deployment.name, all).await?;
+        let mut selection = Selection::open(admin.clone(), &deployment.name, all).await?;
         while let Some((_, dead_letters)) = selection.next().await? {
             for dead_letter in dead_letters {
                 *reasons.entry(dead_letter.reason).or_insert(0) += 1;

@@ -35,17 +35,17 @@ struct Purged<'a> {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, confirm } = self;
-        let what = format!("purge dead letters of {name}, which can't be redriven afterwards");
+        let what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
         confirm.require(&what)?;
         let admin = session.admin().await?;
-        let mut selection = Selection::of(admin.clone(), &name, filter).await?;
+        let mut selection = Selection::open(admin.clone(), &name, filter).await?;
         let progress = terminal::counter("dead letters purged");
         let (mut purged, mut not_open) = (0, 0);
         while let Some((partition, dead_letters)) = selection.next().await? {
-            let offsets: Vec<Offset> = dead_letters.iter().map(|it| it.offset).collect();
-            for piece in offsets.chunks(DEAD_LETTERS_MAX) {
+            let offsets: Vec<Offset> = dead_letters.iter().map(|summary| summary.offset).collect();
+            for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
                 let marked = retry_conflicts(async || {
-                    admin.purge_dead_letters(name.clone(), partition, piece.to_vec()).await
+                    admin.purge_dead_letters(name.clone(), partition, chunk.to_vec()).await
                 })
                 .await?;
                 purged += marked.marked;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use indicatif::ProgressBar;
 use logmill_client::{
-    Admin, DeadLetterSummary, DeadLettersLeft, DeadLettersMarked, DeploymentStatus, Offset,
+    Admin, DeadLetterSummary, DeadLettersMarked, DeploymentStatus, Offset, SkippedDeadLetters,
 };
 use logmill_model::{DeploymentName, TopicName, limits::DEAD_LETTERS_MAX};
 use serde::Serialize;
@@ -64,7 +64,6 @@ struct Report {
     dry_run: bool,
 }
 
-/// A redrive in progress.
 struct Work {
     admin: Admin,
     rate: Rate,
@@ -79,8 +78,8 @@ struct Work {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, rate, dry_run } = self;
-        let (admin, is_named) = (session.admin().await?, filter.names_offsets());
-        let mut selection = Selection::of(admin.clone(), &name, filter).await?;
+        let (admin, is_named) = (session.admin().await?, filter.has_offsets());
+        let mut selection = Selection::open(admin.clone(), &name, filter).await?;
         let (redriven, not_open, skipped, left, reasons) = (0, 0, 0, 0, BTreeMap::new());
         let report =
             Report { deployment: name, redriven, not_open, skipped, left, reasons, dry_run };
@@ -102,7 +101,7 @@ impl Args {
         let mut report = work.report;
         report.not_open += selection.not_open;
         show(&mut session.output, &report, &selection.topic)?;
-        report.is_done(is_named)
+        report.ensure_done(is_named)
     }
 }
 
@@ -135,19 +134,20 @@ impl Work {
         dead_letters: Vec<DeadLetterSummary>,
     ) -> Result<Vec<DeadLetterSummary>> {
         let (mut waiting, mut full) = (Vec::new(), HashSet::<(String, u32)>::new());
-        let lane = |it: &DeadLetterSummary| (it.source.topic.clone(), it.source.partition);
+        let lane =
+            |summary: &DeadLetterSummary| (summary.source.topic.clone(), summary.source.partition);
         let mut dead_letters = dead_letters.into_iter().peekable();
         while dead_letters.peek().is_some() {
-            let (max, mut piece) = (self.rate.due(DEAD_LETTERS_MAX).await, Vec::new());
-            while piece.len() < max
+            let (max, mut chunk) = (self.rate.due(DEAD_LETTERS_MAX).await, Vec::new());
+            while chunk.len() < max
                 && let Some(dead_letter) = dead_letters.next()
             {
-                let to = if full.contains(&lane(&dead_letter)) { &mut waiting } else { &mut piece };
+                let to = if full.contains(&lane(&dead_letter)) { &mut waiting } else { &mut chunk };
                 to.push(dead_letter);
             }
-            let marked = self.request(partition, &piece).await?;
+            let marked = self.request(partition, &chunk).await?;
             let (no_room, busy) = (offsets(&marked.no_room), offsets(&marked.busy));
-            for dead_letter in piece {
+            for dead_letter in chunk {
                 if no_room.contains(&dead_letter.offset) {
                     full.insert(lane(&dead_letter));
                     waiting.push(dead_letter);
@@ -162,13 +162,13 @@ impl Work {
     async fn request(
         &mut self,
         partition: u32,
-        piece: &[DeadLetterSummary],
+        chunk: &[DeadLetterSummary],
     ) -> Result<DeadLettersMarked> {
-        if piece.is_empty() {
+        if chunk.is_empty() {
             return Ok(DeadLettersMarked::default());
         }
         let (admin, name) = (&self.admin, &self.report.deployment);
-        let offsets: Vec<Offset> = piece.iter().map(|dead_letter| dead_letter.offset).collect();
+        let offsets: Vec<Offset> = chunk.iter().map(|dead_letter| dead_letter.offset).collect();
         let marked = retry_conflicts(async || {
             admin.redrive(name.clone(), partition, offsets.clone(), self.report.dry_run).await
         })
@@ -204,7 +204,7 @@ impl Work {
             let waiting = self.send_once(partition, dead_letters).await?;
             let busy = self.busy.entry(partition).or_default();
             busy.extend(waiting);
-            busy.sort_by_key(|it| (it.source.offset, it.offset));
+            busy.sort_by_key(|summary| (summary.source.offset, summary.offset));
             let left = busy.len();
             if left == 0 {
                 self.busy.remove(&partition);
@@ -221,22 +221,22 @@ impl Work {
     }
 }
 
-fn offsets(left: &[DeadLettersLeft]) -> HashSet<Offset> {
-    left.iter().flat_map(|it| it.offsets.iter().copied()).collect()
+fn offsets(left: &[SkippedDeadLetters]) -> HashSet<Offset> {
+    left.iter().flat_map(|group| group.offsets.iter().copied()).collect()
 }
 
 impl Report {
     fn add(&mut self, marked: &DeadLettersMarked) {
         self.redriven += marked.marked;
         self.not_open += marked.not_open;
-        for DeadLettersLeft { why, offsets } in &marked.skipped {
+        for SkippedDeadLetters { why, offsets } in &marked.skipped {
             self.skipped += offsets.len() as u64;
             *self.reasons.entry(why.clone()).or_default() += offsets.len() as u64;
         }
     }
 
-    /// Fails if dead letters are left, or if named ones were skipped.
-    fn is_done(&self, is_named: bool) -> Result<()> {
+    /// Fails if dead letters remain, or if explicitly selected ones were skipped.
+    fn ensure_done(&self, is_named: bool) -> Result<()> {
         let why = || self.reasons.keys().map(String::as_str).collect::<Vec<_>>().join("; ");
         let Self { left, skipped, .. } = self;
         ensure!(*left == 0, "dead letters left: {left}: {}; run this again afterwards", why());

@@ -32,8 +32,8 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Whether it names single dead letters.
-    pub(super) fn names_offsets(&self) -> bool {
+    /// Whether the filter selects individual dead letters by offset.
+    pub(super) fn has_offsets(&self) -> bool {
         !self.offsets.is_empty()
     }
 }
@@ -53,7 +53,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(super) async fn of(admin: Admin, name: &DeploymentName, filter: Filter) -> Result<Self> {
+    pub(super) async fn open(admin: Admin, name: &DeploymentName, filter: Filter) -> Result<Self> {
         let deployment = admin.deployment(name.clone()).await?;
         let world = deployment.world;
         ensure!(
@@ -63,7 +63,7 @@ impl Selection {
         let topic = deployment.settings.dlq;
         let rest = match admin.topic(topic.clone()).await {
             Ok(description) => ranges(&description, &filter)?,
-            Err(Error::Refused { code: ErrorCode::UnknownTopic, .. }) => VecDeque::new(),
+            Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => VecDeque::new(),
             Err(error) => return Err(error.into()),
         };
         Ok(Self { admin, name: name.clone(), topic, filter, rest, not_open: 0 })
@@ -79,7 +79,7 @@ impl Selection {
                 let page = self.admin.dead_letters(name, partition, range.clone(), PAGE_MAX);
                 let page = page.await?;
                 ensure!(
-                    !(self.filter.names_offsets() && page.dead_letters.is_empty()),
+                    !(self.filter.has_offsets() && page.dead_letters.is_empty()),
                     "offset {offset} of {}/{partition} is not a dead letter of {}",
                     self.topic,
                     self.name
@@ -96,7 +96,9 @@ impl Selection {
             }
             if !dead_letters.is_empty() {
                 // In source order, so that records of a key stay in order.
-                dead_letters.sort_by_key(|it| (it.source.offset, it.source.partition, it.offset));
+                dead_letters.sort_by_key(|summary| {
+                    (summary.source.offset, summary.source.partition, summary.offset)
+                });
                 return Ok(Some((partition, dead_letters)));
             }
         }
@@ -107,7 +109,7 @@ impl Selection {
     /// has a different reason.
     fn selects(&mut self, partition: u32, dead_letter: &DeadLetterSummary) -> Result<bool> {
         let DeadLetterSummary { offset, reason, status, .. } = dead_letter;
-        let is_named = self.filter.names_offsets();
+        let is_named = self.filter.has_offsets();
         if self.filter.reason.as_ref().is_some_and(|wanted| wanted != reason) {
             let topic = &self.topic;
             ensure!(!is_named, "offset {offset} of {topic}/{partition} has reason {reason}");
@@ -119,12 +121,12 @@ impl Selection {
     }
 }
 
-/// The ranges to search.
 fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Range<Offset>)>> {
     let (name, count) = (&topic.name, topic.partitions.len());
     let partitions = match filter.partition {
-        Some(asked) => {
-            let found = topic.partitions.iter().filter(|it| it.partition == asked);
+        Some(requested) => {
+            let found =
+                topic.partitions.iter().filter(|description| description.partition == requested);
             found.collect::<Vec<_>>()
         }
         None => topic.partitions.iter().collect(),
@@ -132,13 +134,15 @@ fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Ra
     if partitions.is_empty() {
         return Err(usage(format!("topic {name} has partitions 0 to {}", count - 1)));
     }
-    if !filter.names_offsets() {
-        let all = partitions.into_iter().map(|it| (it.partition, it.start..it.end));
+    if !filter.has_offsets() {
+        let all = partitions
+            .into_iter()
+            .map(|description| (description.partition, description.start..description.end));
         return Ok(all.collect());
     }
     let [partition] = partitions[..] else {
         return Err(usage(format!(
-            "topic {name} has {count} partitions; choose the one of --offset with --partition"
+            "topic {name} has {count} partitions; --offset requires --partition"
         )));
     };
     let mut offsets = filter.offsets.clone();
@@ -156,7 +160,7 @@ mod tests {
     use crate::Failure;
 
     fn topic(partitions: u32) -> TopicDescription {
-        let of = |partition| PartitionDescription {
+        let describe = |partition| PartitionDescription {
             partition,
             start: Offset(2),
             end: Offset(9),
@@ -167,7 +171,7 @@ mod tests {
             name: "t".parse().unwrap(),
             created_ts: Timestamp(0),
             policy: TopicPolicy::default(),
-            partitions: (0..partitions).map(of).collect(),
+            partitions: (0..partitions).map(describe).collect(),
             shard: None,
             webhook: None,
         }
@@ -198,8 +202,8 @@ mod tests {
             (2, &[7], Some(2), "partitions 0 to 1"),
             (1, &[], Some(1), "partitions 0 to 0"),
         ] {
-            let refused = found(partitions, offsets, partition).unwrap_err();
-            assert!(refused.is::<Failure>() && refused.to_string().contains(says), "{refused}");
+            let error = found(partitions, offsets, partition).unwrap_err();
+            assert!(error.is::<Failure>() && error.to_string().contains(says), "{error}");
         }
     }
 }

@@ -4,7 +4,7 @@ use logmill_model::{DeadLetter, DeadLetterStatus, DeploymentName, LaterFailure};
 
 use super::{DeadLetterEntry, DeadLetterPages, reasons};
 use crate::quantity::{counted, format_time};
-use crate::record_json::PlacedRecord;
+use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text};
 
 /// Show a deployment's open dead letters
@@ -31,12 +31,14 @@ impl Args {
         let client = session.client().await?;
         let deployment = client.admin().deployment(self.name.clone()).await?;
         let topic = deployment.settings.dlq.to_string();
-        let mut dead_letters = DeadLetterPages::of(&client, &deployment).await?;
+        let mut dead_letters = DeadLetterPages::open(&client, &deployment).await?;
         let mut rest = self.max.unwrap_or(usize::MAX);
         while rest > 0 {
             let Some(dead_letter) = dead_letters.next().await? else { break };
             let is_wanted = self.all || dead_letter.status == DeadLetterStatus::Open;
-            if is_wanted && self.reason.as_ref().is_none_or(|it| *it == dead_letter.cause.reason) {
+            if is_wanted
+                && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.cause.reason)
+            {
                 show(&mut session.output, &topic, &dead_letter)?;
                 rest -= 1;
             }
@@ -48,7 +50,7 @@ impl Args {
 fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Result<()> {
     let DeadLetterEntry { consumed, cause, status } = dead_letter;
     if output.is_json() {
-        let record = PlacedRecord::new(topic, consumed).with_dead_letter(cause, *status);
+        let record = PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status);
         return output.json(&record);
     }
     let (at, source) = (format_time(cause.last_failed_ts), &cause.source);
@@ -75,9 +77,8 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
     output.text(format_args!("  {}", record_text::excerpt(&record)))
 }
 
-/// Formats an entry of a dead letter's history.
 fn later_failure(entry: &str) -> String {
-    let Some(later) = LaterFailure::read(entry) else { return entry.to_owned() };
+    let Some(later) = LaterFailure::parse(entry) else { return entry.to_owned() };
     let LaterFailure { failed_ts, reason, deployment, version, attempts, detail, .. } = later;
     let (at, attempts) = (format_time(failed_ts), counted(attempts, "attempt"));
     let why = if detail.is_empty() { String::new() } else { format!(": {detail}") };
@@ -100,7 +101,7 @@ mod tests {
             ..DeadLetter::new(FailureReason::Rejected, "why", source, "triage", 2, digest)
         };
         let twice = dead_letter.attach_to(&dead_letter.attach_to(&Record::default()));
-        let history = DeadLetter::of(&twice).unwrap().history;
+        let history = DeadLetter::from_record(&twice).unwrap().history;
         let expected = "failed again 2023-11-14T22:13:20.123Z by triage version 2: rejected after 4 attempts: why";
         assert_eq!(later_failure(&history[0]), expected);
         assert_eq!(later_failure("something else"), "something else");

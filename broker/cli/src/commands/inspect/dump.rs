@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{Directory, failed};
 use crate::quantity::format_time;
-use crate::record_json::PlacedRecord;
+use crate::record_json::PositionedRecord;
 use crate::{Result, Session, record_text};
 
 #[derive(Serialize)]
@@ -35,8 +35,8 @@ struct Batch<'a> {
     end_offset: Offset,
     bytes: u32,
     compression: String,
-    /// None if they are corrupt.
-    records: Option<Vec<PlacedRecord<'a>>>,
+    /// `None` if the batch is corrupt.
+    records: Option<Vec<PositionedRecord<'a>>>,
 }
 
 pub(super) fn run(
@@ -102,7 +102,7 @@ fn as_json<'a>(
 ) -> Entry<'a> {
     let batch = |((batch, topic), records): ((&'a DumpedBatch, &'a String), &'a Option<Vec<_>>)| {
         let DumpedBatch { partition, envelope, .. } = batch;
-        let placed = |it| PlacedRecord::new(topic, it);
+        let placed = |consumed| PositionedRecord::new(topic, consumed);
         Batch {
             topic,
             partition: partition.index,

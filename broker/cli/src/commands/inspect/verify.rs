@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use logmill_log::{Cost, FileReport, Finding};
-use logmill_model::{CATALOG_PRICE, CorruptOffsets, PartitionId};
+use logmill_model::{CATALOG_REPAIR_EFFECT, CorruptOffsets, PartitionId};
 use serde::Serialize;
 
 use super::{Directory, failed};
@@ -34,11 +34,11 @@ pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> R
     let mut visit = |report| reports.push(report);
     let findings = logmill_log::verify(&directory.storage, &directory.known, &mut visit);
     let findings = findings.map_err(failed)?;
-    let has_journal = reports.iter().any(|it| it.path.ends_with(".journal"));
-    let all = reports.iter().flat_map(|it| &it.findings);
-    let found = all.fold(Sum { findings, ..Sum::default() }, Sum::with);
+    let has_journal = reports.iter().any(|report| report.path.ends_with(".journal"));
+    let all = reports.iter().flat_map(|report| &report.findings);
+    let found = all.fold(Tally { findings, ..Tally::default() }, Tally::with);
     for report in reports {
-        Report::of(report, directory).show(session)?;
+        Report::new(report, directory).show(session)?;
     }
     let dir = dir.display().to_string();
     if found.findings > 0 {
@@ -54,30 +54,30 @@ pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> R
 
 /// The number of findings, by kind.
 #[derive(Default)]
-struct Sum {
+struct Tally {
     /// Findings that are not accepted.
     findings: u64,
     losses: u64,
     accepted: u64,
     torn: u64,
-    /// Findings that keep a broker from starting.
-    refused: u64,
+    /// Findings that prevent a broker from starting.
+    fatal: u64,
     /// Whether a part of the catalog is lost.
-    is_of_catalog: bool,
+    affects_catalog: bool,
 }
 
-impl Sum {
+impl Tally {
     fn with(mut self, finding: &Finding) -> Self {
         let lost = finding.corruption.iter().flat_map(|corruption| &corruption.lost);
-        let is_of_catalog = lost.into_iter().any(|it| it.partition == PartitionId::CATALOG);
+        let affects_catalog = lost.into_iter().any(|range| range.partition == PartitionId::CATALOG);
         match finding.cost {
             Cost::Loss => {
                 self.losses += 1;
-                self.is_of_catalog |= is_of_catalog;
+                self.affects_catalog |= affects_catalog;
             }
             Cost::Accepted => self.accepted += 1,
             Cost::Torn => self.torn += 1,
-            Cost::Refused => self.refused += 1,
+            Cost::Rejected => self.fatal += 1,
             Cost::Nothing => {}
         }
         self
@@ -95,12 +95,12 @@ impl Sum {
     fn advice(&self, dir: &str) -> String {
         let repair = format!("`logmill inspect repair {dir} --accept-loss`");
         let what = match self {
-            Self { refused: 1.., .. } => {
+            Self { fatal: 1.., .. } => {
                 "no broker can start on it, even after a repair; follow the finding's advice, or restore from a backup".to_owned()
             }
             Self { losses: 0, .. } => return format!("findings in {dir}: {}; all records are readable", self.findings),
-            Self { is_of_catalog: true, .. } => format!(
-                "restore from a backup, or restore the missing file; accepting the loss with {repair} {CATALOG_PRICE}"
+            Self { affects_catalog: true, .. } => format!(
+                "restore from a backup, or restore the missing file; accepting the loss with {repair} {CATALOG_REPAIR_EFFECT}"
             ),
             _ => format!("restore from a backup, or accept the loss with {repair}"),
         };
@@ -109,7 +109,7 @@ impl Sum {
 }
 
 impl Report {
-    fn of(
+    fn new(
         FileReport { path, entries, bytes, findings }: FileReport,
         directory: &Directory,
     ) -> Self {

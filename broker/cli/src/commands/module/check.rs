@@ -22,7 +22,6 @@ pub(crate) struct Args {
     path: PathBuf,
 }
 
-/// The result for a module.
 #[derive(Debug, Serialize)]
 struct Finding {
     name: String,
@@ -40,7 +39,7 @@ struct Finding {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let mut refused = None;
+        let mut rejection = None;
         for module in project::load(&self.path)?.modules {
             let component = project::component(&module).await?;
             let finding = tokio::task::spawn_blocking(move || examine(module.name, component))
@@ -49,11 +48,11 @@ impl Args {
             session.output.json(&finding)?;
             show(session, &finding)?;
             let Finding { name, reason, .. } = finding;
-            if let (None, Some(reason)) = (&refused, reason) {
-                refused = Some(format!("{name} would be refused: {reason}"));
+            if let (None, Some(reason)) = (&rejection, reason) {
+                rejection = Some(format!("{name} would be rejected: {reason}"));
             }
         }
-        refused.map_or(Ok(()), |refused| Err(Failure::Negative(refused).into()))
+        rejection.map_or(Ok(()), |rejection| Err(Failure::Negative(rejection).into()))
     }
 }
 
@@ -64,7 +63,7 @@ fn examine(name: String, component: Component) -> Finding {
         Ok(module) => (Some(module), None),
         Err(error) => (None, Some(error.to_string())),
     };
-    let module = module.as_ref().map(|it| it.description());
+    let module = module.as_ref().map(|module| module.description());
     Finding {
         name,
         path: component.built.path,
@@ -72,9 +71,9 @@ fn examine(name: String, component: Component) -> Finding {
         digest: component.built.digest,
         accepted: module.is_some(),
         reason,
-        exports: module.map(|it| it.worlds.clone()).unwrap_or_default(),
-        imports: module.map(|it| it.imports.clone()).unwrap_or_default(),
-        compile_ms: module.map(|it| it.compile_ms),
+        exports: module.map(|module| module.worlds.clone()).unwrap_or_default(),
+        imports: module.map(|module| module.imports.clone()).unwrap_or_default(),
+        compile_ms: module.map(|module| module.compile_ms),
     }
 }
 

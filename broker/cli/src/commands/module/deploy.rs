@@ -51,7 +51,6 @@ pub(crate) struct Args {
     flags: Flags,
 }
 
-/// The parsed arguments.
 struct Plan {
     name: Option<String>,
     path: PathBuf,
@@ -107,7 +106,7 @@ pub(crate) async fn deploy_all(
     for (module, component) in ready {
         let request = request(&admin, &module, component, flags).await?;
         if let Some(last_ms) = flags.check_last {
-            check_last(session, &admin, &request, (last_ms, flags.yes)).await?;
+            check_last(session, &admin, &request, last_ms, flags.yes).await?;
         }
         let inherits_hosts = module.has_project_file && request.allow_http.is_none();
         let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
@@ -164,7 +163,7 @@ fn is_module(word: &str) -> bool {
 
 /// The selected modules, with their deployment names.
 fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
-    let names = || modules.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+    let names = || modules.iter().map(|module| module.name.as_str()).collect::<Vec<_>>().join(", ");
     match &plan.name {
         Some(name) if modules.len() == 1 => modules[0].name.clone_from(name),
         Some(name) => {
@@ -233,14 +232,14 @@ async fn request(
     if file.from.is_some() {
         match admin.deployment(name.clone()).await {
             Ok(_) => file.from = None,
-            Err(Error::Refused { code: ErrorCode::UnknownDeployment, .. }) => {}
+            Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
     let uploaded = admin.upload(component.bytes.into()).await?;
     let world = module.world.map(model_world);
-    let of_file = Flags::default().request(name.clone(), uploaded.digest, world, &file)?;
-    let declared = module.has_project_file.then(|| of_file.setting_names());
+    let from_file = Flags::default().request(name.clone(), uploaded.digest, world, &file)?;
+    let declared = module.has_project_file.then(|| from_file.setting_names());
     Ok(DeployRequest { declared, ..flags.request(name, uploaded.digest, world, &file)? })
 }
 
@@ -249,11 +248,12 @@ async fn check_last(
     session: &mut Session,
     admin: &Admin,
     request: &DeployRequest,
-    (last_ms, yes): (u64, bool),
+    last_ms: u64,
+    yes: bool,
 ) -> Result<()> {
     let name = &request.name;
     let active = match admin.deployment(name.clone()).await {
-        Err(Error::Refused { code: ErrorCode::UnknownDeployment, .. }) => return Ok(()),
+        Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => return Ok(()),
         deployment => deployment?.active_version,
     };
     // The recorded outcomes may come from an earlier version.
@@ -279,13 +279,13 @@ async fn check_last(
 pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
     let digest = digest.to_string();
-    let of_version = format!("{name} version {version} ({})", &digest[..12]);
+    let label = format!("{name} version {version} ({})", &digest[..12]);
     let mut text = match previous_version {
         Some(previous) if previous == version && changed.is_empty() => {
-            return format!("nothing changed: {of_version} is already deployed");
+            return format!("nothing changed: {label} is already deployed");
         }
-        Some(previous) if previous == version => format!("kept {of_version}"),
-        _ => format!("{done} {of_version}"),
+        Some(previous) if previous == version => format!("kept {label}"),
+        _ => format!("{done} {label}"),
     };
     text.push_str(&format_changes(changed));
     for topic in created {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_module_is_found_wherever_it_was_typed() {
+    fn module_path_is_found_in_any_argument_position() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, file) = (dir.path().join("m"), dir.path().join("m.wasm"));
         std::fs::create_dir(&dir).unwrap();

@@ -13,17 +13,17 @@ use crate::{Output, Result};
 
 /// Prints a table of deployments.
 pub(crate) fn show_all(output: &mut Output, deployments: &[DeploymentDescription]) -> Result<()> {
-    let rows = deployments.iter().map(|it| {
-        let sources: Vec<_> = it.sources.iter().map(ToString::to_string).collect();
+    let rows = deployments.iter().map(|deployment| {
+        let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
         vec![
-            it.name.to_string(),
-            it.world.to_string(),
-            it.state_in_words(),
-            it.active_version.to_string(),
+            deployment.name.to_string(),
+            deployment.world.to_string(),
+            deployment.display_state(),
+            deployment.active_version.to_string(),
             sources.join(","),
-            it.lag().to_string(),
-            it.counts.done.to_string(),
-            it.counts.dead_lettered.to_string(),
+            deployment.lag().to_string(),
+            deployment.counts.done.to_string(),
+            deployment.counts.dead_lettered.to_string(),
         ]
     });
     output.table(
@@ -33,17 +33,18 @@ pub(crate) fn show_all(output: &mut Output, deployments: &[DeploymentDescription
 }
 
 /// Prints a deployment with its settings, lanes and counts.
-pub(crate) fn show(output: &mut Output, it: &DeploymentDescription) -> Result<()> {
-    let state = it.state_in_words();
-    let state = it.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
-    let (name, world, version) = (&it.name, it.world, it.active_version);
-    output.show(it, format_args!("{name}, a {world}, version {version}, {state}"))?;
-    for (name, value) in settings(it) {
+pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> Result<()> {
+    let state = deployment.display_state();
+    let state =
+        deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
+    let (name, world, version) = (&deployment.name, deployment.world, deployment.active_version);
+    output.show(deployment, format_args!("{name}, a {world}, version {version}, {state}"))?;
+    for (name, value) in settings(deployment) {
         if !value.is_empty() {
             output.text(format_args!("  {name:<14}{value}"))?;
         }
     }
-    let rows = it.lanes.iter().map(|lane| {
+    let rows = deployment.lanes.iter().map(|lane| {
         vec![
             format!("{}/{}", lane.topic, lane.partition),
             lane.cursor.to_string(),
@@ -61,17 +62,18 @@ pub(crate) fn show(output: &mut Output, it: &DeploymentDescription) -> Result<()
 }
 
 /// The settings and counts that apply to its world.
-fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
-    let settings = &it.settings;
+fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
+    let settings = &deployment.settings;
     let config = settings.config.iter().map(|(name, value)| format!("{name}={value}"));
-    let module = if it.world.has_module() { it.digest.to_string() } else { String::new() };
+    let module =
+        if deployment.world.has_module() { deployment.digest.to_string() } else { String::new() };
     let mut all = vec![
         ("module", module),
-        ("on", joined(&it.sources)),
+        ("on", joined(&deployment.sources)),
         ("out", joined(settings.out.iter().map(grant))),
         ("config", joined(config)),
     ];
-    match it.world {
+    match deployment.world {
         World::Consumer | World::Queue | World::Webhook => {
             let order = match settings.order {
                 Order::Partition | Order::None => settings.order.as_str().to_owned(),
@@ -104,18 +106,20 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
         }
         None => {}
     }
-    if it.world.has_module() {
-        all.push(("memory", format_bytes(it.limits.memory_bytes)));
-        all.push(("deadline", format!("{} ms", it.limits.deadline_ms)));
+    if deployment.world.has_module() {
+        all.push(("memory", format_bytes(deployment.limits.memory_bytes)));
+        all.push(("deadline", format!("{} ms", deployment.limits.deadline_ms)));
     }
-    if it.world.has_lanes() {
-        all.push(("counts", counts(&it.counts)));
+    if deployment.world.has_lanes() {
+        all.push(("counts", counts(&deployment.counts)));
     }
-    if it.world == World::Consumer {
-        all.push(("max state", format_bytes(it.limits.max_state_bytes)));
+    if deployment.world == World::Consumer {
+        all.push(("max state", format_bytes(deployment.limits.max_state_bytes)));
     }
-    all.extend(it.expression_failures.as_ref().map(|failures| ("failures", failures.to_string())));
-    if let Some(requests) = &it.requests {
+    all.extend(
+        deployment.expression_failures.as_ref().map(|failures| ("failures", failures.to_string())),
+    );
+    if let Some(requests) = &deployment.requests {
         let RequestsDescription { waiting, sent, dead_lettered, reason } = requests;
         let why = reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
         let text = format!("{sent} sent, {waiting} waiting, {dead_lettered} dead-lettered{why}");
@@ -125,7 +129,7 @@ fn settings(it: &DeploymentDescription) -> Vec<(&'static str, String)> {
 }
 
 fn joined(list: impl IntoIterator<Item = impl Display>) -> String {
-    list.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(", ")
+    list.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 fn grant(grant: &OutputGrant) -> String {

@@ -38,7 +38,7 @@ impl Args {
         loop {
             let lines = log.next(if self.follow { WAIT } else { Duration::ZERO }).await?;
             let is_end = lines.is_empty();
-            for line in lines.iter().filter(|it| it.level >= self.level && it.ts >= oldest) {
+            for line in lines.iter().filter(|line| line.level >= self.level && line.ts >= oldest) {
                 show(&mut session.output, &log.name, line)?;
             }
             session.output.flush()?;
@@ -71,7 +71,6 @@ impl ModuleLog {
     }
 }
 
-/// A line and its deployment.
 #[derive(Serialize)]
 struct NamedLine<'a> {
     deployment: &'a DeploymentName,
@@ -85,12 +84,12 @@ pub(crate) fn show(
     deployment: &DeploymentName,
     line: &ModuleLogLine,
 ) -> Result<()> {
-    let place = match (&line.topic, line.partition, line.offset) {
+    let position = match (&line.topic, line.partition, line.offset) {
         (Some(topic), Some(partition), Some(offset)) => format!(" {topic}/{partition}@{offset}"),
         (Some(topic), ..) => format!(" {topic}"),
         _ => String::new(),
     };
     let (at, level) = (format_time(line.ts), line.level.as_str());
-    let text = format!("{at} {level:<5} {deployment}{place}: {}", line.text);
+    let text = format!("{at} {level:<5} {deployment}{position}: {}", line.text);
     output.show(&NamedLine { deployment, line }, text)
 }

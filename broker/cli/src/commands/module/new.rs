@@ -71,7 +71,9 @@ fn template(world: World) -> Template {
         World::Consumer => template!("consumer"),
         World::Router => template!("router"),
         World::Filter => template!("filter"),
-        World::Queue | World::Binding | World::Webhook => unreachable!("it has no module"),
+        World::Queue | World::Binding | World::Webhook => {
+            unreachable!("built-in worlds have no module")
+        }
     }
 }
 
@@ -79,14 +81,14 @@ impl Args {
     pub(super) fn run(self, session: &mut Session) -> Result<()> {
         let name = project_name(&self.dir)?;
         require_empty(&self.dir)?;
-        for (place, content) in files(&name, self.world, self.lang) {
-            write(&self.dir.join(place), &content)?;
+        for (path, content) in files(&name, self.world, self.lang) {
+            write(&self.dir.join(path), &content)?;
         }
         let shown = self.dir.display();
         let created = serde_json::json!({"dir": self.dir, "name": name, "world": self.world});
         session.output.json(&created)?;
         session.output.lines(format_args!(
-            "created {shown}, a {}. Next:\n  logmill module test {shown}     to run it on its input\n  logmill module deploy {shown}   to deploy it to the running broker, or\n  logmill dev {shown}             to run it with a broker of its own",
+            "created {shown}, a {}. Next:\n  logmill module test {shown}     to run it on its input\n  logmill module deploy {shown}   to deploy it to the running broker, or\n  logmill dev {shown}             to run it on a development broker",
             self.world
         ))
     }
@@ -94,7 +96,7 @@ impl Args {
 
 /// The directory's name, which must be valid for a crate and a deployment.
 fn project_name(dir: &Path) -> Result<String> {
-    let dir = std::path::absolute(dir).context("can't find the current directory")?;
+    let dir = std::path::absolute(dir).context("cannot find the current directory")?;
     let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let first = name.bytes().next().is_some_and(|byte| byte.is_ascii_lowercase());
     let rest = |byte: u8| {
@@ -103,7 +105,9 @@ fn project_name(dir: &Path) -> Result<String> {
     if first && name.bytes().all(rest) && name.len() <= 64 {
         return Ok(name.to_owned());
     }
-    Err(usage(format!("bad project name {name:?}; use at most 64 of a-z 0-9 - _, a letter first")))
+    Err(usage(format!(
+        "invalid project name {name:?}; must start with a letter and have at most 64 characters from a-z 0-9 - _"
+    )))
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
@@ -111,7 +115,7 @@ fn require_empty(dir: &Path) -> Result<()> {
     if entries.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         return Ok(());
     }
-    let mut entries = entries.with_context(|| format!("can't use {}", dir.display()))?;
+    let mut entries = entries.with_context(|| format!("cannot use {}", dir.display()))?;
     ensure!(entries.next().is_none(), "{} is not empty; choose a new directory", dir.display());
     Ok(())
 }
@@ -134,7 +138,7 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
         ("input.ndjson".into(), template.input.into()),
         ("expected.ndjson".into(), named(template.expected)),
     ];
-    let (of_lang, ignored): (&[(&str, &str)], &str) = match lang {
+    let (lang_files, ignored): (&[(&str, &str)], &str) = match lang {
         Lang::Rust => (&[("Cargo.toml", MANIFEST), ("src/lib.rs", template.rust)], "/target\n"),
         Lang::Python => (
             &[("build.sh", BUILD_PYTHON), ("entry.py", ENTRY_PYTHON), ("app.py", template.python)],
@@ -145,13 +149,13 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
             "/node_modules\n/package-lock.json\n/module.wasm\n",
         ),
     };
-    files.extend(of_lang.iter().map(|(place, text)| ((*place).into(), named(text))));
+    files.extend(lang_files.iter().map(|(path, text)| ((*path).into(), named(text))));
     files.push((".gitignore".into(), format!("{ignored}/.logmill\n").into()));
     // Other languages only need the interface.
     let vendored =
-        vendor::FILES.iter().filter(|(place, _)| lang == Lang::Rust || place.starts_with("wit/"));
+        vendor::FILES.iter().filter(|(path, _)| lang == Lang::Rust || path.starts_with("wit/"));
     let dir = Path::new(VENDOR_DIR);
-    files.extend(vendored.map(|(place, text)| (dir.join(place), (*text).into())));
+    files.extend(vendored.map(|(path, text)| (dir.join(path), (*text).into())));
     files
 }
 
@@ -159,10 +163,11 @@ fn files(name: &str, world: World, lang: Lang) -> Vec<(PathBuf, Vec<u8>)> {
 pub(crate) fn write_rust_project(
     dir: &Path,
     name: &str,
-    (source, dependencies): (&str, &str),
+    source: &str,
+    dependencies: &str,
 ) -> Result<()> {
-    for (place, content) in files(name, World::Consumer, Lang::Rust) {
-        let content = match place.to_str() {
+    for (path, content) in files(name, World::Consumer, Lang::Rust) {
+        let content = match path.to_str() {
             Some("src/lib.rs") => source.into(),
             Some("Cargo.toml") => {
                 let manifest = String::from_utf8_lossy(&content);
@@ -171,16 +176,16 @@ pub(crate) fn write_rust_project(
             }
             _ => content,
         };
-        write(&dir.join(place), &content)?;
+        write(&dir.join(path), &content)?;
     }
     Ok(())
 }
 
 fn write(path: &Path, content: &[u8]) -> Result<()> {
-    let dir = path.parent().expect("every place is below the project's directory");
+    let dir = path.parent().expect("every path is inside the project directory");
     fs::create_dir_all(dir)
         .and_then(|()| fs::write(path, content))
-        .with_context(|| format!("can't write {}", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -190,16 +195,16 @@ mod tests {
 
     #[test]
     fn a_project_includes_everything_that_its_build_needs() {
-        for world in World::OF_MODULES {
+        for world in World::MODULE_WORLDS {
             let files = files("greeter", world, Lang::Rust);
-            for place in [
+            for expected in [
                 "Cargo.toml",
                 "src/lib.rs",
                 "vendor/logmill/sdk/module/Cargo.toml",
                 "vendor/logmill/sdk/module/src/lib.rs",
                 "vendor/logmill/wit/module.wit",
             ] {
-                assert!(files.iter().any(|(path, _)| path == Path::new(place)), "{place}");
+                assert!(files.iter().any(|(path, _)| path == Path::new(expected)), "{expected}");
             }
             for (path, content) in &files {
                 let text = String::from_utf8_lossy(content);

@@ -65,7 +65,7 @@ impl Args {
             session.output.show(&lane, text)?;
         }
         if forget_claims {
-            session.output.text("forgot all claimed idempotency keys")?;
+            session.output.text("cleared all claimed idempotency keys")?;
         }
         if forget_state {
             session.output.text("deleted the module state of these lanes")?;

@@ -77,23 +77,23 @@ impl Args {
     }
 }
 
-fn show(output: &mut Output, it: &Resumed<'_>) -> Result<()> {
-    let name = it.resumed;
-    let but = if it.is_halted { ", but all its lanes are halted" } else { "" };
-    output.show(it, format_args!("resumed {name}{but}"))?;
-    for SkippedLane { topic, partition, lost: LostOffsets { from, to } } in &it.skipped {
+fn show(output: &mut Output, report: &Resumed<'_>) -> Result<()> {
+    let name = report.resumed;
+    let but = if report.is_halted { ", but all its lanes are halted" } else { "" };
+    output.show(report, format_args!("resumed {name}{but}"))?;
+    for SkippedLane { topic, partition, lost: LostOffsets { from, to } } in &report.skipped {
         let records = from.distance_to(*to);
         output.text(format_args!(
             "  {topic}/{partition} continues at {to}: {records} offsets from {from} are lost"
         ))?;
     }
-    for SkippedLane { topic, partition, lost: LostOffsets { from, to } } in &it.lost {
+    for SkippedLane { topic, partition, lost: LostOffsets { from, to } } in &report.lost {
         output.text(format_args!(
             "  {topic}/{partition} is lost: its next record was {from}, the first available one is \
              {to}; `logmill module resume {name} --skip-lost` continues there"
         ))?;
     }
-    for CorruptLane { topic, partition, why } in &it.corrupt {
+    for CorruptLane { topic, partition, why } in &report.corrupt {
         output.text(format_args!("  {topic}/{partition} is halted: {why}"))?;
     }
     Ok(())

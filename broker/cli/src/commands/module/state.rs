@@ -16,11 +16,11 @@ pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,
     #[command(subcommand)]
-    what: What,
+    command: Commands,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Commands {
     /// Show the value of a key in each lane that has it
     #[command(
         after_help = "Example:\n  logmill module state counter get orders --topic clicks --partition 0"
@@ -51,9 +51,9 @@ struct Lanes {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let (key, Lanes { topic, partition }) = match self.what {
-            What::Get { key, lanes } => (Some(key), lanes),
-            What::Ls { lanes } => (None, lanes),
+        let (key, Lanes { topic, partition }) = match self.command {
+            Commands::Get { key, lanes } => (Some(key), lanes),
+            Commands::Ls { lanes } => (None, lanes),
         };
         let (admin, name) = (session.admin().await?, self.name.clone());
         let mut query = StateQuery { topic, partition, key, ..StateQuery::all(self.name) };
@@ -67,9 +67,9 @@ impl Args {
         match query.key {
             _ if query.after.is_some() => Ok(()),
             Some(key) => bail!(
-                "{name} has no key {key:?} there; `logmill module state {name} ls` lists its keys"
+                "{name} has no key {key:?} in the selected lanes; `logmill module state {name} ls` lists its keys"
             ),
-            None => session.output.text(format_args!("{name} has no state there")),
+            None => session.output.text(format_args!("{name} has no state in the selected lanes")),
         }
     }
 }

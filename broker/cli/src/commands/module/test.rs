@@ -56,7 +56,7 @@ struct Tested {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let project = project::load(&self.dir)?;
-        let Some(input) = project.input.as_ref().map(ProjectInput::of).transpose()? else {
+        let Some(input) = project.input.as_ref().map(ProjectInput::new).transpose()? else {
             return Err(usage(format!(
                 "{} has no test input; add a line such as `input = {{ file = \"input.ndjson\", topic = \"in\" }}` to its logmill.toml",
                 self.dir.display()
@@ -73,7 +73,7 @@ impl Args {
             let runtime = Runtime::new(Settings::default())?;
             let prepare = |(module, bytes): &(Module, Vec<u8>)| prepare(&runtime, module, bytes);
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            if !used.iter().any(|it| it.test.on().contains(&topic)) {
+            if !used.iter().any(|tested| tested.test.on().contains(&topic)) {
                 bail!(
                     "no module reads {topic}, the topic of the input; correct `input` or `on` in logmill.toml"
                 );
@@ -95,9 +95,9 @@ impl Args {
             }
             let same =
                 |(line, result): (&u64, &TestedRecord)| fresh.results.get(line) == Some(result);
-            if let Some((line, _)) = used.results.range(..=FRESH_MAX).find(|it| !same(*it)) {
+            if let Some((line, _)) = used.results.range(..=FRESH_MAX).find(|entry| !same(*entry)) {
                 failed.push(format!(
-                    "{name} is not deterministic: a new instance decides differently on line {line}; keep what it remembers in its state"
+                    "{name} is not deterministic: a fresh instance returns a different result on line {line}; keep data in module state instead of instance memory"
                 ));
             }
         }
@@ -133,7 +133,7 @@ fn prepare(runtime: &Runtime, module: &Module, bytes: &[u8]) -> Result<Tested> {
 fn handle(modules: &mut [Tested], topic: &TopicName, line: &Line, is_fresh: bool) -> Result<()> {
     let mut next = VecDeque::from([(topic.clone(), line.record.clone(), 0)]);
     while let Some((topic, record, hops)) = next.pop_front() {
-        for module in modules.iter_mut().filter(|it| it.test.on().contains(&topic)) {
+        for module in modules.iter_mut().filter(|tested| tested.test.on().contains(&topic)) {
             if is_fresh {
                 module.test.restart();
             }
@@ -171,7 +171,7 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     let deadline = Duration::from_millis(limits.deadline_ms);
     let used = format!("{} of {}", format_bytes(*memory), format_bytes(limits.memory_bytes));
     let name = &module.name;
-    let found = results.iter().map(|(line, it)| (*line, ExpectedLine::new(*line, it)));
+    let found = results.iter().map(|(line, result)| (*line, ExpectedLine::new(*line, result)));
     let found: BTreeMap<u64, ExpectedLine<'_>> = found.collect();
     let each = time.checked_div(u32::try_from(records.saturating_sub(1)).unwrap_or(u32::MAX));
     let each = each.unwrap_or_default();
@@ -189,18 +189,19 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     if update {
         let lines = found.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?;
         let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
-        std::fs::write(path, text).with_context(|| format!("can't write {}", path.display()))?;
+        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
         output.text(format_args!("{name}: wrote {}", path.display()))?;
         return Ok(0);
     }
-    let found = found.into_iter().map(|(line, it)| Ok((line, serde_json::to_value(it)?)));
+    let found = found.into_iter().map(|(line, result)| Ok((line, serde_json::to_value(result)?)));
     let (found, expected) = (found.collect::<Result<BTreeMap<_, Value>>>()?, expected(path)?);
     let lines = found.keys().chain(expected.keys()).collect::<std::collections::BTreeSet<_>>();
     let differ: Vec<_> =
-        lines.into_iter().filter(|it| found.get(*it) != expected.get(*it)).collect();
+        lines.into_iter().filter(|line| found.get(*line) != expected.get(*line)).collect();
     for line in differ.iter().take(SHOWN_MAX) {
-        let shown =
-            |it: Option<&Value>| it.map_or_else(|| "no result".to_owned(), Value::to_string);
+        let shown = |result: Option<&Value>| {
+            result.map_or_else(|| "no result".to_owned(), Value::to_string)
+        };
         output.text(format_args!("{name}, line {line}:"))?;
         output.text(format_args!("  - {}", shown(expected.get(*line))))?;
         output.text(format_args!("  + {}", shown(found.get(*line))))?;
@@ -222,14 +223,14 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
 
 fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
     let text = std::fs::read_to_string(path).with_context(|| {
-        format!("can't read {}; create it with `logmill module test DIR --update`", path.display())
+        format!("cannot read {}; create it with `logmill module test DIR --update`", path.display())
     })?;
     let mut lines = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let bad = || format!("{}, line {number}", path.display());
         let value: Value = serde_json::from_str(line).with_context(bad)?;
-        let Some(of) = value["line"].as_u64() else { bail!("{} has no `line`", bad()) };
-        lines.insert(of, value);
+        let Some(input_line) = value["line"].as_u64() else { bail!("{} has no `line`", bad()) };
+        lines.insert(input_line, value);
     }
     Ok(lines)
 }
@@ -253,10 +254,10 @@ struct ExpectedAttempt<'a> {
 
 impl<'a> ExpectedLine<'a> {
     fn new(line: u64, TestedRecord { attempts, outputs }: &'a TestedRecord) -> Self {
-        let attempts = attempts.iter().map(|it| ExpectedAttempt {
-            verdict: it.verdict,
-            reason: it.reason.as_deref(),
-            after_ms: it.after_ms,
+        let attempts = attempts.iter().map(|attempt| ExpectedAttempt {
+            verdict: attempt.verdict,
+            reason: attempt.reason.as_deref(),
+            after_ms: attempt.after_ms,
         });
         let outputs = outputs.iter().map(|(topic, record, _)| OutputJson::new(topic, record));
         Self { line, attempts: attempts.collect(), outputs: outputs.collect() }

@@ -12,17 +12,18 @@ use crate::{Output, Result};
 
 pub(super) async fn list(output: &mut Output, admin: &Admin, name: DeploymentName) -> Result<()> {
     let versions = admin.versions(name).await?;
-    versions.iter().try_for_each(|it| output.json(it))?;
-    let row = |it: &VersionDescription| {
-        let changed: Vec<&str> = it.changed.iter().map(|it| it.setting.as_str()).collect();
+    versions.iter().try_for_each(|version| output.json(version))?;
+    let row = |version: &VersionDescription| {
+        let changed: Vec<&str> =
+            version.changed.iter().map(|change| change.setting.as_str()).collect();
         vec![
-            it.version.to_string(),
-            if it.active { "active" } else { "" }.to_owned(),
-            format_time(it.created_ts),
-            it.records.to_string(),
-            it.digest.to_string()[..12].to_owned(),
+            version.version.to_string(),
+            if version.active { "active" } else { "" }.to_owned(),
+            format_time(version.created_ts),
+            version.records.to_string(),
+            version.digest.to_string()[..12].to_owned(),
             changed.join(", "),
-            it.note.clone().unwrap_or_default(),
+            version.note.clone().unwrap_or_default(),
         ]
     };
     let head = ["version", "", "deployed", "records", "digest", "changed", "note"];
@@ -33,7 +34,8 @@ pub(super) async fn diff(
     output: &mut Output,
     admin: &Admin,
     name: DeploymentName,
-    (from, to): (u32, u32),
+    from: u32,
+    to: u32,
 ) -> Result<()> {
     let changes = admin.compare_versions(name.clone(), from, to).await?;
     for change in &changes {

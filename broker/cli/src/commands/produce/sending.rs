@@ -7,7 +7,7 @@ use logmill_client::{Ack, DeliveryHandle, Error, Producer};
 use logmill_model::Record;
 
 use crate::Result;
-use crate::error::message_of;
+use crate::error::client_message;
 use crate::input::{Line, Records};
 use crate::pointer_misses::PointerMisses;
 
@@ -121,7 +121,7 @@ impl Sending<'_> {
                 Ok(delivery) => {
                     self.in_flight.push_back(InFlight { line: number, bytes, delivery });
                 }
-                Err(error) => return self.refused(number, &error),
+                Err(error) => return self.on_error(number, &error),
             }
         }
     }
@@ -142,12 +142,12 @@ impl Sending<'_> {
                 let is_after = self.stop.as_ref().is_some_and(|(stop, _)| *stop < line);
                 self.after_stop += u64::from(is_after);
             }
-            Err(error) => self.refused(line, &error),
+            Err(error) => self.on_error(line, &error),
         }
     }
 
-    fn refused(&mut self, line: u64, error: &Error) {
-        self.stop_at(line, format!("line {line}: {}", message_of(error)));
+    fn on_error(&mut self, line: u64, error: &Error) {
+        self.stop_at(line, format!("line {line}: {}", client_message(error)));
     }
 
     fn stop_at(&mut self, line: u64, why: String) {

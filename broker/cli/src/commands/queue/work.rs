@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use logmill_client::{LeasedRecord, WorkerOptions};
-use logmill_model::{Answer, DeploymentName};
+use logmill_model::{DeploymentName, Disposition};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
@@ -59,7 +59,7 @@ impl Args {
         let why = broken.borrow().clone();
         match why {
             Some(why) => {
-                bail!("can't run {program}: {why}; the records wait for another worker")
+                bail!("cannot run {program}: {why}; the records wait for another worker")
             }
             None => Ok(()),
         }
@@ -70,24 +70,24 @@ async fn handle(
     command: Vec<String>,
     job: LeasedRecord,
     broken: watch::Sender<Option<String>>,
-) -> Answer {
-    let reason = match handled(&command, &job).await {
-        Ok(None) => return Answer::Ack,
+) -> Disposition {
+    let reason = match run_command(&command, &job).await {
+        Ok(None) => return Disposition::Ack,
         Ok(Some(reason)) => reason,
         // Not specific to this record, so do not count an attempt.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
             broken.send_replace(Some(error.to_string()));
-            return Answer::Release;
+            return Disposition::Release;
         }
-        Err(error) => format!("can't run {}: {error}", command[0]),
+        Err(error) => format!("cannot run {}: {error}", command[0]),
     };
     let LeasedRecord { topic, partition, offset, attempt, .. } = &job;
     terminal::note(&format!("{topic}/{partition}@{offset}: attempt {attempt} failed: {reason}"));
-    Answer::Retry { after_ms: None, reason }
+    Disposition::Retry { after_ms: None, reason }
 }
 
-/// Runs the command, and returns why it failed, if it did.
-async fn handled(command: &[String], job: &LeasedRecord) -> io::Result<Option<String>> {
+/// Runs the command and returns the failure reason, if any.
+async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Option<String>> {
     let key = job.record.key.as_deref().map(String::from_utf8_lossy).unwrap_or_default();
     let mut child = Command::new(&command[0])
         .args(&command[1..])
@@ -107,7 +107,7 @@ async fn handled(command: &[String], job: &LeasedRecord) -> io::Result<Option<St
             let _ = stdin.write_all(&value).await;
         }
     };
-    let stderr = pass_on(child.stderr.take());
+    let stderr = forward_stderr(child.stderr.take());
     let (status, stderr, ()) = tokio::join!(child.wait(), stderr, write);
     let status = status?;
     if status.success() {
@@ -119,8 +119,8 @@ async fn handled(command: &[String], job: &LeasedRecord) -> io::Result<Option<St
     Ok(Some(if end.is_empty() { status.to_string() } else { format!("{status}: {end}") }))
 }
 
-/// Passes on what a command writes to stderr, and returns the end of it.
-async fn pass_on(stderr: Option<ChildStderr>) -> Vec<u8> {
+/// Forwards a command's stderr and returns its tail.
+async fn forward_stderr(stderr: Option<ChildStderr>) -> Vec<u8> {
     let (mut end, mut buffer) = (Vec::new(), [0; 4096]);
     let Some(mut stderr) = stderr else { return end };
     while let Ok(read @ 1..) = stderr.read(&mut buffer).await {

@@ -19,8 +19,8 @@ pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
             (Some(before), Some(after)) if before == after => {}
             (Some(before), Some(after)) => changed(before, after, &mut lines),
             (before, after) => {
-                lines.extend(before.map(|it| format!("    - {}", shown(it))));
-                lines.extend(after.map(|it| format!("    + {}", shown(it))));
+                lines.extend(before.map(|output| format!("    - {}", shown(output))));
+                lines.extend(after.map(|output| format!("    + {}", shown(output))));
             }
         }
     }
@@ -47,11 +47,12 @@ fn shown(output: &ReplayOutput) -> String {
 
 /// Lists the changed fields if both values are JSON, and otherwise both outputs in full.
 fn changed(before: &ReplayOutput, after: &ReplayOutput, lines: &mut Vec<String>) {
-    let value = |it: &ReplayOutput| serde_json::from_slice::<Value>(it.value.as_ref()?).ok();
-    let same_place =
+    let value =
+        |output: &ReplayOutput| serde_json::from_slice::<Value>(output.value.as_ref()?).ok();
+    let same_metadata =
         (&before.topic, &before.key, &before.headers) == (&after.topic, &after.key, &after.headers);
     let mut parts = Vec::new();
-    if let Some((old, new)) = value(before).zip(value(after)).filter(|_| same_place) {
+    if let Some((old, new)) = value(before).zip(value(after)).filter(|_| same_metadata) {
         compare("", &old, &new, &mut parts);
     }
     if parts.is_empty() {

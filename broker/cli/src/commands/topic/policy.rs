@@ -80,7 +80,7 @@ impl Flags {
 /// Prints a policy, one setting per line.
 pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<()> {
     let unlimited = || "unlimited".to_owned();
-    let bytes = |bytes| format!("{} of each partition", format_bytes(bytes));
+    let bytes = |bytes| format!("{} per partition", format_bytes(bytes));
     let window = policy.dedupe_window_ms.map_or_else(|| "off".to_owned(), format_duration);
     [
         ("retention-time", policy.retention_time_ms.map_or_else(unlimited, format_duration)),
@@ -148,10 +148,10 @@ mod tests {
     #[test]
     fn a_bad_value_is_rejected_with_valid_ones() {
         for (line, says) in [
-            ("--retention-time 7", "bad time \"7\""),
-            ("--retention-time -7d", "bad time \"-7d\""),
+            ("--retention-time 7", "invalid duration \"7\""),
+            ("--retention-time -7d", "invalid duration \"-7d\""),
             ("--retention-bytes -5", "or `unlimited`"),
-            ("--retention-bytes never", "bad size"),
+            ("--retention-bytes never", "invalid size"),
             ("--on-full block", "drop-oldest or reject"),
             ("--dedupe-window -5m", "or `off`"),
             ("--compact=perhaps", "perhaps"),

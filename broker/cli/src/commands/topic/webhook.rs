@@ -25,8 +25,8 @@ impl FromStr for WebhookFlag {
             return Ok(Self(None));
         }
         let (scheme, source) = text.split_once(':').unwrap_or((text, ""));
-        let scheme = WebhookScheme::ALL.into_iter().find(|it| it.as_str() == scheme);
-        let scheme = scheme.ok_or("begin with github: or standard:, or use off")?;
+        let scheme = WebhookScheme::ALL.into_iter().find(|known| known.as_str() == scheme);
+        let scheme = scheme.ok_or("must start with github: or standard:, or be off")?;
         match source.split_once(':') {
             Some(("env", name)) if !name.is_empty() => {
                 Ok(Self(Some((scheme, Source::Variable(name.to_owned())))))
@@ -35,7 +35,7 @@ impl FromStr for WebhookFlag {
                 Ok(Self(Some((scheme, Source::File(path.into())))))
             }
             _ => Err(format!(
-                "others could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
+                "other users could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
             )),
         }
     }
@@ -47,9 +47,9 @@ impl WebhookFlag {
         let Some((scheme, source)) = self.0 else { return Ok(None) };
         let text = match &source {
             Source::Variable(name) => std::env::var(name)
-                .with_context(|| format!("can't read the secret in the variable {name}"))?,
+                .with_context(|| format!("cannot read the secret in the variable {name}"))?,
             Source::File(path) => std::fs::read_to_string(path)
-                .with_context(|| format!("can't read the secret in {}", path.display()))?,
+                .with_context(|| format!("cannot read the secret in {}", path.display()))?,
         };
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() {
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_named_and_never_given() {
+    fn secret_is_never_accepted_inline() {
         let parse = |text: &str| text.parse::<WebhookFlag>();
         assert_eq!(parse("off"), Ok(WebhookFlag(None)));
         let variable = Source::Variable("S".into());

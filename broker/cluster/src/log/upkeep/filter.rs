@@ -27,21 +27,21 @@ impl CompactionFilterSupplier for KeepLive {
         &self,
         context: &CompactionJobContext,
     ) -> Result<Box<dyn CompactionFilter>, CompactionFilterError> {
-        let known = self.0.log().map(|shared| Known {
+        let state = self.0.log().map(|shared| FilterState {
             newest: shared.newest().0,
             checkpointed: checkpointed(&shared),
             shared,
             keys: self.0.keys(),
             from_first: context.is_dest_last_run,
         });
-        Ok(Box::new(Live(known)))
+        Ok(Box::new(Live(state)))
     }
 }
 
-/// Before the log is open, everything stays.
-struct Live(Option<Known>);
+/// Keeps all rows if the log is not open yet.
+struct Live(Option<FilterState>);
 
-struct Known {
+struct FilterState {
     shared: Arc<Shared>,
     keys: Option<Arc<KeyCompaction>>,
     /// Later entries may not be readable yet.
@@ -53,12 +53,12 @@ struct Known {
 #[async_trait]
 impl CompactionFilter for Live {
     async fn filter(&mut self, row: &RowEntry) -> Result<Decision, CompactionFilterError> {
-        let (Some(known), ValueDeletable::Value(value)) = (&self.0, &row.value) else {
+        let (Some(state), ValueDeletable::Value(value)) = (&self.0, &row.value) else {
             return Ok(Decision::Keep);
         };
-        match Slice::of(&row.key) {
-            Some(Slice::INDEX) => Ok(known.envelopes(&row.key)),
-            Some(slice) => known.batch(slice, &row.key, value),
+        match Slice::from_key(&row.key) {
+            Some(Slice::INDEX) => Ok(state.envelopes(&row.key)),
+            Some(slice) => state.batch(slice, &row.key, value),
             None => Ok(Decision::Keep),
         }
     }
@@ -68,7 +68,7 @@ impl CompactionFilter for Live {
     }
 }
 
-impl Known {
+impl FilterState {
     fn envelopes(&self, key: &[u8]) -> Decision {
         match rows::entry_of_envelopes(key) {
             Some(csn) if csn <= self.checkpointed => Decision::Drop,

@@ -57,12 +57,15 @@ impl CompactionScheduler for Slices {
     fn propose(&self, state: &CompactorStateView) -> Vec<CompactionSpec> {
         let mut specs = self.merge.propose(state);
         let Some(shared) = self.compactions.log() else { return specs };
-        let compactions = state.compactions().into_iter().flat_map(|it| it.recent_compactions());
-        let active = compactions.filter(|it| it.active()).map(|it| it.spec().segment().clone());
+        let compactions = state
+            .compactions()
+            .into_iter()
+            .flat_map(|compactions| compactions.recent_compactions());
+        let active = compactions.filter(|job| job.active()).map(|job| job.spec().segment().clone());
         let busy: HashSet<Bytes> =
-            active.chain(specs.iter().map(|it| it.segment().clone())).collect();
+            active.chain(specs.iter().map(|spec| spec.segment().clone())).collect();
         for segment in state.manifest().segments() {
-            if let Some(slice) = Slice::of(segment.prefix())
+            if let Some(slice) = Slice::from_key(segment.prefix())
                 && slice != Slice::INDEX
                 && !busy.contains(segment.prefix())
             {

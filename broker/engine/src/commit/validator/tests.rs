@@ -11,7 +11,7 @@ use super::*;
 const NOW: Timestamp = Timestamp(1_000);
 
 fn batch(records: usize) -> RecordBatch {
-    RecordBatch::of(&vec![Record::default(); records]).unwrap()
+    RecordBatch::from_records(&vec![Record::default(); records]).unwrap()
 }
 
 fn to(partition: PartitionId, records: usize) -> Commit {
@@ -34,7 +34,7 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
 
 fn catalog(records: &[CatalogRecord]) -> Commit {
     let records: Vec<_> = records.iter().map(CatalogRecord::encode).collect();
-    let append = Append::new(PartitionId::CATALOG, RecordBatch::of(&records).unwrap());
+    let append = Append::new(PartitionId::CATALOG, RecordBatch::from_records(&records).unwrap());
     Commit { appends: vec![append], ..Commit::default() }
 }
 
@@ -65,7 +65,8 @@ fn cursor(revision: u64, condition: u64) -> Commit {
     Commit {
         appends: vec![Append::new(
             PartitionId::CURSORS,
-            RecordBatch::of([&CursorsRecord::Cursor(lane(), Some(record)).encode()]).unwrap(),
+            RecordBatch::from_records([&CursorsRecord::Cursor(lane(), Some(record)).encode()])
+                .unwrap(),
         )],
         preconditions: vec![Precondition::Revision {
             key: CursorsRecord::key_of(lane()),
@@ -80,7 +81,7 @@ fn internal_records_are_never_compressed_and_users_records_may_be() {
     let mut validator = validator_with_topic();
     let names = ["same-same-same-same-same-1", "same-same-same-same-same-2"];
     let records = names.map(|name| topic(name, 17, 1).encode());
-    let batch = RecordBatch::of(&records).unwrap();
+    let batch = RecordBatch::from_records(&records).unwrap();
     for compression in [Compression::Lz4, Compression::Zstd] {
         let compressed = batch.compress(compression);
         assert_eq!(compressed.compression(), compression);
@@ -90,8 +91,8 @@ fn internal_records_are_never_compressed_and_users_records_may_be() {
         };
         let sequenced = to(partition(16, 0)).unwrap();
         assert_eq!(sequenced.entry.appends[0].envelope.compression, compression);
-        let refused = to(PartitionId::CATALOG).unwrap_err();
-        assert!(refused.to_string().contains("its batch is compressed"), "{refused}");
+        let rejected = to(PartitionId::CATALOG).unwrap_err();
+        assert!(rejected.to_string().contains("its batch is compressed"), "{rejected}");
     }
 }
 
@@ -124,18 +125,18 @@ fn time_never_goes_backwards() {
 }
 
 #[test]
-fn a_refused_commit_changes_nothing() {
+fn a_rejected_commit_changes_nothing() {
     let mut validator = validator_with_topic();
     let mut commit = to(partition(16, 0), 1);
     commit.appends.push(Append::new(partition(16, 2), batch(1)));
-    let refused = validator.propose(commit, NOW).unwrap_err();
-    assert_eq!(refused, Refusal::NoSuchPartition(partition(16, 2)));
+    let rejected = validator.propose(commit, NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(16, 2)));
     let next = validator.propose(to(partition(16, 0), 1), NOW).unwrap().entry;
     assert_eq!((next.csn, next.appends[0].envelope.base_offset), (Csn(2), Offset(0)));
 }
 
 #[test]
-fn a_catalog_change_is_refused_if_the_catalog_has_changed() {
+fn a_catalog_change_is_rejected_if_the_catalog_has_changed() {
     let mut validator = validator_with_topic();
     let conditional = |end| {
         let mut commit = catalog(&[topic("u", 17, 1)]);
@@ -143,8 +144,8 @@ fn a_catalog_change_is_refused_if_the_catalog_has_changed() {
         commit.preconditions.push(Precondition::EndOffset { partition, end: Offset(end) });
         commit
     };
-    let refused = validator.propose(conditional(0), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::EndMoved { partition: PartitionId::CATALOG, end: Offset(1) });
+    let rejected = validator.propose(conditional(0), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::EndMoved { partition: PartitionId::CATALOG, end: Offset(1) });
     assert!(validator.propose(to(partition(17, 0), 1), NOW).is_err());
     validator.propose(conditional(1), NOW).unwrap();
     validator.propose(to(partition(17, 0), 1), NOW).unwrap();
@@ -154,8 +155,8 @@ fn a_catalog_change_is_refused_if_the_catalog_has_changed() {
 fn a_deleted_topic_rejects_records() {
     let mut validator = validator_with_topic();
     validator.propose(catalog(&[CatalogRecord::Topic("t".parse().unwrap(), None)]), NOW).unwrap();
-    let refused = validator.propose(to(partition(16, 0), 1), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::NoSuchPartition(partition(16, 0)));
+    let rejected = validator.propose(to(partition(16, 0), 1), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(16, 0)));
 }
 
 #[test]
@@ -164,41 +165,41 @@ fn a_cursor_moves_only_from_its_current_revision() {
     validator.propose(cursor(1, 0), NOW).unwrap();
     assert_eq!(
         validator.propose(cursor(1, 0), NOW).unwrap_err(),
-        Refusal::StaleRevision(CursorsRecord::key_of(lane()))
+        Rejection::StaleRevision(CursorsRecord::key_of(lane()))
     );
     validator.propose(cursor(2, 1), NOW).unwrap();
     // A later commit of the lane cannot overtake the rejected one.
     assert_eq!(
         validator.propose(cursor(4, 3), NOW).unwrap_err(),
-        Refusal::StaleRevision(CursorsRecord::key_of(lane()))
+        Rejection::StaleRevision(CursorsRecord::key_of(lane()))
     );
 }
 
 #[test]
-fn a_commit_too_large_for_an_entry_is_refused() {
+fn a_commit_too_large_for_an_entry_is_rejected() {
     let mut validator = validator_with_topic();
     let record = Record { value: Some(vec![0; 1_000_000].into()), ..Record::default() };
-    let big = RecordBatch::of([&record]).unwrap();
+    let big = RecordBatch::from_records([&record]).unwrap();
     let appends = vec![Append::new(partition(16, 0), big); 9];
     let commit = Commit { appends, ..Commit::default() };
-    assert!(matches!(validator.propose(commit, NOW), Err(Refusal::TooLarge { .. })));
+    assert!(matches!(validator.propose(commit, NOW), Err(Rejection::TooLarge { .. })));
     let appends = vec![Append::new(partition(16, 0), batch(1)); 4097];
     let commit = Commit { appends, ..Commit::default() };
-    assert!(matches!(validator.propose(commit, NOW), Err(Refusal::TooManyAppends { .. })));
+    assert!(matches!(validator.propose(commit, NOW), Err(Rejection::TooManyAppends { .. })));
 }
 
 #[test]
 fn an_internal_topic_accepts_only_records_of_its_layout() {
     let mut validator = validator_with_topic();
     for internal in [PartitionId::CATALOG, PartitionId::CURSORS, PartitionId::SEGMENTS] {
-        assert!(matches!(validator.propose(to(internal, 1), NOW), Err(Refusal::Invalid { .. })));
+        assert!(matches!(validator.propose(to(internal, 1), NOW), Err(Rejection::Invalid { .. })));
     }
 }
 
 fn start(partition: PartitionId, offset: u64) -> Commit {
     let start = logmill_model::internal::StartRecord { offset: Offset(offset) };
     let record = SegmentsRecord::Start(partition, Some(start)).encode();
-    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::of([&record]).unwrap());
+    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record]).unwrap());
     Commit { appends: vec![append], ..Commit::default() }
 }
 
@@ -208,10 +209,10 @@ fn a_start_must_be_within_an_existing_partition() {
     validator.propose(to(partition(16, 0), 3), NOW).unwrap();
     validator.propose(start(partition(16, 0), 3), NOW).unwrap();
     let after_end = validator.propose(start(partition(16, 0), 4), NOW);
-    assert!(matches!(after_end, Err(Refusal::Invalid { .. })), "{after_end:?}");
+    assert!(matches!(after_end, Err(Rejection::Invalid { .. })), "{after_end:?}");
     let missing = partition(16, 2);
-    let refused = validator.propose(start(missing, 0), NOW).unwrap_err();
-    assert_eq!(refused, Refusal::NoSuchPartition(missing));
+    let rejected = validator.propose(start(missing, 0), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(missing));
 }
 
 fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
@@ -233,21 +234,28 @@ fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
 #[test]
 fn claims_and_state_have_partitions_as_long_as_their_consumer_exists() {
     let mut validator = CommitValidator::default();
-    let partitions = [PartitionId::claims_of, PartitionId::state_of].map(|of| of(DeploymentId(9)));
+    let partitions = [PartitionId::claims_of, PartitionId::state_of]
+        .map(|partition_of| partition_of(DeploymentId(9)));
     let partitions = partitions.map(Option::unwrap);
-    let mut refused = |commit| validator.propose(commit, NOW).is_err();
-    assert!(partitions.iter().all(|it| refused(to(*it, 1))), "there is no deployment yet");
-    assert!(!refused(deployment("a", 9, World::Consumer, true)));
-    assert!(partitions.iter().all(|it| !refused(to(*it, 1))));
+    let mut rejected = |commit| validator.propose(commit, NOW).is_err();
+    assert!(
+        partitions.iter().all(|partition| rejected(to(*partition, 1))),
+        "there is no deployment yet"
+    );
+    assert!(!rejected(deployment("a", 9, World::Consumer, true)));
+    assert!(partitions.iter().all(|partition| !rejected(to(*partition, 1))));
     // A new version keeps them.
-    assert!(!refused(deployment("a", 9, World::Consumer, true)));
-    assert!(partitions.iter().all(|it| !refused(to(*it, 1))));
-    assert!(!refused(deployment("a", 9, World::Consumer, false)));
-    assert!(partitions.iter().all(|it| refused(to(*it, 1))), "the deployment is deleted");
+    assert!(!rejected(deployment("a", 9, World::Consumer, true)));
+    assert!(partitions.iter().all(|partition| !rejected(to(*partition, 1))));
+    assert!(!rejected(deployment("a", 9, World::Consumer, false)));
+    assert!(
+        partitions.iter().all(|partition| rejected(to(*partition, 1))),
+        "the deployment is deleted"
+    );
     // A later deployment of that name has its own partitions, and only consumers have them.
-    assert!(!refused(deployment("a", 10, World::Consumer, true)));
-    assert!(partitions.iter().all(|it| refused(to(*it, 1))));
-    assert!(!refused(deployment("r", 11, World::Router, true)));
-    assert!(refused(to(PartitionId::claims_of(DeploymentId(11)).unwrap(), 1)));
+    assert!(!rejected(deployment("a", 10, World::Consumer, true)));
+    assert!(partitions.iter().all(|partition| rejected(to(*partition, 1))));
+    assert!(!rejected(deployment("r", 11, World::Router, true)));
+    assert!(rejected(to(PartitionId::claims_of(DeploymentId(11)).unwrap(), 1)));
     assert_eq!(PartitionId::claims_of(DeploymentId(1 << 32)), None);
 }

@@ -34,10 +34,10 @@ fn only_a_failure_costs_an_attempt() {
 }
 
 #[test]
-fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_hopeless() {
+fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() {
     for reason in FailureReason::ALL {
         let is_expired = reason == FailureReason::Expired;
-        let is_hopeless =
+        let is_permanent =
             is_expired || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
         for (before, max_attempts, is_last) in
             [(0, 3, false), (1, 3, false), (2, 3, true), (0, 1, true), (4, 3, true)]
@@ -50,7 +50,7 @@ fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_hopeless() {
                 last_failed_ts: NOW,
                 retry_at: Timestamp(1_050),
             };
-            assert_eq!(settled, Some((expected, is_last || is_hopeless)), "{reason} {before}");
+            assert_eq!(settled, Some((expected, is_last || is_permanent)), "{reason} {before}");
         }
     }
 }

@@ -48,7 +48,7 @@ fn records_that_waited_for_another_one_are_due_together() {
 }
 
 #[test]
-fn in_the_order_of_the_partition_one_parked_record_blocks_all_new_ones() {
+fn with_partition_order_one_parked_record_blocks_all_new_ones() {
     let records = [(3, record(7, failed(50))), (4, record(8, failed(20)))];
     let mut queue = queue(Order::Partition, &records);
     let limits = ParkedLimits { records: 10, bytes: 1000 };
@@ -65,7 +65,7 @@ fn a_record_whose_key_is_unknown_blocks_all_keys() {
 
 #[test]
 fn parked_records_are_limited_in_number_and_in_bytes() {
-    let records: Vec<_> = (0..10).map(|it| (it, record(it + 1, failed(9)))).collect();
+    let records: Vec<_> = (0..10).map(|offset| (offset, record(offset + 1, failed(9)))).collect();
     let queue = queue(Order::Key, &records);
     for (records, bytes, has_room) in [(11, 101, true), (10, 101, false), (11, 100, false)] {
         assert_eq!(queue.has_room(ParkedLimits { records, bytes }), has_room, "{records} {bytes}");
@@ -108,12 +108,12 @@ proptest! {
                 }
             }
         }
-        let is_first = |at: u64, key| model.iter().all(|(other, it)| it.key != key || *other >= at);
+        let is_first = |at: u64, key| model.iter().all(|(other, record)| record.key != key || *other >= at);
         let firsts = model.iter().filter(|(at, record)| is_first(**at, record.key));
         let firsts: Vec<(u64, u64)> = firsts.map(|(at, record)| (due_at(record).0, *at)).collect();
         prop_assert_eq!(queue.next_due(), firsts.iter().min().map(|(at, _)| Timestamp(*at)));
         for offset in 0..30 {
-            let is_due = firsts.iter().any(|(due, it)| *it == offset && *due <= now);
+            let is_due = firsts.iter().any(|(due, first)| *first == offset && *due <= now);
             prop_assert_eq!(queue.is_due(Offset(offset), Timestamp(now)), is_due, "{}", offset);
         }
         prop_assert_eq!(queue.bytes, 10 * model.len() as u64);

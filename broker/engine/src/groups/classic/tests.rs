@@ -18,7 +18,7 @@ fn request(member: &str) -> Join {
         protocols: vec![("range".to_owned(), Bytes::from_static(b"m"))],
         session: SESSION,
         rebalance: SESSION,
-        asks_for_id: false,
+        requires_member_id: false,
     }
 }
 
@@ -40,7 +40,7 @@ fn stable(now: Instant, ids: &[&'static str]) -> (Classic, Instant) {
     );
     assert_eq!(group.synced(now, ids[0], 1), Ok(None));
     let assignments = ids.iter().map(|id| ((*id).to_owned(), Bytes::from_static(id.as_bytes())));
-    group.sync(now, (ids[0], 1), assignments.collect()).unwrap();
+    group.sync(now, ids[0], 1, assignments.collect()).unwrap();
     for id in ids {
         assert_eq!(group.synced(now, id, 1), Ok(Some(Bytes::from_static(id.as_bytes()))));
     }
@@ -48,7 +48,7 @@ fn stable(now: Instant, ids: &[&'static str]) -> (Classic, Instant) {
 }
 
 #[test]
-fn a_new_member_makes_all_join_again_and_old_generations_commit_nothing() {
+fn new_member_triggers_a_rebalance_and_old_generations_cannot_commit() {
     let (mut group, now) = stable(Instant::now(), &["a", "b"]);
     assert_eq!(group.check_commit("b", 1), Ok(()));
     group.join(now, request(""), None, |_| "c".to_owned()).unwrap();
@@ -65,7 +65,7 @@ fn a_new_member_makes_all_join_again_and_old_generations_commit_nothing() {
 }
 
 #[test]
-fn a_silent_member_and_one_that_does_not_join_again_are_removed() {
+fn members_that_expire_or_do_not_rejoin_are_removed() {
     let (mut group, now) = stable(Instant::now(), &["a", "b", "c"]);
     let later = now + SESSION;
     group.heartbeat(later, "a", 1).unwrap();
@@ -74,7 +74,7 @@ fn a_silent_member_and_one_that_does_not_join_again_are_removed() {
     assert_eq!(group.heartbeat(later + MS, "c", 1), Err(MemberError::Unknown));
     join(&mut group, later + MS, "a").unwrap();
     assert_eq!(group.joined(later + MS, "a"), Ok(None));
-    group.see(later + SESSION, "b").unwrap();
+    group.touch(later + SESSION, "b").unwrap();
     let joined = group.joined(later + SESSION + MS, "a").unwrap().unwrap();
     assert_eq!(joined.members.len(), 1);
 }
@@ -86,7 +86,7 @@ fn a_static_member_keeps_its_assignment_over_a_restart_and_fences_the_other() {
     group.join(now, as_instance(""), None, |_| "a".to_owned()).unwrap();
     let now = now + FIRST_JOIN_WAIT;
     assert_eq!(group.joined(now, "a").unwrap().unwrap().generation, 1);
-    group.sync(now, ("a", 1), vec![("a".to_owned(), Bytes::from_static(b"x"))]).unwrap();
+    group.sync(now, "a", 1, vec![("a".to_owned(), Bytes::from_static(b"x"))]).unwrap();
     group.join(now, as_instance(""), None, |_| "b".to_owned()).unwrap();
     assert_eq!(group.joined(now, "b").unwrap().unwrap().generation, 1);
     assert_eq!(group.synced(now, "b", 1), Ok(Some(Bytes::from_static(b"x"))));
@@ -100,7 +100,7 @@ fn a_static_member_keeps_its_assignment_over_a_restart_and_fences_the_other() {
 }
 
 #[test]
-fn a_static_leader_that_joins_again_assigns_again_and_a_dead_one_is_replaced() {
+fn a_static_leader_that_rejoins_reassigns_and_a_dead_one_is_replaced() {
     let (mut group, now) = (Classic::default(), Instant::now());
     let as_instance = |member: &str, instance: &str| Join {
         instance: Some(instance.to_owned()),
@@ -112,7 +112,7 @@ fn a_static_leader_that_joins_again_assigns_again_and_a_dead_one_is_replaced() {
     }
     let now = now + FIRST_JOIN_WAIT;
     assert_eq!(group.joined(now, "a").unwrap().unwrap().leader, "a");
-    group.sync(now, ("a", 1), Vec::new()).unwrap();
+    group.sync(now, "a", 1, Vec::new()).unwrap();
     // As when its topic has more partitions.
     group.join(now, as_instance("a", "a"), None, |_| unreachable!()).unwrap();
     assert_eq!(group.state(), GroupState::Rebalancing);
@@ -126,21 +126,21 @@ fn a_static_leader_that_joins_again_assigns_again_and_a_dead_one_is_replaced() {
 }
 
 #[test]
-fn members_need_a_common_protocol_and_an_id_if_they_ask_for_one() {
+fn members_need_a_common_protocol_and_an_id_if_they_require_one() {
     let (mut group, now) = stable(Instant::now(), &["a"]);
     let other = Join { protocols: vec![("sticky".to_owned(), Bytes::new())], ..request("") };
     assert_eq!(group.join(now, other, None, |_| "b".to_owned()), Err(MemberError::OtherProtocol));
     let other = Join { protocol_type: "connect".to_owned(), ..request("") };
     assert_eq!(group.join(now, other, None, |_| "b".to_owned()), Err(MemberError::OtherProtocol));
-    let asks = Join { asks_for_id: true, ..request("") };
+    let without_id = Join { requires_member_id: true, ..request("") };
     let required = Err(MemberError::IdRequired("b".to_owned()));
-    assert_eq!(group.join(now, asks, None, |_| "b".to_owned()), required);
+    assert_eq!(group.join(now, without_id, None, |_| "b".to_owned()), required);
     assert_eq!(join(&mut group, now, "x"), Err(MemberError::Unknown));
     assert_eq!(join(&mut group, now, "b"), Ok("b".to_owned()));
 }
 
 #[test]
-fn an_assignment_that_lies_about_its_size_has_no_partitions() {
+fn truncated_assignment_yields_only_complete_partitions() {
     let assignment = Bytes::from_static(b"\0\0\0\0\0\x01\0\x01t\0\0\0\x02\0\0\0\x03\0\0\0\x04");
     let expected = [3, 4].map(|partition| ("t".parse().unwrap(), partition));
     assert_eq!(assigned_partitions(assignment.clone()), expected);
@@ -170,7 +170,7 @@ proptest! {
                 3 => {
                     if let Ok(Some(joined)) = group.joined(now, id) {
                         generations[number] = joined.generation;
-                        let _ = group.sync(now, (id, joined.generation), Vec::new());
+                        let _ = group.sync(now, id, joined.generation, Vec::new());
                     }
                 }
                 _ => drop(group.heartbeat(now, id, generations[number])),
@@ -192,7 +192,7 @@ proptest! {
             now += FIRST_JOIN_WAIT;
             for id in &members {
                 if let Ok(Some(joined)) = group.joined(now, id) {
-                    let _ = group.sync(now, (id, joined.generation), Vec::new());
+                    let _ = group.sync(now, id, joined.generation, Vec::new());
                 }
             }
         }

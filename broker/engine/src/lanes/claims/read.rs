@@ -35,7 +35,7 @@ impl View for Table {
     type Record = Fingerprint;
 
     fn decode(record: RecordRef<'_>) -> Result<Fingerprint, logmill_model::Error> {
-        ClaimRecord::decode(record.key, record.value).map(|(key, _)| Fingerprint::of(key))
+        ClaimRecord::decode(record.key, record.value).map(|(key, _)| Fingerprint::from_key(key))
     }
 
     fn fold(&mut self, at: AppendPoint, key: Fingerprint) -> Option<LogChange> {
@@ -84,7 +84,7 @@ impl Claimants {
             claim_at(batches.first()?, position).ok()
         };
         let ClaimRecord { source, offset } = known.or_else(in_memory)?;
-        let topic = self.services.views.catalog().shown_topic(source.topic);
+        let topic = self.services.views.catalog().display_topic(source.topic);
         Some(RecordSource { topic, partition: source.index, offset })
     }
 
@@ -100,7 +100,8 @@ impl ReadClaims {
         &mut self,
         services: &Services,
         deployment: DeploymentId,
-        (record, position): (Offset, Offset),
+        record: Offset,
+        position: Offset,
     ) -> Result<(), Error> {
         let partition = PartitionId::claims_of(deployment).ok_or_else(|| missing(position))?;
         let batches = services.read(partition, position, 1).await?;

@@ -25,12 +25,12 @@ impl Ring {
     }
 
     pub(super) fn len(&self) -> usize {
-        usize::try_from(self.end - self.begin).expect("it fits the memory")
+        usize::try_from(self.end - self.begin).expect("count fits in usize")
     }
 
     /// A claim by its number.
     pub(super) fn at(&self, number: u64) -> u128 {
-        let (chunk, at) = self.place(number);
+        let (chunk, at) = self.locate(number);
         self.chunks[chunk][at]
     }
 
@@ -51,7 +51,7 @@ impl Ring {
 
     /// Stores a claim. `number` must not precede the oldest claim.
     pub(super) fn set(&mut self, number: u64, claim: u128) {
-        let (chunk, at) = self.place(number);
+        let (chunk, at) = self.locate(number);
         while self.chunks.len() <= chunk {
             self.chunks.push_back(vec![0; CHUNK].into());
         }
@@ -75,14 +75,14 @@ impl Ring {
         self.chunks.len() * CHUNK * size_of::<u128>()
     }
 
-    fn place(&self, number: u64) -> (usize, usize) {
+    fn locate(&self, number: u64) -> (usize, usize) {
         let first = self.begin - self.begin % CHUNK as u64;
-        let at = usize::try_from(number - first).expect("it fits the memory");
+        let at = usize::try_from(number - first).expect("count fits in usize");
         (at / CHUNK, at % CHUNK)
     }
 }
 
 /// The lower half of a number: enough to identify it among fewer than 2³² consecutive ones.
 pub(super) fn lower_half(number: u64) -> u32 {
-    u32::try_from(number & u64::from(u32::MAX)).expect("it is the lower half")
+    u32::try_from(number & u64::from(u32::MAX)).expect("masked to 32 bits")
 }

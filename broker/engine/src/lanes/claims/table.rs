@@ -36,24 +36,23 @@ const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
 pub(crate) struct Fingerprint(u128);
 
 impl Fingerprint {
-    pub(crate) fn of(key: &[u8]) -> Self {
-        Self::of_claim(fingerprints::of_key(key))
+    pub(crate) fn from_key(key: &[u8]) -> Self {
+        Self::from_claim(fingerprints::from_key(key))
     }
 
-    fn of_claim(claim: u128) -> Self {
+    fn from_claim(claim: u128) -> Self {
         Self(claim >> TIME_BITS << TIME_BITS)
     }
 
     fn shard(self) -> usize {
         let high = self.0 >> (u128::BITS - u32::BITS);
-        usize::try_from((high * SHARDS as u128) >> u32::BITS)
-            .expect("it is below the number of shards")
+        usize::try_from((high * SHARDS as u128) >> u32::BITS).expect("less than SHARDS")
     }
 
     /// Uses bits that hardly affect the shard.
     pub(super) fn hash(self) -> u64 {
         let low = (self.0 >> TIME_BITS) & u128::from(u64::MAX);
-        u64::try_from(low).expect("it is the lower half")
+        u64::try_from(low).expect("masked to 64 bits")
     }
 }
 
@@ -96,8 +95,8 @@ impl Table {
 
     /// The offset of a key's claim, if it is within the window.
     pub(crate) fn get(&self, key: Fingerprint, now: Timestamp) -> Option<Offset> {
-        let is_it = |low: &u32| Fingerprint::of_claim(self.claims.at_low(*low)) == key;
-        let low = *self.index[key.shard()].find(key.hash(), is_it)?;
+        let matches_key = |low: &u32| Fingerprint::from_claim(self.claims.at_low(*low)) == key;
+        let low = *self.index[key.shard()].find(key.hash(), matches_key)?;
         let is_within = self.is_within(self.claims.at_low(low), now);
         is_within.then(|| self.offset(self.claims.number(low)))
     }
@@ -113,13 +112,13 @@ impl Table {
     /// Adds a durable claim. Claims of one lane come in order. If lanes commit at the same time, a
     /// claim may come after others with higher offsets.
     pub(crate) fn insert(&mut self, offset: Offset, time: Timestamp, key: Fingerprint) {
-        let last = self.ranges.back().expect("there is always one");
+        let last = self.ranges.back().expect("ranges is never empty");
         let number = last.number + last.offset.distance_to(offset);
         // Never 0, which stands for a missing claim.
         let time = (self.since.ms_until(time) + 1).min(TIME_MAX);
         self.claims.set(number, key.0 | u128::from(time));
         let (claims, shard) = (&self.claims, &mut self.index[key.shard()]);
-        let key_at = |low: &u32| Fingerprint::of_claim(claims.at_low(*low));
+        let key_at = |low: &u32| Fingerprint::from_claim(claims.at_low(*low));
         // Replaces an older claim of the key, if there is one.
         shard
             .entry(key.hash(), |low| key_at(low) == key, |low| key_at(low).hash())
@@ -138,9 +137,9 @@ impl Table {
     }
 
     fn drop_oldest(&mut self, claim: u128) {
-        let (key, low) = (Fingerprint::of_claim(claim), lower_half(self.claims.begin()));
+        let (key, low) = (Fingerprint::from_claim(claim), lower_half(self.claims.begin()));
         // The entry is missing if the key was claimed again.
-        if let Ok(entry) = self.index[key.shard()].find_entry(key.hash(), |it| *it == low) {
+        if let Ok(entry) = self.index[key.shard()].find_entry(key.hash(), |slot| *slot == low) {
             entry.remove();
         }
         if self.claims.drop_oldest() {
@@ -156,7 +155,7 @@ impl Table {
         let claims = &self.claims;
         for shard in &mut self.index {
             if shard.capacity() > 4 * shard.len() {
-                let hash = |low: &u32| Fingerprint::of_claim(claims.at_low(*low)).hash();
+                let hash = |low: &u32| Fingerprint::from_claim(claims.at_low(*low)).hash();
                 shard.shrink_to(2 * shard.len(), hash);
             }
         }
@@ -170,12 +169,12 @@ impl Table {
     }
 
     fn is_within(&self, claim: u128, now: Timestamp) -> bool {
-        let time = u64::try_from(claim & u128::from(TIME_MAX)).expect("it has 40 bits");
+        let time = u64::try_from(claim & u128::from(TIME_MAX)).expect("masked to 40 bits");
         self.since.plus_ms(time - 1).ms_until(now) < self.window_ms
     }
 
     fn offset(&self, number: u64) -> Offset {
-        let after = self.ranges.partition_point(|it| it.number <= number);
+        let after = self.ranges.partition_point(|range| range.number <= number);
         let range = &self.ranges[after.saturating_sub(1)];
         Offset(range.offset.0 + (number - range.number))
     }

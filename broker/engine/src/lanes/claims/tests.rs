@@ -11,7 +11,7 @@ const WINDOW_MS: u64 = 100;
 const NOW: Timestamp = Timestamp(1_000_000);
 
 fn claims(room: usize) -> Arc<Claims> {
-    let claims = Claims::with_room(DeploymentId(3), WINDOW_MS, room);
+    let claims = Claims::with_capacity(DeploymentId(3), WINDOW_MS, room);
     claims.known.lock().durable = Table::new(WINDOW_MS, NOW, Offset(0));
     Arc::new(claims)
 }
@@ -21,45 +21,45 @@ fn lane(claims: &Arc<Claims>, index: u32) -> HeldKeys {
     HeldKeys::none(Arc::clone(claims), PartitionId::new(TopicId(17), index))
 }
 
-fn ask(keys: &mut HeldKeys, key: &'static str, offset: u64, now: Timestamp) -> ClaimLookup {
-    keys.ask(Bytes::from_static(key.as_bytes()), Offset(offset), now).1
+fn try_claim(keys: &mut HeldKeys, key: &'static str, offset: u64, now: Timestamp) -> ClaimLookup {
+    keys.try_claim(Bytes::from_static(key.as_bytes()), Offset(offset), now).1
 }
 
 #[test]
 fn a_key_is_held_for_its_record_until_that_is_settled() {
     let claims = claims(10);
     let (mut a, mut b) = (lane(&claims, 0), lane(&claims, 1));
-    assert_eq!(ask(&mut a, "k", 7, NOW), ClaimLookup::First);
-    assert_eq!(ask(&mut a, "k", 7, NOW), ClaimLookup::Own);
-    assert_eq!(ask(&mut a, "k", 8, NOW), ClaimLookup::Earlier(Offset(7)));
-    assert_eq!(ask(&mut b, "k", 7, NOW), ClaimLookup::Held);
-    assert_eq!(ask(&mut b, "other", 7, NOW), ClaimLookup::First);
+    assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::First);
+    assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::Own);
+    assert_eq!(try_claim(&mut a, "k", 8, NOW), ClaimLookup::Earlier(Offset(7)));
+    assert_eq!(try_claim(&mut b, "k", 7, NOW), ClaimLookup::Held);
+    assert_eq!(try_claim(&mut b, "other", 7, NOW), ClaimLookup::First);
     drop(a);
-    assert_eq!(ask(&mut b, "k", 9, NOW), ClaimLookup::First, "a released key is free");
+    assert_eq!(try_claim(&mut b, "k", 9, NOW), ClaimLookup::First, "a released key is free");
     let records: Vec<Record> = b.records().collect();
     assert_eq!(records[1].key.as_deref(), Some(&b"k"[..]));
     b.mark_durable(Offset(0), NOW);
     let mut a = lane(&claims, 0);
-    assert_eq!(ask(&mut a, "other", 8, NOW), ClaimLookup::Seen(Offset(0)));
-    assert_eq!(ask(&mut a, "k", 8, NOW), ClaimLookup::Seen(Offset(1)));
-    assert_eq!(ask(&mut a, "k", 8, NOW.plus_ms(WINDOW_MS - 1)), ClaimLookup::Seen(Offset(1)));
-    assert_eq!(ask(&mut a, "k", 8, NOW.plus_ms(WINDOW_MS)), ClaimLookup::First);
+    assert_eq!(try_claim(&mut a, "other", 8, NOW), ClaimLookup::Seen(Offset(0)));
+    assert_eq!(try_claim(&mut a, "k", 8, NOW), ClaimLookup::Seen(Offset(1)));
+    assert_eq!(try_claim(&mut a, "k", 8, NOW.plus_ms(WINDOW_MS - 1)), ClaimLookup::Seen(Offset(1)));
+    assert_eq!(try_claim(&mut a, "k", 8, NOW.plus_ms(WINDOW_MS)), ClaimLookup::First);
 }
 
 #[test]
 fn keys_of_a_call_move_to_its_run_and_are_released_once() {
     let claims = claims(10);
     let mut run = lane(&claims, 0);
-    ask(&mut run, "k", 1, NOW);
+    try_claim(&mut run, "k", 1, NOW);
     let bytes = run.call_bytes();
     assert!(bytes > 0);
     assert_eq!((run.keep(), run.call_bytes()), (bytes, 0));
-    ask(&mut run, "of a call that failed", 2, NOW);
+    try_claim(&mut run, "failed call", 2, NOW);
     run.release_call();
     assert_eq!((run.call_bytes(), run.records().count()), (0, 1));
     let mut other = lane(&claims, 1);
-    assert_eq!(ask(&mut other, "k", 1, NOW), ClaimLookup::Held);
-    assert_eq!(ask(&mut other, "of a call that failed", 1, NOW), ClaimLookup::First);
+    assert_eq!(try_claim(&mut other, "k", 1, NOW), ClaimLookup::Held);
+    assert_eq!(try_claim(&mut other, "failed call", 1, NOW), ClaimLookup::First);
     drop((run, other));
     assert_eq!(claims.known.lock().held.len(), 0);
 }
@@ -68,18 +68,18 @@ fn keys_of_a_call_move_to_its_run_and_are_released_once() {
 fn no_key_can_be_claimed_at_the_limit_until_old_claims_expire() {
     let claims = claims(2);
     let mut a = lane(&claims, 0);
-    ask(&mut a, "1", 1, NOW);
+    try_claim(&mut a, "1", 1, NOW);
     a.mark_durable(Offset(0), NOW);
     let mut a = lane(&claims, 0);
-    assert_eq!(ask(&mut a, "2", 2, NOW), ClaimLookup::First);
-    assert_eq!(ask(&mut a, "3", 3, NOW), ClaimLookup::Full, "claims in flight count as well");
+    assert_eq!(try_claim(&mut a, "2", 2, NOW), ClaimLookup::First);
+    assert_eq!(try_claim(&mut a, "3", 3, NOW), ClaimLookup::Full, "claims in flight count as well");
     assert_eq!(
-        ask(&mut a, "1", 3, NOW),
+        try_claim(&mut a, "1", 3, NOW),
         ClaimLookup::Seen(Offset(0)),
         "a duplicate needs no new claim"
     );
-    assert_eq!(ask(&mut a, "3", 3, NOW.plus_ms(WINDOW_MS - 1)), ClaimLookup::Full);
-    assert_eq!(ask(&mut a, "3", 3, NOW.plus_ms(WINDOW_MS)), ClaimLookup::First);
+    assert_eq!(try_claim(&mut a, "3", 3, NOW.plus_ms(WINDOW_MS - 1)), ClaimLookup::Full);
+    assert_eq!(try_claim(&mut a, "3", 3, NOW.plus_ms(WINDOW_MS)), ClaimLookup::First);
 }
 
 #[tokio::test]
@@ -92,15 +92,15 @@ async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
     };
     for is_committed in [false, true] {
         let mut a = lane(&claims, 0);
-        let (key, answer) = a.ask("k".into(), Offset(1), NOW);
-        assert_eq!(answer, ClaimLookup::First);
+        let (key, lookup) = a.try_claim("k".into(), Offset(1), NOW);
+        assert_eq!(lookup, ClaimLookup::First);
         let waiting = waits(key);
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
         assert!(!waiting.is_finished());
         // Another key, of another record, changes nothing.
-        ask(&mut lane(&claims, 0), "other", 2, NOW);
+        try_claim(&mut lane(&claims, 0), "other", 2, NOW);
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }

@@ -19,7 +19,8 @@ impl Deployments {
         topic: &TopicName,
     ) -> Result<Bindings, Error> {
         let mut by_source: HashMap<&TopicName, Vec<_>> = HashMap::new();
-        for (name, _) in catalog.deployments().filter(|(_, it)| it.world == World::Binding) {
+        for (name, _) in catalog.deployments().filter(|(_, record)| record.world == World::Binding)
+        {
             let Some(version) = catalog.active_version(name) else { continue };
             for source in &version.settings.on {
                 by_source.entry(source).or_default().push((name, &version.settings));
@@ -54,9 +55,9 @@ pub(super) fn without_module(
         return ModuleStatus::NotNeeded;
     };
     match Binding::new(conditions, settings) {
-        Ok(binding) => {
-            ModuleStatus::Binding(Arc::new(binding.counted_in(&deployment.expression_failures)))
-        }
+        Ok(binding) => ModuleStatus::Binding(Arc::new(
+            binding.with_failure_counter(&deployment.expression_failures),
+        )),
         Err(why) => ModuleStatus::Failed(why),
     }
 }

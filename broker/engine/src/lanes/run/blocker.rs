@@ -13,9 +13,9 @@ use crate::lanes::store::ClaimWait;
 pub(crate) enum Blocker {
     #[error("the module's init failed: {0}")]
     Init(Failure),
-    #[error("the batch at offset {0} can't be read: {1}")]
+    #[error("the batch at offset {0} cannot be read: {1}")]
     Batch(Offset, logmill_model::Error),
-    #[error("a claim waits")]
+    #[error("waiting for a claim")]
     Claim(ClaimWait),
     #[error("disk full")]
     DiskFull,
@@ -23,7 +23,7 @@ pub(crate) enum Blocker {
     NoTopic(TopicName),
     #[error("dlq unavailable: topic {0} does not exist; create it, and the lane continues")]
     NoDeadLetterTopic(TopicName),
-    #[error("as many records are delayed as possible; the lane continues when some were delivered")]
+    #[error("delayed record limit reached; the lane resumes when some are delivered")]
     DelayFull,
     #[error(
         "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
@@ -34,8 +34,8 @@ pub(crate) enum Blocker {
 }
 
 impl Run {
-    /// Why an outcome can't be written now.
-    pub(super) fn what_blocks(
+    /// Returns the reason an outcome cannot be written now, if any.
+    pub(super) fn find_blocker(
         &self,
         offset: Offset,
         outcome: &CallOutcome,
@@ -48,10 +48,10 @@ impl Run {
         let is_missing = |topic: &&TopicName| self.missing_topics.contains(topic);
         let (is_written, missing) = match outcome {
             CallOutcome::Done(outputs) => {
-                if self.is_delay_full && outputs.iter().any(|it| it.deliver_at.is_some()) {
+                if self.is_delay_full && outputs.iter().any(|output| output.deliver_at.is_some()) {
                     return Some(Blocker::DelayFull);
                 }
-                let missing = outputs.iter().map(|it| &it.topic).find(is_missing);
+                let missing = outputs.iter().map(|output| &output.topic).find(is_missing);
                 let is_written = !outputs.is_empty() || self.store.has_changed_state();
                 (is_written, missing.cloned().map(Blocker::NoTopic))
             }

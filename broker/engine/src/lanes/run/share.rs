@@ -6,8 +6,8 @@ use super::RunResult;
 use crate::limits::{RUN_BATCHES_MAX, RUN_BYTES_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX};
 use crate::modules::pool::Pool;
 
-/// What a run may use, and what it has used.
-pub(crate) struct Share {
+/// A run's limits and its usage so far.
+pub(crate) struct RunBudget {
     pool: Pool,
     pub(super) started: Instant,
     records_max: usize,
@@ -23,18 +23,18 @@ pub(super) enum Next {
     End,
 }
 
-impl Share {
+impl RunBudget {
     pub(crate) fn new(records_max: usize, pool: Pool) -> Self {
         Self { pool, started: Instant::now(), records_max, bytes: 0, decompressed: 0 }
     }
 
     pub(super) fn after(&self, result: &RunResult) -> Next {
         let time = self.started.elapsed();
-        let is_used = result.records >= self.records_max
+        let is_exhausted = result.records >= self.records_max
             || self.bytes + result.outputs.bytes() >= RUN_BYTES_MAX
             || result.outputs.batches() >= RUN_BATCHES_MAX
             || time >= RUN_TIME_MAX
             || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
-        if is_used { Next::End } else { Next::Continue }
+        if is_exhausted { Next::End } else { Next::Continue }
     }
 }

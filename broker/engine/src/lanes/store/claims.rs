@@ -51,14 +51,15 @@ impl ClaimBuffer {
     pub(super) fn new(
         claims: Arc<Claims>,
         claimants: Claimants,
-        (topic, source): (TopicName, PartitionId),
+        topic: TopicName,
+        source: PartitionId,
     ) -> Self {
         let held = HeldKeys::none(Arc::clone(&claims), source);
         let (offset, now) = (Offset::ZERO, Timestamp::ZERO);
         Self { claimants, topic, source, held, offset, now, wait: None, claims }
     }
 
-    pub(super) fn of_deployment(&self) -> &Arc<Claims> {
+    pub(super) fn deployment_claims(&self) -> &Arc<Claims> {
         &self.claims
     }
 
@@ -73,7 +74,7 @@ impl ClaimBuffer {
     }
 
     pub(super) fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
-        match self.ask(key) {
+        match self.try_claim(key) {
             ClaimLookup::First | ClaimLookup::Own => ClaimCheck::First,
             ClaimLookup::Earlier(_) | ClaimLookup::Seen(_) => ClaimCheck::Duplicate,
             ClaimLookup::Held | ClaimLookup::Full => ClaimCheck::Waits(self.take_wait()),
@@ -81,7 +82,7 @@ impl ClaimBuffer {
     }
 
     pub(super) fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        Ok(match self.ask(Bytes::copy_from_slice(key.as_bytes())) {
+        Ok(match self.try_claim(Bytes::copy_from_slice(key.as_bytes())) {
             ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);
             }
@@ -102,14 +103,14 @@ impl ClaimBuffer {
         })
     }
 
-    fn ask(&mut self, key: Bytes) -> ClaimLookup {
-        let (fingerprint, answer) = self.held.ask(key, self.offset, self.now);
-        match answer {
+    fn try_claim(&mut self, key: Bytes) -> ClaimLookup {
+        let (fingerprint, lookup) = self.held.try_claim(key, self.offset, self.now);
+        match lookup {
             ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
             ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
             _ => {}
         }
-        answer
+        lookup
     }
 
     /// Returns the condition that the last claim is blocked on.

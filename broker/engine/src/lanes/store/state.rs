@@ -80,7 +80,7 @@ impl StateBuffer {
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
-        let changed = [&self.call, &self.run].into_iter().find_map(|it| it.changes.get(key));
+        let changed = [&self.call, &self.run].into_iter().find_map(|layer| layer.changes.get(key));
         changed.map_or_else(|| self.before_run(key), Clone::clone)
     }
 

@@ -26,7 +26,8 @@ async fn handled_ahead(module: &Arc<Scripted>) {
 }
 
 fn values(bench: &Bench) -> Vec<String> {
-    let value = |it: &Record| String::from_utf8(it.value.clone().unwrap().to_vec()).unwrap();
+    let value =
+        |record: &Record| String::from_utf8(record.value.clone().unwrap().to_vec()).unwrap();
     bench.read(OUT).iter().map(value).collect()
 }
 
@@ -54,9 +55,9 @@ async fn finish(bench: &Bench, lane: tokio::task::JoinHandle<()>, outputs: u64) 
 /// Moves the cursor as an operator does: later commits of a running lane are rejected.
 async fn move_cursor(bench: &Bench, to: u64) -> CommitHandle {
     let cursor = bench.services.views.cursor(LANE).unwrap();
-    let moved = Delivery::move_cursor(&cursor, |it| it.reset_to(Offset(to)));
-    let moved: Vec<Record> = moved.records(LANE).map(|it| it.encode()).collect();
-    let append = Append::new(PartitionId::CURSORS, RecordBatch::of(&moved).unwrap());
+    let moved = Delivery::move_cursor(&cursor, |delivery| delivery.reset_to(Offset(to)));
+    let moved: Vec<Record> = moved.records(LANE).map(|record| record.encode()).collect();
+    let append = Append::new(PartitionId::CURSORS, RecordBatch::from_records(&moved).unwrap());
     let commit = Commit { appends: vec![append], ..Commit::default() };
     bench.services.sequencer.propose(commit).await.unwrap()
 }
@@ -101,7 +102,7 @@ async fn the_commits_of_a_lane_in_flight_are_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_ahead_of_a_refused_commit_has_no_effect() {
+async fn a_run_ahead_of_a_rejected_commit_has_no_effect() {
     let (storage, bench, module) = held().await;
     let lane = bench.lane(&module);
     let handle = move_cursor(&bench, 20).await;
@@ -128,13 +129,13 @@ async fn a_lane_that_is_stopped_finishes_its_commits_first() {
     assert_eq!(
         bench.services.views.cursor(LANE).unwrap().low_watermark(),
         Offset(seen),
-        "all that was called"
+        "every handled record is committed"
     );
     bench.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_that_is_refused_during_the_next_run_undoes_that_run() {
+async fn a_commit_that_is_rejected_during_the_next_run_undoes_that_run() {
     let (storage, bench, _) = held().await;
     let (entered, mut is_ahead) = mpsc::channel(1);
     let (go, gate) = sync_channel(1);
@@ -162,19 +163,19 @@ async fn a_commit_that_is_refused_during_the_next_run_undoes_that_run() {
     bench.close().await;
 }
 
-/// Counts its records in the state while nothing is durable. If `is_refused`, the cursor has moved to 20 before.
-async fn count_ahead(is_refused: bool) -> Vec<String> {
+/// Counts its records in the state while nothing is durable. If `is_rejected`, the cursor has moved to 20 before.
+async fn count_ahead(is_rejected: bool) -> Vec<String> {
     let (storage, bench, _) = held().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let lane = bench.lane_of(claiming(move |state, _| {
         let mut state = state.lock();
-        let before = state.get("count").map_or(0, |it| it[0]);
+        let before = state.get("count").map_or(0, |value| value[0]);
         state.set("count", vec![before + 1].into()).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
         Ok(Called::Verdict(Verdict::Done(vec![output((before + 1).into(), 0)])))
     }));
-    let moved = if is_refused { Some(move_cursor(&bench, 20).await) } else { None };
+    let moved = if is_rejected { Some(move_cursor(&bench, 20).await) } else { None };
     let lane = tokio::spawn(lane.run());
     until(|| calls.load(Ordering::Relaxed) > RUN_RECORDS).await;
     storage.log.release();
@@ -185,7 +186,7 @@ async fn count_ahead(is_refused: bool) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_sees_the_state_of_earlier_ones_before_it_is_durable_unless_they_are_refused() {
+async fn a_run_sees_the_state_of_earlier_ones_before_it_is_durable_unless_they_are_rejected() {
     let counts = |to: u64| (1..=to).map(|count| format!("{count}.0")).collect::<Vec<_>>();
     assert_eq!(count_ahead(false).await, counts(INPUTS));
     assert_eq!(count_ahead(true).await, counts(INPUTS - 20));
@@ -197,10 +198,10 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let (entered, mut is_handling) = mpsc::channel(1);
     let (go, gate) = sync_channel(1);
     let gate = Mutex::new(Some(gate));
-    let lane = bench.lane_of(claiming(move |memory, message| {
+    let lane = bench.lane_of(claiming(move |state, message| {
         let offset = message.offset.unwrap().0;
         if let Some(gate) = gate.lock().take() {
-            memory.lock().claim("key").unwrap();
+            state.lock().claim("key").unwrap();
             entered.blocking_send(()).unwrap();
             gate.recv().unwrap();
         }
@@ -210,25 +211,25 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let lane = tokio::spawn(lane.run());
     soon(is_handling.recv()).await.unwrap();
     // The next to acquire the only worker after this run.
-    let mut place = pin!(Arc::clone(&slots).acquire_owned());
-    let is_queued = std::future::poll_fn(|cx| Poll::Ready(place.as_mut().poll(cx).is_pending()));
+    let mut permit = pin!(Arc::clone(&slots).acquire_owned());
+    let is_queued = std::future::poll_fn(|cx| Poll::Ready(permit.as_mut().poll(cx).is_pending()));
     assert!(is_queued.await);
     go.send(()).unwrap();
-    let place = soon(place).await.unwrap();
+    let permit = soon(permit).await.unwrap();
     storage.log.release();
     let claims = bench.deployment_store.claims(bench.window_ms);
     let mut other = HeldKeys::none(claims, DEAD);
     soon(async {
         loop {
-            match other.ask("key".into(), Offset(0), bench.services.clock.now()).1 {
+            match other.try_claim("key".into(), Offset(0), bench.services.clock.now()).1 {
                 ClaimLookup::Held => tokio::task::yield_now().await,
                 ClaimLookup::Seen(_) => break,
-                answer => panic!("{answer:?}"),
+                lookup => panic!("{lookup:?}"),
             }
         }
     })
     .await;
-    drop(place);
+    drop(permit);
     finish(&bench, lane, INPUTS).await;
     bench.close().await;
 }
@@ -244,14 +245,14 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     // The first run does not end the failure streak.
-    let lane = bench.lane_of(claiming(move |memory, message| {
+    let lane = bench.lane_of(claiming(move |state, message| {
         let offset = message.offset.unwrap().0;
         counted.fetch_add(1, Ordering::Relaxed);
         if offset < RUN_RECORDS as u64 {
             let (after_ms, reason) = (Some(1_000_000), "later".into());
             return Ok(Called::Verdict(Verdict::Retry(RetryRequest { after_ms, reason })));
         }
-        memory.lock().claim(&offset.to_string()).unwrap();
+        state.lock().claim(&offset.to_string()).unwrap();
         done(offset)
     }));
     let lane = tokio::spawn(lane.run());
@@ -271,8 +272,9 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     let claims = bench.deployment_store.claims(bench.window_ms);
     let mut other = HeldKeys::none(claims, DEAD);
     for key in RUN_RECORDS..3 * RUN_RECORDS {
-        let (_, answer) = other.ask(key.to_string().into(), Offset(0), bench.services.clock.now());
-        assert!(matches!(answer, ClaimLookup::Seen(_)), "{key}: {answer:?}");
+        let (_, lookup) =
+            other.try_claim(key.to_string().into(), Offset(0), bench.services.clock.now());
+        assert!(matches!(lookup, ClaimLookup::Seen(_)), "{key}: {lookup:?}");
     }
     bench.close().await;
 }

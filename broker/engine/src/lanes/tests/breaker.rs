@@ -8,9 +8,9 @@ async fn a_module_that_fails_on_every_record_is_paused_after_twenty_dead_letters
     let mut bench = Bench::open(&storage);
     bench.prepare(60).await;
     let lane = tokio::spawn(bench.lane(&module(|_, _| Err(trap()))).run());
-    let alarm = soon(bench.alarms.recv()).await.unwrap();
-    assert_eq!((alarm.deployment.as_str(), alarm.version), ("scripted", 1));
-    assert!(alarm.reason.contains("20 records in a row"), "{}", alarm.reason);
+    let pause = soon(bench.pauses.recv()).await.unwrap();
+    assert_eq!((pause.deployment.as_str(), pause.version), ("scripted", 1));
+    assert!(pause.reason.contains("20 records in a row"), "{}", pause.reason);
     let cursor = bench.services.views.cursor(LANE).unwrap();
     assert_eq!((cursor.low_watermark(), cursor.record.counts.dead_lettered), (Offset(20), 20));
     bench.stop.send_replace(true);
@@ -29,6 +29,6 @@ async fn one_handled_record_in_twenty_keeps_a_module_running() {
     bench.run(&module(mostly), 60).await;
     let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.done, counts.dead_lettered), (3, 57));
-    assert!(bench.alarms.try_recv().is_err(), "nobody is to pause it");
+    assert!(bench.pauses.try_recv().is_err(), "no pause is requested");
     bench.close().await;
 }

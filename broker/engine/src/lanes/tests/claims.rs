@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::state::{damage, is_corrupt};
 use super::*;
-use crate::clock::{Clock, Hands};
+use crate::clock::{Clock, MockClock};
 use crate::lanes::claims::Claims;
 
 const OTHER: LaneId =
@@ -16,15 +16,15 @@ const OTHER: LaneId =
 const INPUTS: u64 = 60;
 const WINDOW_MS: u64 = 60_000;
 
-/// What a module does with a record.
-type Does = Arc<dyn Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync>;
+/// A module's behavior for a record.
+type Behavior = Arc<dyn Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync>;
 
 #[derive(Clone)]
-struct Claiming(Does);
+struct Claiming(Behavior);
 
 impl Handler for Claiming {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        (self.0)(&call.state.expect("a consumer has a memory"), message)
+        (self.0)(&call.state.expect("a consumer has state"), message)
     }
 }
 
@@ -35,20 +35,20 @@ impl HandlerFactory for Claiming {
 }
 
 pub(super) fn claiming(
-    does: impl Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync + 'static,
+    behavior: impl Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync + 'static,
 ) -> Arc<dyn HandlerFactory> {
-    Arc::new(Claiming(Arc::new(does)))
+    Arc::new(Claiming(Arc::new(behavior)))
 }
 
 fn text(message: &Message) -> &str {
     std::str::from_utf8(message.record.value.as_ref().unwrap()).unwrap()
 }
 
-fn claim(memory: &SharedStateBackend, key: &str) -> Claim {
-    memory.lock().claim(key).unwrap()
+fn claim(state: &SharedStateBackend, key: &str) -> Claim {
+    state.lock().claim(key).unwrap()
 }
 
-fn told(text: &str) -> Called {
+fn emit(text: &str) -> Called {
     let output = Output { value: Some(text.to_owned().into()), ..Output::default() };
     Called::Verdict(Verdict::Done(vec![output]))
 }
@@ -58,9 +58,9 @@ fn dropped(text: &str) -> Called {
 }
 
 /// Claims the keys that the record names and outputs them when all are its own.
-fn once(memory: &SharedStateBackend, message: &Message) -> Result<Called, Failure> {
+fn once(state: &SharedStateBackend, message: &Message) -> Result<Called, Failure> {
     for key in text(message).split(' ') {
-        match claim(memory, key) {
+        match claim(state, key) {
             Claim::First => {}
             Claim::Seen(_) => return Ok(dropped("seen")),
             Claim::Busy => return Ok(Called::Busy),
@@ -70,7 +70,7 @@ fn once(memory: &SharedStateBackend, message: &Message) -> Result<Called, Failur
     match message.offset.unwrap().0 % 11 {
         3 if message.attempt == 1 => Err(trap()),
         5 if message.attempt < MAX_ATTEMPTS => Ok(Called::Verdict(retry())),
-        _ => Ok(told(text(message))),
+        _ => Ok(emit(text(message))),
     }
 }
 
@@ -124,12 +124,12 @@ impl Bench {
         soon(async {
             // A lane exits by itself when the journal has failed, unless it is idle.
             tokio::select! {
-                ended = lanes.join_next() => ended.unwrap().unwrap(),
+                result = lanes.join_next() => result.unwrap().unwrap(),
                 () = at_end => {}
             }
             self.stop.send_replace(true);
-            while let Some(ended) = lanes.join_next().await {
-                ended.unwrap();
+            while let Some(result) = lanes.join_next().await {
+                result.unwrap();
             }
         })
         .await;
@@ -166,7 +166,7 @@ async fn each_key_has_its_effect_once_over_two_lanes_and_across_power_cuts() {
         let module = match is_declared {
             true => claiming(|_, message| match message.offset.unwrap().0 % 11 {
                 3 if message.attempt == 1 => Err(trap()),
-                _ => Ok(told(text(message))),
+                _ => Ok(emit(text(message))),
             }),
             false => claiming(once),
         };
@@ -205,16 +205,16 @@ async fn each_key_has_its_effect_once_over_two_lanes_and_across_power_cuts() {
 fn held() -> (Arc<dyn HandlerFactory>, Receiver<LaneId>, SyncSender<bool>) {
     let ((claims, claimed), (go, ends)) = (sync_channel(16), sync_channel(1));
     let ends = Mutex::new(ends);
-    let handlers = claiming(move |memory, message| {
+    let handlers = claiming(move |state, message| {
         assert_eq!(message.attempt, 1, "waiting costs no attempt");
         let lane = if message.topic.as_str() == "in" { LANE } else { OTHER };
-        let answer = claim(memory, "k");
+        let result = claim(state, "k");
         claims.send(lane).unwrap();
-        match answer {
+        match result {
             Claim::Busy => Ok(Called::Busy),
-            Claim::Seen(by) => Ok(told(&format!("seen {}@{}", by.topic, by.offset))),
-            Claim::First if lane == OTHER => Ok(told("first")),
-            Claim::First if ends.lock().recv().unwrap() => Ok(told("done")),
+            Claim::Seen(by) => Ok(emit(&format!("seen {}@{}", by.topic, by.offset))),
+            Claim::First if lane == OTHER => Ok(emit("first")),
+            Claim::First if ends.lock().recv().unwrap() => Ok(emit("done")),
             Claim::First => Ok(Called::Verdict(Verdict::DeadLetter("told to".to_owned()))),
         }
     });
@@ -237,7 +237,7 @@ async fn a_record_whose_key_is_claimed_in_flight_waits_for_the_outcome() {
         assert_eq!(lane, LANE);
         let other = tokio::spawn(other.run());
         let (lane, claimed) = soon(next(claimed)).await.unwrap();
-        assert_eq!(lane, OTHER, "it has met the claim");
+        assert_eq!(lane, OTHER, "it has reached the claim");
         // It is not called again before the other one is settled.
         for _ in 0..1000 {
             tokio::task::yield_now().await;
@@ -268,16 +268,16 @@ async fn lanes_that_claim_two_keys_in_opposite_orders_do_not_deadlock() {
         (0..INPUTS).map(move |at| format!("{first}{at} {second}{at}"))
     };
     bench.prepare_both(pairs("x", "y"), pairs("y", "x")).await;
-    let module = claiming(|memory, message| {
+    let module = claiming(|state, message| {
         for key in text(message).split(' ') {
-            match claim(memory, key) {
-                // The other lane has its turn.
+            match claim(state, key) {
+                // Let the other lane run.
                 Claim::First => std::thread::yield_now(),
                 Claim::Seen(_) => return Ok(dropped("seen")),
                 Claim::Busy => return Ok(Called::Busy),
             }
         }
-        Ok(told(text(message)))
+        Ok(emit(text(message)))
     });
     assert!(bench.run_all(bench.both(&module)).await);
     assert_eq!(bench.outputs().len() as u64, INPUTS, "one of each pair has both");
@@ -285,15 +285,15 @@ async fn lanes_that_claim_two_keys_in_opposite_orders_do_not_deadlock() {
 }
 
 async fn check_window(is_cut: bool) {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
-    let open = || Bench::open_at(&storage, Clock::of(Box::new(hands.clone()))).declared();
-    let module = claiming(|_, message| Ok(told(text(message))));
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let open = || Bench::open_at(&storage, Clock::new(Box::new(mock_clock.clone()))).declared();
+    let module = claiming(|_, message| Ok(emit(text(message))));
     let mut bench = open();
     bench.prepare(0).await;
     for (pass, done, duplicates) in
         [(0, 1, 0), (WINDOW_MS - 1, 1, 1), (1, 2, 1), (WINDOW_MS - 1, 2, 2), (1, 3, 2)]
     {
-        hands.pass(pass);
+        mock_clock.pass(pass);
         if is_cut {
             bench.close().await;
             storage.power_cut(pass);
@@ -320,20 +320,20 @@ async fn a_window_is_exact_after_power_cuts() {
 #[tokio::test]
 async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction() {
     const MONTH_MS: u64 = 30 * 24 * 60 * 60 * 1000;
-    let (storage, hands) = (MemoryStore::default(), Hands::new());
-    hands.set_ahead(MONTH_MS);
-    let clock = Clock::of(Box::new(hands.clone()));
+    let (storage, mock_clock) = (MemoryStore::default(), MockClock::new());
+    mock_clock.set_ahead(MONTH_MS);
+    let clock = Clock::new(Box::new(mock_clock.clone()));
     let bench = Bench::open_at(&storage, clock.clone()).declared();
     bench.prepare(0).await;
-    let module = claiming(|_, message| Ok(told(text(message))));
+    let module = claiming(|_, message| Ok(emit(text(message))));
     for (pass, done, duplicates) in [(0, 1, 0), (WINDOW_MS - 1, 1, 1), (1, 2, 1)] {
-        hands.pass(pass);
+        mock_clock.pass(pass);
         bench.send(SOURCE, ["k".to_owned()]).await;
         assert!(bench.run_all([bench.lane_of(Arc::clone(&module))]).await);
         let counts = bench.counts_of(LANE);
         assert_eq!((counts.done, counts.duplicates), (done, duplicates));
         if pass == 0 {
-            hands.set_ahead(0);
+            mock_clock.set_ahead(0);
             clock.accept();
             bench.services.sequencer.correct_time().await.unwrap();
             bench.deployment_store.forget_claims();
@@ -344,12 +344,16 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
 
 #[tokio::test]
 async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
-    let (storage, hands) = (MemoryStore::default(), Hands::new());
-    let bench = Bench::open_at(&storage, Clock::of(Box::new(hands.clone()))).declared();
-    bench.deployment_store.set_claims(Arc::new(Claims::with_room(LANE.deployment, WINDOW_MS, 3)));
+    let (storage, mock_clock) = (MemoryStore::default(), MockClock::new());
+    let bench = Bench::open_at(&storage, Clock::new(Box::new(mock_clock.clone()))).declared();
+    bench.deployment_store.set_claims(Arc::new(Claims::with_capacity(
+        LANE.deployment,
+        WINDOW_MS,
+        3,
+    )));
     bench.prepare(0).await;
     bench.send(SOURCE, ["a", "b", "a", "c", "c", "d", "a"].map(str::to_owned)).await;
-    let module = claiming(|_, message| Ok(told(text(message))));
+    let module = claiming(|_, message| Ok(emit(text(message))));
     let lane = tokio::spawn(bench.lane_of(module).run());
     soon(async {
         while bench.status.lock().waiting.is_none() {
@@ -358,9 +362,9 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     })
     .await;
     let waiting = bench.status.lock().waiting.clone().unwrap();
-    assert!(waiting.contains("claims are at their limit"), "{waiting}");
+    assert!(waiting.contains("claim limit reached"), "{waiting}");
     assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
-    hands.pass(WINDOW_MS);
+    mock_clock.pass(WINDOW_MS);
     let mut ends = bench.services.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(5))).await.unwrap();
     assert_eq!(bench.outputs(), ["a", "b", "c", "d", "a"]);
@@ -374,7 +378,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
     let storage = FaultyStorage::new();
     let bench = Bench::open(&storage).declared();
     bench.prepare(0).await;
-    let module = claiming(|_, message| Ok(told(text(message))));
+    let module = claiming(|_, message| Ok(emit(text(message))));
     // Each in its own commit.
     for keys in [keys(|at| at).take(10).collect::<Vec<_>>(), keys(|at| at).skip(10).collect()] {
         bench.send(SOURCE, keys).await;
@@ -408,7 +412,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
 
 /// After a restart, the log has nothing in memory.
 #[tokio::test]
-async fn a_module_that_asks_for_claims_on_disk_is_called_again_with_each_of_them() {
+async fn a_call_is_repeated_for_each_claim_read_from_disk() {
     let storage = FaultyStorage::new();
     let bench = Bench::open(&storage);
     bench.prepare(0).await;
@@ -423,18 +427,18 @@ async fn a_module_that_asks_for_claims_on_disk_is_called_again_with_each_of_them
     let bench = Bench::open(&storage);
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
-    let module = claiming(move |memory, message| {
+    let module = claiming(move |state, message| {
         assert_eq!(message.attempt, 1, "waiting costs no attempt");
         counted.fetch_add(1, Ordering::Relaxed);
         let mut seen = Vec::new();
         for key in text(message).split(' ') {
-            match claim(memory, key) {
+            match claim(state, key) {
                 Claim::First => seen.push("first".to_owned()),
                 Claim::Seen(by) => seen.push(format!("{}@{}", by.topic, by.offset)),
                 Claim::Busy => return Ok(Called::Busy),
             }
         }
-        Ok(told(&seen.join(" ")))
+        Ok(emit(&seen.join(" ")))
     });
     bench.send(SOURCE, ["d c a b a c".to_owned()]).await;
     assert!(bench.run_all([bench.lane_of(module)]).await);

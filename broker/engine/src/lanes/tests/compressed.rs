@@ -14,7 +14,7 @@ fn batch(numbers: std::ops::Range<u32>, compression: Compression) -> RecordBatch
         value: Some(format!("{number} {}", "again ".repeat(20)).into()),
         ..Record::default()
     };
-    let batch = RecordBatch::of(&numbers.map(record).collect::<Vec<_>>()).unwrap();
+    let batch = RecordBatch::from_records(&numbers.map(record).collect::<Vec<_>>()).unwrap();
     let compressed = batch.compress(compression);
     assert_eq!(compressed.compression(), compression);
     compressed
@@ -34,9 +34,11 @@ async fn each_record_of_a_compressed_batch_is_handled_once() {
         _ => Ok(Verdict::Done(vec![output(offset, 0)])),
     });
     bench.run(&module, 603).await;
-    let values: Vec<_> = bench.read(OUT).into_iter().map(|it| it.value.unwrap()).collect();
-    let expected: Vec<Bytes> =
-        (0..603).filter(|it| it % 3 != 0).map(|it| format!("{it}.0").into()).collect();
+    let values: Vec<_> = bench.read(OUT).into_iter().map(|record| record.value.unwrap()).collect();
+    let expected: Vec<Bytes> = (0..603)
+        .filter(|offset| offset % 3 != 0)
+        .map(|offset| format!("{offset}.0").into())
+        .collect();
     assert_eq!(values, expected);
     let dead = bench.read(DEAD);
     assert_eq!(dead.len(), 201);
@@ -51,7 +53,9 @@ async fn a_run_decompresses_a_limited_number_of_bytes() {
     let bench = Bench::open(&storage);
     bench.prepare(1).await;
     let zeros = Record { value: Some(vec![0; 1_000_000].into()), ..Record::default() };
-    let bomb = RecordBatch::of([&zeros, &Record::default()]).unwrap().compress(Compression::Zstd);
+    let bomb = RecordBatch::from_records([&zeros, &Record::default()])
+        .unwrap()
+        .compress(Compression::Zstd);
     assert!(bomb.bytes().len() < 1000);
     for _ in 0..20 {
         bench.append_batch(SOURCE, bomb.clone()).await;
@@ -59,7 +63,7 @@ async fn a_run_decompresses_a_limited_number_of_bytes() {
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let mut lane = bench.lane(&module);
     let batches = bench.services.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
-    assert_eq!(batches.len(), 21, "one read brings all");
+    assert_eq!(batches.len(), 21, "one read returns all batches");
     let run = lane.next_run();
     let result = run.execute(Batches { new: batches, ..Batches::default() }).result;
     assert!(result.blocker.is_none());
@@ -96,11 +100,11 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
         }
     })
     .await;
-    assert!(waiting().unwrap().starts_with("the batch at offset 2 can't be read: "));
+    assert!(waiting().unwrap().starts_with("the batch at offset 2 cannot be read: "));
     assert_eq!(
         bench.services.views.cursor(LANE).unwrap().low_watermark(),
         Offset(2),
-        "those before are done"
+        "earlier records are done"
     );
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();

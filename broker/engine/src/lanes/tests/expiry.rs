@@ -28,7 +28,7 @@ async fn no_module_gets_an_expired_record_and_its_topic_decides_what_happens_to_
             .await;
         let module = module(|_, _| Ok(Verdict::Done(vec![])));
         bench.run(&module, 4).await;
-        let seen: Vec<_> = module.seen.lock().iter().map(|it| it.offset).collect();
+        let seen: Vec<_> = module.seen.lock().iter().map(|message| message.offset).collect();
         assert_eq!(seen, [Some(Offset(1)), Some(Offset(3))]);
         let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
         let dead = bench.read(DEAD);
@@ -36,7 +36,7 @@ async fn no_module_gets_an_expired_record_and_its_topic_decides_what_happens_to_
         assert_eq!((counts.done, counts.expired, counts.dead_lettered), expected);
         assert_eq!(dead.len() as u64, counts.dead_lettered);
         for record in dead {
-            let dead_letter = DeadLetter::of(&record).unwrap();
+            let dead_letter = DeadLetter::from_record(&record).unwrap();
             assert_eq!((dead_letter.reason.as_str(), dead_letter.attempts), ("expired", 0));
         }
         bench.close().await;
@@ -55,7 +55,7 @@ async fn a_delayed_output_waits_and_is_committed_with_the_outcome_of_its_input()
         Ok(Verdict::Done(vec![Output { headers, ..output(offset, 0) }]))
     });
     bench.run(&module, 3).await;
-    let waiting = bench.services.views.schedules().of_topic(OUT.topic).collect::<Vec<_>>();
+    let waiting = bench.services.views.schedules().pending(OUT.topic).collect::<Vec<_>>();
     assert_eq!(waiting.len(), 1);
     // The time of the second has passed, and that of the third is too late.
     let out = bench.read(OUT);

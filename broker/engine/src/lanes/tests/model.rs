@@ -15,7 +15,7 @@ use crate::views::cursors::LaneCursor;
 
 /// A module's scripted response to one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Say {
+enum Response {
     Done(u64),
     Drop,
     Reject,
@@ -28,7 +28,7 @@ enum Say {
 #[derive(Debug, Clone)]
 struct Input {
     key: Option<u8>,
-    says: Vec<Say>,
+    responses: Vec<Response>,
 }
 
 /// The outcome of an input.
@@ -40,9 +40,9 @@ struct Outcome {
 }
 
 impl Input {
-    fn say(&self, attempt: u32) -> Say {
-        let at = (attempt as usize - 1).min(self.says.len() - 1);
-        self.says[at]
+    fn response(&self, attempt: u32) -> Response {
+        let at = (attempt as usize - 1).min(self.responses.len() - 1);
+        self.responses[at]
     }
 
     fn outcome(&self) -> Outcome {
@@ -55,16 +55,16 @@ impl Input {
                     Decision::Retried(reason)
                 }
             };
-            let decided = match self.say(attempt) {
-                Say::Done(count) => {
+            let decided = match self.response(attempt) {
+                Response::Done(count) => {
                     outputs = count;
                     Decision::Done
                 }
-                Say::Drop => Decision::Dropped,
-                Say::Reject => Decision::DeadLettered(FailureReason::Rejected),
-                Say::Retry(_) => failed(FailureReason::Retry),
-                Say::Err => failed(FailureReason::Error),
-                Say::Trap => failed(FailureReason::Trap),
+                Response::Drop => Decision::Dropped,
+                Response::Reject => Decision::DeadLettered(FailureReason::Rejected),
+                Response::Retry(_) => failed(FailureReason::Retry),
+                Response::Err => failed(FailureReason::Error),
+                Response::Trap => failed(FailureReason::Trap),
             };
             attempts.push(decided);
             if !matches!(decided, Decision::Retried(_)) {
@@ -119,16 +119,18 @@ impl Handler for Model {
         let failed = |reason, instance_lost| {
             Err(Failure { reason, detail: "on purpose".into(), instance_lost })
         };
-        let verdict = match self.inputs[at as usize].say(message.attempt) {
-            Say::Done(count) => Verdict::Done((0..count).map(|it| output(at, it)).collect()),
-            Say::Drop => Verdict::Drop("dull".into()),
-            Say::Reject => Verdict::DeadLetter("bad".into()),
-            Say::Retry(ms) => {
+        let verdict = match self.inputs[at as usize].response(message.attempt) {
+            Response::Done(count) => {
+                Verdict::Done((0..count).map(|index| output(at, index)).collect())
+            }
+            Response::Drop => Verdict::Drop("dull".into()),
+            Response::Reject => Verdict::DeadLetter("bad".into()),
+            Response::Retry(ms) => {
                 let (after_ms, reason) = (Some(ms), "later".into());
                 Verdict::Retry(RetryRequest { after_ms, reason })
             }
-            Say::Err => return failed(FailureReason::Error, false),
-            Say::Trap => return failed(FailureReason::Trap, true),
+            Response::Err => return failed(FailureReason::Error, false),
+            Response::Trap => return failed(FailureReason::Trap, true),
         };
         Ok(Called::Verdict(verdict))
     }
@@ -152,7 +154,7 @@ impl Model {
                 let last = self.inputs[earlier].outcome().attempts.len() as u32;
                 assert!(
                     called.contains(&(earlier, last)),
-                    "{at} was called before {earlier} was over"
+                    "{at} was called before {earlier} was settled"
                 );
             }
             called.insert((at, attempt));
@@ -167,15 +169,18 @@ impl Model {
         let outcomes: Vec<Outcome> = self.inputs.iter().map(Input::outcome).collect();
         assert_eq!(
             decisions(bench),
-            outcomes.iter().map(|it| it.attempts.clone()).collect::<Vec<_>>()
+            outcomes.iter().map(|outcome| outcome.attempts.clone()).collect::<Vec<_>>()
         );
 
-        let text = |it: &Record| String::from_utf8(it.value.clone().unwrap().to_vec()).unwrap();
+        let text =
+            |record: &Record| String::from_utf8(record.value.clone().unwrap().to_vec()).unwrap();
         let mut outputs: Vec<String> = bench.read(OUT).iter().map(text).collect();
         let mut expected: Vec<String> = outcomes
             .iter()
             .enumerate()
-            .flat_map(|(at, it)| (0..it.outputs).map(move |index| format!("{at}.{index}")))
+            .flat_map(|(at, outcome)| {
+                (0..outcome.outputs).map(move |index| format!("{at}.{index}"))
+            })
             .collect();
         if self.order == Order::Key {
             outputs.sort_unstable();
@@ -186,12 +191,12 @@ impl Model {
         let dead: BTreeMap<u64, (String, u32)> = bench
             .read(DEAD)
             .iter()
-            .map(|it| DeadLetter::of(it).unwrap())
-            .map(|it| (it.source.offset.0, (it.reason, it.attempts)))
+            .map(|record| DeadLetter::from_record(record).unwrap())
+            .map(|letter| (letter.source.offset.0, (letter.reason, letter.attempts)))
             .collect();
-        let dead_lettered = |(at, it): (usize, &Outcome)| match it.attempts.last()? {
+        let dead_lettered = |(at, outcome): (usize, &Outcome)| match outcome.attempts.last()? {
             Decision::DeadLettered(reason) => {
-                Some((at as u64, (reason.to_string(), it.attempts.len() as u32)))
+                Some((at as u64, (reason.to_string(), outcome.attempts.len() as u32)))
             }
             _ => None,
         };
@@ -217,20 +222,21 @@ fn decisions(bench: &Bench) -> Vec<Vec<Decision>> {
     decisions.into_values().collect()
 }
 
-fn say() -> impl Strategy<Value = Say> {
+fn response() -> impl Strategy<Value = Response> {
     prop_oneof![
-        4 => (0..3_u64).prop_map(Say::Done),
-        1 => Just(Say::Drop),
-        1 => Just(Say::Reject),
-        2 => (0..3_u64).prop_map(Say::Retry),
-        1 => Just(Say::Err),
-        1 => Just(Say::Trap),
+        4 => (0..3_u64).prop_map(Response::Done),
+        1 => Just(Response::Drop),
+        1 => Just(Response::Reject),
+        2 => (0..3_u64).prop_map(Response::Retry),
+        1 => Just(Response::Err),
+        1 => Just(Response::Trap),
     ]
 }
 
 fn input() -> impl Strategy<Value = Input> {
-    let says = prop::collection::vec(say(), 1..=MAX_ATTEMPTS as usize);
-    (prop::option::weighted(0.8, 0..3_u8), says).prop_map(|(key, says)| Input { key, says })
+    let responses = prop::collection::vec(response(), 1..=MAX_ATTEMPTS as usize);
+    (prop::option::weighted(0.8, 0..3_u8), responses)
+        .prop_map(|(key, responses)| Input { key, responses })
 }
 
 fn bench(storage: &FaultyStorage, order: Order, parked_max: u64) -> Bench {
@@ -246,8 +252,8 @@ async fn run(model: &Model, parked_max: u64, cuts: &[u8]) {
     let first = bench(&storage, model.order, parked_max);
     first.prepare(0).await;
     for chunk in model.inputs.chunks(7) {
-        let record = |it: &Input| Record {
-            key: it.key.map(|key| vec![key].into()),
+        let record = |input: &Input| Record {
+            key: input.key.map(|key| vec![key].into()),
             value: Some("v".into()),
             ..Record::default()
         };
@@ -265,11 +271,11 @@ async fn run(model: &Model, parked_max: u64, cuts: &[u8]) {
     let last = bench(&storage, model.order, parked_max);
     last.run_lane(last.lane_of(Arc::new(model.clone())), until).await;
     model.check(&last);
-    let stands: LaneCursor = last.services.views.cursor(LANE).unwrap();
+    let cursor: LaneCursor = last.services.views.cursor(LANE).unwrap();
     last.close().await;
     // A restart recovers the same cursor.
     let again = bench(&storage, model.order, parked_max);
-    assert_eq!(again.services.views.cursor(LANE).unwrap(), stands);
+    assert_eq!(again.services.views.cursor(LANE).unwrap(), cursor);
     again.close().await;
 }
 
@@ -277,7 +283,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_lane_does_what_the_model_says_in_both_orders_and_across_power_cuts(
+    fn a_lane_matches_the_model_in_both_orders_and_across_power_cuts(
         inputs in prop::collection::vec(input(), 1..40),
         by_key in any::<bool>(),
         parked_max in 1..8_u64,

@@ -43,12 +43,15 @@ fn unsteady(offset: u64, attempt: u32) -> Result<Verdict, Failure> {
 
 /// Each input has one outcome, and the records of each key were handled in order.
 fn check(bench: &Bench, inputs: u64) {
-    let outputs = bench.read(OUT).into_iter().map(|it| {
-        let text = String::from_utf8(it.value.unwrap().to_vec()).unwrap();
+    let outputs = bench.read(OUT).into_iter().map(|record| {
+        let text = String::from_utf8(record.value.unwrap().to_vec()).unwrap();
         text.strip_suffix(".0").unwrap().parse::<u64>().unwrap()
     });
     let outputs: Vec<u64> = outputs.collect();
-    let dead = bench.read(DEAD).into_iter().map(|it| DeadLetter::of(&it).unwrap().source.offset.0);
+    let dead = bench
+        .read(DEAD)
+        .into_iter()
+        .map(|record| DeadLetter::from_record(&record).unwrap().source.offset.0);
     let mut all: Vec<u64> = outputs.iter().copied().chain(dead).collect();
     all.sort_unstable();
     assert_eq!(all, (0..inputs).collect::<Vec<_>>(), "each has one outcome");
@@ -180,7 +183,8 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     };
     let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
-    let parked = || bench.services.views.cursor(LANE).map_or(0, |it| it.parked_records.len());
+    let parked =
+        || bench.services.views.cursor(LANE).map_or(0, |cursor| cursor.parked_records.len());
     soon(cursors.wait_for(|_| parked() == 20)).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
@@ -197,7 +201,7 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     let bench = Bench::open(&storage).by_key();
     assert!(
         bench.services.views.cursor(LANE).unwrap().parked_records.is_empty(),
-        "nor after a start"
+        "nor after a restart"
     );
     bench.close().await;
 }

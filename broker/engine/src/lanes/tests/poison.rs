@@ -21,7 +21,7 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
 }
 
 fn seen(module: &Scripted) -> Vec<Offset> {
-    module.seen.lock().iter().map(|it| it.offset.unwrap()).collect()
+    module.seen.lock().iter().map(|message| message.offset.unwrap()).collect()
 }
 
 async fn waits_as(bench: &Bench, why: &str) {
@@ -33,7 +33,7 @@ async fn check_dead_letter(bench: &Bench, lane: tokio::task::JoinHandle<()>, mod
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     let dead_letters: Vec<_> =
-        bench.read(DEAD).iter().map(|it| DeadLetter::of(it).unwrap()).collect();
+        bench.read(DEAD).iter().map(|record| DeadLetter::from_record(record).unwrap()).collect();
     let [dead_letter] = dead_letters.as_slice() else { panic!("{dead_letters:?}") };
     assert_eq!((dead_letter.source.offset, dead_letter.reason.as_str()), (Offset(0), "crash"));
     assert_eq!(dead_letter.attempts, MAX_ATTEMPTS + 1);
@@ -65,7 +65,7 @@ async fn a_record_that_has_to_be_dead_lettered_waits_for_a_full_disk_and_commits
 }
 
 #[tokio::test]
-async fn a_record_whose_dead_letter_was_refused_is_still_handled_alone() {
+async fn a_record_whose_dead_letter_was_rejected_is_still_isolated() {
     let bench = Bench::open(&MemoryStore::default());
     let module = module(done);
     let lane = at_the_limit(&bench, &module).await;
@@ -83,7 +83,7 @@ async fn a_record_whose_dead_letter_was_refused_is_still_handled_alone() {
 }
 
 #[tokio::test]
-async fn only_the_records_that_were_being_handled_are_handled_alone() {
+async fn only_records_in_flight_are_isolated() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(20).await;
     let module = module(done);

@@ -32,13 +32,14 @@ impl Bench {
     fn dead_letters(&self) -> Vec<RedriveCandidate> {
         let mut dead_letters: Vec<RedriveCandidate> =
             self.read(DEAD).iter().zip(0..).map(candidate).collect();
-        dead_letters.sort_by_key(|it| (it.source, it.position.offset));
+        dead_letters.sort_by_key(|letter| (letter.source, letter.position.offset));
         dead_letters
     }
 
     fn open_dead_letters(&self) -> Vec<RedriveCandidate> {
         let marks = self.services.views.dead_letters();
-        let is_open = |it: &RedriveCandidate| marks.status(it.position) == DeadLetterStatus::Open;
+        let is_open =
+            |letter: &RedriveCandidate| marks.status(letter.position) == DeadLetterStatus::Open;
         self.dead_letters().into_iter().filter(is_open).collect()
     }
 
@@ -50,11 +51,14 @@ impl Bench {
     }
 
     /// Redrives dead letters of the running lane.
-    async fn ask(&self, candidates: &[RedriveCandidate]) -> Result<Vec<RedriveOutcome>, Error> {
-        let (redrive, answered) = Redrive::new(candidates.to_vec());
+    async fn send_redrive(
+        &self,
+        candidates: &[RedriveCandidate],
+    ) -> Result<Vec<RedriveOutcome>, Error> {
+        let (redrive, reply) = Redrive::new(candidates.to_vec());
         let redrives = self.redrives.lock().clone().unwrap();
         redrives.send(redrive).await.unwrap();
-        answered.await.unwrap()
+        reply.await.unwrap()
     }
 
     /// Runs a lane until all records before `until` have an outcome, or the journal has failed.
@@ -80,7 +84,7 @@ fn input(offset: u64) -> Record {
 }
 
 fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
-    let source = DeadLetter::of(dead_letter).unwrap().source.offset;
+    let source = DeadLetter::from_record(dead_letter).unwrap().source.offset;
     let position = RecordPosition { partition: DEAD, offset: Offset(at) };
     RedriveCandidate {
         source,
@@ -113,8 +117,8 @@ fn unsteady(offset: u64, attempt: u32) -> Result<Verdict, Failure> {
 
 /// The inputs of the outputs, in the order of the outputs.
 fn outputs(bench: &Bench) -> Vec<u64> {
-    let input = |it: Record| {
-        let text = String::from_utf8(it.value.unwrap().to_vec()).unwrap();
+    let input = |record: Record| {
+        let text = String::from_utf8(record.value.unwrap().to_vec()).unwrap();
         text.strip_suffix(".0").unwrap().parse().unwrap()
     };
     bench.read(OUT).into_iter().map(input).collect()
@@ -147,12 +151,12 @@ async fn redriven_records_come_before_later_ones_of_their_key() {
         bench.drain(&module(unsteady), 2 * INPUTS).await;
         let after = outputs(&bench).split_off(before);
         let expected: Vec<u64> =
-            dead_letters.iter().map(|it| it.source.0).chain(INPUTS..2 * INPUTS).collect();
+            dead_letters.iter().map(|letter| letter.source.0).chain(INPUTS..2 * INPUTS).collect();
         match order {
             Order::Partition => assert_eq!(after, expected),
             Order::Key => {
                 for key in 0..KEYS {
-                    let of_key = |it: &&u64| **it % KEYS == key;
+                    let of_key = |offset: &&u64| **offset % KEYS == key;
                     let after: Vec<_> = after.iter().filter(of_key).collect();
                     assert_eq!(after, expected.iter().filter(of_key).collect::<Vec<_>>());
                 }
@@ -178,11 +182,12 @@ async fn the_module_sees_the_record_as_it_was_at_its_first_attempt() {
     bench.add_keyed(1).await;
     bench.drain(&again, 10).await;
     let seen = |module: &Scripted| module.seen.lock().clone();
-    let is_third =
-        |it: &Message| it.offset.unwrap().0.is_multiple_of(3) && it.offset.unwrap().0 < 9;
+    let is_third = |message: &Message| {
+        message.offset.unwrap().0.is_multiple_of(3) && message.offset.unwrap().0 < 9
+    };
     let before: Vec<Message> = seen(&first).into_iter().filter(is_third).collect();
     let mut after: Vec<Message> = seen(&again).into_iter().filter(is_third).collect();
-    after.sort_by_key(|it| it.offset);
+    after.sort_by_key(|message| message.offset);
     assert_eq!(after, before, "topic, partition, offset, record, times, attempt");
     assert_eq!(after.len(), 3);
     bench.close().await;
@@ -195,20 +200,21 @@ async fn a_second_dead_letter_keeps_the_history_of_the_first_and_counts_attempts
     bench.prepare(0).await;
     bench.add_keyed(1).await;
     bench.run(&module(|_, _| Ok(Verdict::DeadLetter("bad".into()))), 1).await;
-    let first = DeadLetter::of(&bench.read(DEAD)[0]).unwrap();
+    let first = DeadLetter::from_record(&bench.read(DEAD)[0]).unwrap();
     bench.redrive(&bench.dead_letters()).await.unwrap();
     bench.add_keyed(1).await;
     let module =
         module(|offset, _| if offset == 0 { Err(trap()) } else { Ok(Verdict::Done(vec![])) });
     bench.drain(&module, 2).await;
     let dead_letter = bench.read(DEAD).pop().unwrap();
-    let second = DeadLetter::of(&dead_letter).unwrap();
+    let second = DeadLetter::from_record(&dead_letter).unwrap();
     assert_eq!(second.history.len(), 1);
     let died = &second.history[0];
     assert!(died.contains(" trap of scripted v1 at in/0@0 after 3"), "{died}");
     assert_eq!(DeadLetter { history: Vec::new(), ..second }, first);
     assert_eq!(DeadLetter::original(&dead_letter), input(0));
-    let attempts = module.seen.lock().iter().filter(|it| it.offset == Some(Offset(0))).count();
+    let attempts =
+        module.seen.lock().iter().filter(|message| message.offset == Some(Offset(0))).count();
     assert_eq!(attempts, MAX_ATTEMPTS as usize);
     assert_eq!(bench.open_dead_letters().len(), 1, "the new one");
     bench.close().await;
@@ -248,7 +254,7 @@ async fn redriven_records_count_toward_the_limit_of_parked_ones() {
     for (records, bytes, taken) in [(4, 1 << 20, 4), (100, 700, 3)] {
         bench.parked_limits = ParkedLimits { records, bytes };
         let outcomes = bench.redrive(&dead_letters).await.unwrap();
-        let count = outcomes.iter().filter(|it| **it == RedriveOutcome::Accepted).count();
+        let count = outcomes.iter().filter(|outcome| **outcome == RedriveOutcome::Accepted).count();
         assert_eq!(count, taken, "{records} records of {bytes} bytes");
         assert!(
             matches!(outcomes.last(), Some(RedriveOutcome::NoRoom(why)) if why.contains("at their limit"))
@@ -262,8 +268,15 @@ async fn redriven_records_count_toward_the_limit_of_parked_ones() {
         outcomes.iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
         "{outcomes:?}"
     );
-    let parked_records: Vec<u64> =
-        bench.services.views.cursor(LANE).unwrap().parked_records.keys().map(|it| it.0).collect();
+    let parked_records: Vec<u64> = bench
+        .services
+        .views
+        .cursor(LANE)
+        .unwrap()
+        .parked_records
+        .keys()
+        .map(|offset| offset.0)
+        .collect();
     assert_eq!(parked_records, [0, 3, 6, 9, 12, 15, 18], "the first ones are first");
     bench.close().await;
 }
@@ -331,13 +344,13 @@ async fn an_idle_lane_wakes_up_for_a_redrive() {
         let module = module(healthy);
         let mut ends = bench.services.views.watch(OUT);
         let lane = tokio::spawn(bench.lane(&module).run());
-        assert!(all_accepted(&soon(bench.ask(&dead_letters)).await.unwrap()));
+        assert!(all_accepted(&soon(bench.send_redrive(&dead_letters)).await.unwrap()));
         soon(ends.wait_for(|end| *end == Offset(30))).await.unwrap();
-        let again = soon(bench.ask(&dead_letters)).await.unwrap();
+        let again = soon(bench.send_redrive(&dead_letters)).await.unwrap();
         assert!(again.iter().all(|outcome| *outcome == RedriveOutcome::NotOpen), "{again:?}");
         bench.stop.send_replace(true);
         soon(lane).await.unwrap();
-        assert_eq!(outputs(&bench).split_off(20), (0..10).map(|it| it * 3).collect::<Vec<_>>());
+        assert_eq!(outputs(&bench).split_off(20), (0..10).map(|i| i * 3).collect::<Vec<_>>());
         bench.close().await;
     }
 }
@@ -355,7 +368,7 @@ async fn a_redrive_repeats_no_call_of_a_running_lane() {
     let lane = tokio::spawn(bench.lane(&module).run());
     for dead_letter in &dead_letters {
         bench.add_keyed(9).await;
-        assert!(all_accepted(&soon(bench.ask(&[*dead_letter])).await.unwrap()));
+        assert!(all_accepted(&soon(bench.send_redrive(&[*dead_letter])).await.unwrap()));
     }
     let live = 9 * dead_letters.len() as u64;
     soon(ends.wait_for(|end| *end == Offset(INPUTS + live))).await.unwrap();
@@ -376,10 +389,11 @@ async fn a_lane_that_waits_for_the_disk_rejects_redrives() {
     bench.add_keyed(1).await;
     bench.fill(&storage, CommitClass::Produce).await;
     let lane = tokio::spawn(bench.lane(&module(healthy)).run());
-    let refused = soon(bench.ask(&dead_letters)).await;
-    assert!(matches!(refused, Err(Error::DiskFull)), "{refused:?}");
+    let rejected = soon(bench.send_redrive(&dead_letters)).await;
+    assert!(matches!(rejected, Err(Error::DiskFull)), "{rejected:?}");
     storage.set_capacity(None);
-    soon(async { while let Err(Error::DiskFull) = bench.ask(&dead_letters).await {} }).await;
+    soon(async { while let Err(Error::DiskFull) = bench.send_redrive(&dead_letters).await {} })
+        .await;
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     assert_eq!(bench.open_dead_letters(), []);
@@ -410,10 +424,10 @@ async fn each_redriven_record_has_one_more_outcome_across_power_cuts() {
                 }
             } else {
                 let lane = tokio::spawn(bench.lane(&module).run());
-                let (redrive, answered) = Redrive::new(some.to_vec());
+                let (redrive, reply) = Redrive::new(some.to_vec());
                 let redrives = bench.redrives.lock().clone().unwrap();
                 let _ = redrives.send(redrive).await;
-                let _ = soon(answered).await;
+                let _ = soon(reply).await;
                 bench.stop.send_replace(true);
                 soon(lane).await.unwrap();
             }
@@ -441,17 +455,17 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     let bench = Bench::open(&storage);
     bench.prepare(0).await;
     for hops in [HOPS_MAX, HOPS_MAX + 1] {
-        let append = Append::new(SOURCE, RecordBatch::of([&input(hops.into())]).unwrap());
+        let append = Append::new(SOURCE, RecordBatch::from_records([&input(hops.into())]).unwrap());
         let appends = vec![Append { hops, ..append }];
         bench.services.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     }
     let hops = |partition| {
         let read = wait(bench.services.read(partition, Offset(0), 1 << 20)).unwrap();
-        read.iter().map(|it| it.envelope.hops).collect::<Vec<_>>()
+        read.iter().map(|stored| stored.envelope.hops).collect::<Vec<_>>()
     };
     let reject = module(|_, _| Ok(Verdict::DeadLetter("bad".into())));
     bench.run(&reject, 2).await;
-    assert_eq!(reject.seen.lock().len(), 1, "the other one has come too far");
+    assert_eq!(reject.seen.lock().len(), 1, "the other record exceeds the hop limit");
     assert_eq!(bench.counts(), Counts { dead_lettered: 1, dropped: 1, ..Counts::default() });
     assert_eq!(hops(DEAD), [HOPS_MAX + 1]);
     // It is rejected once more, and then done.

@@ -8,13 +8,13 @@ impl Bench {
     /// Proposes records for `out` as a commit of this class.
     async fn propose(&self, class: CommitClass) -> Result<(), Error> {
         let record = Record { value: Some(vec![1; 1000].into()), ..Record::default() };
-        let appends = vec![Append::new(OUT, RecordBatch::of([&record]).unwrap())];
+        let appends = vec![Append::new(OUT, RecordBatch::from_records([&record]).unwrap())];
         self.services.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
     }
 
     /// Fills the disk until commits of this class are rejected.
     pub(super) async fn fill(&self, storage: &FaultyStorage, class: CommitClass) {
-        let ahead = || storage.paths().iter().filter(|it| it.contains("ahead-")).count();
+        let ahead = || storage.paths().iter().filter(|path| path.contains("ahead-")).count();
         let settled = || self.level() != DiskLevel::Normal || ahead() == 2;
         until(settled).await;
         let bytes = |path: &String| storage.contents(path).unwrap().len() as u64;
@@ -150,9 +150,9 @@ struct Silent;
 
 impl Handler for Silent {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let (offset, memory) = (message.offset.unwrap().0, call.state.unwrap());
+        let (offset, state) = (message.offset.unwrap().0, call.state.unwrap());
         if offset >= 10 {
-            memory.lock().set(&offset.to_string(), "1".into()).unwrap();
+            state.lock().set(&offset.to_string(), "1".into()).unwrap();
         }
         Ok(Called::Verdict(Verdict::Done(vec![])))
     }

@@ -17,9 +17,9 @@ struct Counting {
 impl Handler for Counting {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
         let offset = message.offset.expect("a consumer sees offsets").0;
-        let (key, memory) = (key_of(offset), call.state.expect("a consumer has a memory"));
-        let count = count(&memory, &key) + 1;
-        memory.lock().set(&key, count.to_string().into()).unwrap();
+        let (key, state) = (key_of(offset), call.state.expect("a consumer has state"));
+        let count = count(&state, &key) + 1;
+        state.lock().set(&key, count.to_string().into()).unwrap();
         match (offset % 7, message.attempt) {
             (1, _) => Ok(Called::Verdict(Verdict::Drop("dull".into()))),
             (2, _) => Ok(Called::Verdict(Verdict::DeadLetter("bad".into()))),
@@ -34,8 +34,8 @@ impl Handler for Counting {
     }
 }
 
-fn count(memory: &SharedStateBackend, key: &str) -> u64 {
-    let value = memory.lock().get(key);
+fn count(state: &SharedStateBackend, key: &str) -> u64 {
+    let value = state.lock().get(key);
     value.map_or(0, |value| String::from_utf8(value.to_vec()).unwrap().parse().unwrap())
 }
 
@@ -75,7 +75,7 @@ async fn check(bench: &Bench) {
     let counted = counts.into_iter().map(|(key, count)| (key, count.to_string())).collect();
     bench.deployment_store.recover(&bench.services).await.unwrap();
     assert_eq!(keys_of(&bench.deployment_store), counted);
-    let recover = DeploymentStore::of(LANE.deployment);
+    let recover = DeploymentStore::new(LANE.deployment);
     recover.recover(&bench.services).await.unwrap();
     assert_eq!(keys_of(&recover), counted);
 }
@@ -102,7 +102,7 @@ async fn each_count_is_output_once_and_the_state_matches_it_across_power_cuts() 
 }
 
 #[tokio::test]
-async fn a_run_that_is_refused_changes_no_state() {
+async fn a_rejected_run_changes_no_state() {
     let storage = MemoryStore::default();
     let bench = Bench::open(&storage);
     bench.prepare(INPUTS as usize).await;
@@ -116,12 +116,12 @@ async fn a_run_that_is_refused_changes_no_state() {
 pub(super) fn damage(storage: &FaultyStorage, bytes: &[u8]) {
     for path in storage.paths() {
         let mut contents = storage.contents(&path).unwrap();
-        if let Some(at) = contents.windows(bytes.len()).position(|it| it == bytes) {
+        if let Some(at) = contents.windows(bytes.len()).position(|window| window == bytes) {
             contents[at] ^= 1;
             return storage.set_contents(&path, &contents);
         }
     }
-    unreachable!("nothing was remembered");
+    unreachable!("the bytes are not on the disk");
 }
 
 /// Waits until the lane is halted, and returns the reason.

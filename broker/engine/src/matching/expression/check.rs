@@ -40,14 +40,14 @@ const NEVER_BOOLEAN: [&str; 12] = [
     "double",
 ];
 
-/// Why an expression is refused, and the part that is the reason.
-pub(super) struct Refused {
+/// The invalid node of an expression, and the reason.
+pub(super) struct Invalid {
     pub(super) id: u64,
     pub(super) why: String,
 }
 
-/// Checks an expression and adds the checks of its time. Returns whether it uses the record's value.
-pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Refused> {
+/// Validates an expression and adds deadline checks. Returns whether it uses the record's value.
+pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Invalid> {
     let is_boolean = match &expression.expr {
         Expr::Literal(literal) => matches!(literal, LiteralValue::Boolean(_)),
         Expr::Call(call) => !NEVER_BOOLEAN.contains(&call.func_name.as_str()),
@@ -56,8 +56,8 @@ pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Refused> {
         _ => true,
     };
     if !is_boolean {
-        let why = "the result must be true or false; compare it with something".to_owned();
-        return Err(Refused { id: expression.id, why });
+        let why = "the result must be true or false; use a comparison".to_owned();
+        return Err(Invalid { id: expression.id, why });
     }
     let mut check = Check::default();
     check.visit(expression, 0)?;
@@ -72,11 +72,11 @@ struct Check {
 }
 
 impl Check {
-    fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Refused> {
+    fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Invalid> {
         let (id, depth) = (node.id, depth + 1);
-        let refused = |why: &str| Err(Refused { id, why: why.to_owned() });
+        let invalid = |why: &str| Err(Invalid { id, why: why.to_owned() });
         if depth > EXPRESSION_DEPTH_MAX {
-            return refused("it is nested too deeply");
+            return invalid("expression is nested too deeply");
         }
         match &mut node.expr {
             Expr::Literal(literal) => {
@@ -94,38 +94,40 @@ impl Check {
             Expr::Call(call) => self.visit_call(id, call, depth),
             Expr::Comprehension(each) => self.visit_loop(id, each, depth),
             Expr::List(list) => {
-                match list.elements.iter().all(|it| matches!(it.expr, Expr::Literal(_))) {
+                match list.elements.iter().all(|element| matches!(element.expr, Expr::Literal(_))) {
                     true => list.elements.iter_mut().try_for_each(|element| self.visit(element, 0)),
-                    false => refused("a list can only have constants"),
+                    false => invalid("a list must contain only constants"),
                 }
             }
-            Expr::Map(_) | Expr::Struct(_) | Expr::Unspecified => refused("it can't create maps"),
+            Expr::Map(_) | Expr::Struct(_) | Expr::Unspecified => {
+                invalid("expressions cannot create maps")
+            }
         }
     }
 
-    fn check_name(&mut self, id: u64, name: &str) -> Result<(), Refused> {
-        if name.starts_with('@') || self.variables.iter().any(|it| it == name) {
+    fn check_name(&mut self, id: u64, name: &str) -> Result<(), Invalid> {
+        if name.starts_with('@') || self.variables.iter().any(|variable| variable == name) {
             return Ok(());
         }
         self.uses_value |= name == "value";
         if NAMES.contains(&name) {
             return Ok(());
         }
-        let why = format!("unknown name {name}; the record has {}", NAMES.join(", "));
-        Err(Refused { id, why })
+        let why = format!("unknown name {name}; expected one of {}", NAMES.join(", "));
+        Err(Invalid { id, why })
     }
 
-    fn visit_call(&mut self, id: u64, call: &mut CallExpr, depth: usize) -> Result<(), Refused> {
+    fn visit_call(&mut self, id: u64, call: &mut CallExpr, depth: usize) -> Result<(), Invalid> {
         let name = call.func_name.as_str();
         if name.starts_with(char::is_alphabetic) && !FUNCTIONS.contains(&name) {
-            let why = format!("unknown function {name}; there are {}", FUNCTIONS.join(", "));
-            return Err(Refused { id, why });
+            let why = format!("unknown function {name}; expected one of {}", FUNCTIONS.join(", "));
+            return Err(Invalid { id, why });
         }
         if let Some(function) = number::replacement(name) {
             call.func_name = function.to_owned();
         }
         let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);
-        parts.try_for_each(|it| self.visit(it, depth))
+        parts.try_for_each(|part| self.visit(part, depth))
     }
 
     fn visit_loop(
@@ -133,10 +135,10 @@ impl Check {
         id: u64,
         each: &mut ComprehensionExpr,
         depth: usize,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Invalid> {
         if let Expr::List(_) = each.accu_init.expr {
             let why = "map and filter are not available; use exists, all or exists_one".to_owned();
-            return Err(Refused { id, why });
+            return Err(Invalid { id, why });
         }
         self.visit(&mut each.iter_range, depth)?;
         self.variables.push(each.iter_var.clone());

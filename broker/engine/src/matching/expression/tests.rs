@@ -9,7 +9,7 @@ const SOON: Duration = Duration::from_secs(2);
 
 fn batch(key: Option<&str>, value: &str, headers: &[(&str, &str)]) -> PlainBatch {
     let record = Record {
-        key: key.map(|it| it.to_owned().into()),
+        key: key.map(|key| key.to_owned().into()),
         value: Some(value.to_owned().into()),
         headers: headers
             .iter()
@@ -17,7 +17,7 @@ fn batch(key: Option<&str>, value: &str, headers: &[(&str, &str)]) -> PlainBatch
             .collect(),
         ..Record::default()
     };
-    RecordBatch::of(&[record]).unwrap().plain().unwrap()
+    RecordBatch::from_records(&[record]).unwrap().plain().unwrap()
 }
 
 fn result(source: &str, batch: &PlainBatch) -> Result<bool, NoResult> {
@@ -76,22 +76,22 @@ fn results_do_not_depend_on_how_a_number_is_spelled() {
 #[test]
 fn a_missing_field_or_a_wrong_type_gives_no_result() {
     let order = batch(Some("k"), r#"{"amount": 12, "name": "desk"}"#, &[]);
-    for (source, says) in [
+    for (source, expected) in [
         ("value.none > 1", "No such key: none"),
         ("value.name > 1", "no matching overload"),
         ("value.name + value.name == 'deskdesk'", "no matching overload"),
-        ("value.name", "its result is a string"),
+        ("value.name", "result must be a bool, got string"),
         ("value.amount / 0 == 1", "zero"),
         ("headers['a'] == 'b'", "a"),
     ] {
         let Err(NoResult::Failed(why)) = result(source, &order) else { panic!("{source}") };
-        assert!(why.contains(says), "{source}: {why}");
+        assert!(why.contains(expected), "{source}: {why}");
     }
 }
 
 #[test]
-fn a_bad_expression_is_refused_with_position_and_reason() {
-    for (source, says) in [
+fn an_invalid_expression_is_rejected_with_position_and_reason() {
+    for (source, expected) in [
         ("", "1:1"),
         ("value.amount = 3", "1:14: "),
         ("value.amount > 3 &&\n  valeu.x == 1", "2:3: unknown name valeu"),
@@ -99,20 +99,20 @@ fn a_bad_expression_is_refused_with_position_and_reason() {
         ("key", "must be true or false"),
         ("1 + 1", "must be true or false"),
         ("value.map(x, x + x) == []", "map and filter are not available"),
-        ("size([value, value]) == 2", "a list can only have constants"),
-        ("{'a': value} == value", "can't create maps"),
-        ("Order{a: 1} == value", "can't create maps"),
+        ("size([value, value]) == 2", "a list must contain only constants"),
+        ("{'a': value} == value", "cannot create maps"),
+        ("Order{a: 1} == value", "cannot create maps"),
         ("@has_time", "1:1"),
     ] {
         let why = Expression::new(source).expect_err(source);
-        assert!(why.contains(says), "{source}: {why}");
+        assert!(why.contains(expected), "{source}: {why}");
     }
     assert!(Expression::new(&format!("key == '{}'", "a".repeat(5000))).is_err());
 }
 
 /// Each of these would overflow the stack, or take hours, if nothing bounded it.
 #[test]
-fn a_hostile_expression_is_refused_or_ends_soon() {
+fn a_hostile_expression_is_rejected_or_terminates_quickly() {
     let items = vec!["1"; 100_000].join(",");
     let (list, text) = (format!("[{items}]"), format!("\"{}\"", "a".repeat(1_000_000)));
     let batches = [batch(Some("k"), &list, &[]), batch(Some("k"), &text, &[])];

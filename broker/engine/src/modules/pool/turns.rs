@@ -14,7 +14,7 @@ const PAYERS_MIN: usize = 64;
 
 /// Jobs that are waiting for a core, by payer.
 #[derive(Debug)]
-pub(super) struct Turns<P, T> {
+pub(super) struct FairQueue<P, T> {
     accounts: HashMap<P, Account<T>>,
     /// The used time of the payer that was served last.
     time: Duration,
@@ -29,7 +29,7 @@ struct Account<T> {
     begun: usize,
 }
 
-impl<P: Hash + Eq + Clone, T> Turns<P, T> {
+impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
     pub(super) fn new() -> Self {
         Self { accounts: HashMap::new(), time: Duration::ZERO, waiting: 0 }
     }
@@ -47,7 +47,7 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
     fn account(&mut self, payer: &P) -> &mut Account<T> {
         let start = self.start();
         if self.accounts.len() >= PAYERS_MIN && !self.accounts.contains_key(payer) {
-            let is_busy = |it: &Account<T>| it.begun > 0 || !it.waiting.is_empty();
+            let is_busy = |account: &Account<T>| account.begun > 0 || !account.waiting.is_empty();
             self.accounts.retain(|_, account| is_busy(account) || account.used > start);
         }
         let new = || Account { used: start, waiting: VecDeque::new(), begun: 0 };
@@ -96,18 +96,18 @@ impl<P: Hash + Eq + Clone, T> Turns<P, T> {
         Some((payer, item))
     }
 
-    /// Whether a payer has to give way, after it has run for this time, which it was not charged for yet.
-    pub(super) fn is_over(&self, payer: &P, ran: Duration) -> bool {
+    /// Whether a payer must yield after running for `ran`, which has not been charged yet.
+    pub(super) fn should_yield(&self, payer: &P, ran: Duration) -> bool {
         let Some((first, account)) = self.first() else { return false };
         let used = self.accounts.get(payer).map_or_else(|| self.start(), |account| account.used);
         // A payer's own jobs are time-sliced too.
         if first == payer { ran >= SLICE } else { used + ran >= account.used + SLICE }
     }
 
-    /// Takes back something that waits; false if it was already next.
-    pub(super) fn remove(&mut self, payer: &P, is_it: impl Fn(&T) -> bool) -> bool {
+    /// Removes a waiting job. Returns `false` if it was already dequeued.
+    pub(super) fn remove(&mut self, payer: &P, predicate: impl Fn(&T) -> bool) -> bool {
         let Some(account) = self.accounts.get_mut(payer) else { return false };
-        let Some(at) = account.waiting.iter().position(is_it) else { return false };
+        let Some(at) = account.waiting.iter().position(predicate) else { return false };
         account.waiting.remove(at);
         self.waiting -= 1;
         true
@@ -120,56 +120,57 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Lets one core run jobs of these lengths again and again, for a second. Returns the milliseconds of each.
-    fn share(jobs: &[(&'static str, u32)]) -> HashMap<&'static str, u32> {
-        let (mut turns, mut used) = (Turns::new(), HashMap::new());
-        jobs.iter().for_each(|(payer, length)| turns.push(payer, (*length, *length)));
+    /// Runs jobs of these lengths on one core for a second. Returns each payer's milliseconds.
+    fn simulate(jobs: &[(&'static str, u32)]) -> HashMap<&'static str, u32> {
+        let (mut queue, mut used) = (FairQueue::new(), HashMap::new());
+        jobs.iter().for_each(|(payer, length)| queue.push(payer, (*length, *length)));
         let mut now = 0;
         while now < 1000 {
-            let (payer, (mut left, length)) = turns.next().unwrap();
+            let (payer, (mut left, length)) = queue.next().unwrap();
             let mut ran = 0;
-            while left > 0 && !turns.is_over(&payer, MS * ran) {
+            while left > 0 && !queue.should_yield(&payer, MS * ran) {
                 (left, ran) = (left - 1, ran + 1);
             }
-            turns.charge(&payer, MS * ran);
+            queue.charge(&payer, MS * ran);
             now += ran;
             *used.entry(payer).or_default() += ran;
-            turns.push(&payer, (if left == 0 { length } else { left }, length));
+            queue.push(&payer, (if left == 0 { length } else { left }, length));
         }
         used
     }
 
     #[test]
-    fn each_payer_gets_the_same_time_whatever_its_jobs() {
-        let used = share(&[("loops", 10_000), ("loops", 10_000), ("loops", 10_000), ("short", 1)]);
+    fn each_payer_gets_the_same_time_regardless_of_its_jobs() {
+        let used =
+            simulate(&[("loops", 10_000), ("loops", 10_000), ("loops", 10_000), ("short", 1)]);
         assert!(used["short"] >= 490, "{used:?}");
-        let used = share(&[("a", 10_000), ("b", 3), ("b", 3), ("c", 1), ("d", 10_000)]);
+        let used = simulate(&[("a", 10_000), ("b", 3), ("b", 3), ("c", 1), ("d", 10_000)]);
         assert!(used.values().all(|used| (240..=260).contains(used)), "{used:?}");
     }
 
     #[test]
-    fn a_payer_that_was_idle_goes_first_and_has_saved_nothing() {
-        let mut turns = Turns::new();
-        turns.push(&"busy", 0);
-        assert_eq!(turns.next(), Some(("busy", 0)));
-        turns.charge(&"busy", MS * 1000);
-        turns.push(&"busy", 1);
-        assert_eq!(turns.next(), Some(("busy", 1)));
-        assert!(!turns.is_over(&"busy", MS * 1000), "nobody waits");
-        turns.push(&"new", 2);
-        assert!(turns.is_over(&"busy", MS));
-        assert_eq!(turns.next(), Some(("new", 2)));
-        turns.push(&"busy", 3);
-        assert!(turns.is_over(&"new", MS * 5), "it has no more than a slice");
+    fn an_idle_payer_goes_first_but_has_no_credit() {
+        let mut queue = FairQueue::new();
+        queue.push(&"busy", 0);
+        assert_eq!(queue.next(), Some(("busy", 0)));
+        queue.charge(&"busy", MS * 1000);
+        queue.push(&"busy", 1);
+        assert_eq!(queue.next(), Some(("busy", 1)));
+        assert!(!queue.should_yield(&"busy", MS * 1000), "no job is waiting");
+        queue.push(&"new", 2);
+        assert!(queue.should_yield(&"busy", MS));
+        assert_eq!(queue.next(), Some(("new", 2)));
+        queue.push(&"busy", 3);
+        assert!(queue.should_yield(&"new", MS * 5), "it gets at most one slice");
     }
 
     #[test]
-    fn what_was_taken_back_does_not_run() {
-        let mut turns = Turns::new();
-        turns.push(&"a", 1);
-        turns.push(&"a", 2);
-        assert!(turns.remove(&"a", |it| *it == 1));
-        assert!(!turns.remove(&"a", |it| *it == 1));
-        assert_eq!((turns.waiting(), turns.next(), turns.waiting()), (1, Some(("a", 2)), 0));
+    fn a_removed_job_does_not_run() {
+        let mut queue = FairQueue::new();
+        queue.push(&"a", 1);
+        queue.push(&"a", 2);
+        assert!(queue.remove(&"a", |job| *job == 1));
+        assert!(!queue.remove(&"a", |job| *job == 1));
+        assert_eq!((queue.waiting(), queue.next(), queue.waiting()), (1, Some(("a", 2)), 0));
     }
 }

@@ -42,7 +42,7 @@ fn copy_of(storage: &FaultyStorage) -> FaultyStorage {
 }
 
 /// Writes a snapshot of the whole log.
-fn keep_snapshot(storage: &FaultyStorage) {
+fn save_snapshot(storage: &FaultyStorage) {
     let (opened, state) = storage.open_log().unwrap();
     let views = Views::new(Arc::clone(&opened.log), state.views, Timestamp(0));
     let captured = capture(&views, &*opened.log, opened.recovered.cluster);
@@ -69,11 +69,11 @@ fn without_snapshot(storage: &FaultyStorage) -> String {
 #[test]
 fn a_start_from_a_snapshot_reads_only_later_entries_and_recovers_the_same_state() {
     let storage = log_of([topic(16, true)].into_iter().chain((1..40).map(cursors)));
-    keep_snapshot(&storage);
+    save_snapshot(&storage);
     assert_eq!(state(&storage), (without_snapshot(&storage), 0));
 
     let later = [topic(19, true), cursors(40), topic(16, false)];
-    let bytes: u64 = later.iter().map(|it| it.batch_bytes() as u64 + 64).sum();
+    let bytes: u64 = later.iter().map(|commit| commit.batch_bytes() as u64 + 64).sum();
     append(&storage, later);
     let (with, read_bytes) = state(&storage);
     assert_eq!((&with, read_bytes), (&without_snapshot(&storage), bytes));
@@ -81,16 +81,16 @@ fn a_start_from_a_snapshot_reads_only_later_entries_and_recovers_the_same_state(
 }
 
 #[test]
-fn a_log_that_ends_before_its_snapshot_is_refused_and_starts_without_the_snapshot() {
+fn a_log_that_ends_before_its_snapshot_is_rejected_and_starts_without_the_snapshot() {
     let storage = log_of([topic(16, true), cursors(1)]);
     let shorter = copy_of(&storage);
     append(&storage, [cursors(2)]);
-    keep_snapshot(&storage);
+    save_snapshot(&storage);
     shorter.set_contents("views/state", &storage.contents("views/state").unwrap());
-    let refused = shorter.open_log().err().unwrap();
+    let rejected = shorter.open_log().err().unwrap();
     assert!(
-        refused.to_string().contains("though views/state was written after entry 3"),
-        "{refused}"
+        rejected.to_string().contains("though views/state was written after entry 3"),
+        "{rejected}"
     );
     shorter.remove("views/state").unwrap();
     let (state, read_bytes) = state(&shorter);
@@ -104,7 +104,7 @@ fn a_snapshot_of_a_different_log_of_the_same_length_is_ignored() {
     let other = copy_of(&storage);
     append(&storage, [cursors(2)]);
     append(&other, [cursors(3)]);
-    keep_snapshot(&storage);
+    save_snapshot(&storage);
     other.set_contents("views/state", &storage.contents("views/state").unwrap());
     let (state, _) = state(&other);
     assert!(state.contains("revision: 3,") && !state.contains("revision: 2,"), "{state}");
@@ -113,9 +113,9 @@ fn a_snapshot_of_a_different_log_of_the_same_length_is_ignored() {
 /// Flips each bit of the snapshot's beginning and some of the others, and adds a snapshot that was cut off
 /// when the broker was killed.
 #[test]
-fn a_flipped_bit_in_a_snapshot_only_makes_the_start_slower() {
+fn a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
     let storage = log_of([topic(16, true)].into_iter().chain((1..4).map(cursors)));
-    keep_snapshot(&storage);
+    save_snapshot(&storage);
     let expected = without_snapshot(&storage);
     let good = storage.contents("views/state").unwrap();
     let bits = good.len() * 8;
@@ -128,16 +128,16 @@ fn a_flipped_bit_in_a_snapshot_only_makes_the_start_slower() {
         let (state, read_bytes) = state(&copy);
         assert_eq!(state, expected, "bit {bit}");
         assert!(read_bytes > 0, "bit {bit}: the damaged snapshot was used");
-        keep_snapshot(&copy);
+        save_snapshot(&copy);
         assert_eq!(self::state(&copy), (state, 0), "bit {bit}: the new snapshot was not used");
     }
 }
 
 #[test]
-fn a_torn_snapshot_or_a_full_disk_only_makes_the_start_slower() {
+fn a_torn_snapshot_or_a_full_disk_only_slows_down_startup() {
     let storage = log_of([topic(16, true), cursors(1)]);
     let state_before = state(&storage).0;
-    keep_snapshot(&storage);
+    save_snapshot(&storage);
     let bytes = storage.contents("views/state").unwrap();
     storage.set_contents("views/state", &bytes[..bytes.len() / 2]);
     assert_eq!(state(&storage).0, state_before);

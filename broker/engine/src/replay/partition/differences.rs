@@ -17,7 +17,7 @@ use crate::modules::outputs::OutputsHash;
 use crate::replay::compare::{Outcome, compare, count, count_difference};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::Handled;
-use crate::requests::trace::written;
+use crate::requests::trace::find_in_commit;
 
 impl PartitionReplay<'_> {
     pub(super) fn compare(
@@ -43,7 +43,7 @@ impl PartitionReplay<'_> {
         let Some(outputs) = compare(&before, &after) else { return Ok(()) };
         let (topic, partition) = (&self.source.topic, self.range.source.index);
         let record = RecordSource { topic: topic.to_string(), partition, offset };
-        count_difference(&mut self.counts, (before.decision, after.decision), outputs, record);
+        count_difference(&mut self.counts, before.decision, after.decision, outputs, record);
         let is_full = self.job.differences.fetch_add(1, Ordering::Relaxed)
             >= REPLAY_DIFFERENCES_MAX
             || self.job.difference_bytes.load(Ordering::Relaxed) >= REPLAY_DIFFERENCES_BYTES_MAX;
@@ -97,22 +97,26 @@ impl PartitionReplay<'_> {
         decision: Offset,
     ) -> Result<Vec<(TopicName, PartitionId, Option<Offset>)>, Error> {
         let services = &self.job.services;
-        let Some((commit, record)) = self.job.decision_at(decision).await? else {
+        let Some(((csn, ts), record)) = self.job.decision_at(decision).await? else {
             return Ok(Vec::new());
         };
-        let is_final = |it: &Decision| !matches!(it, Decision::Retried(_));
-        let found = record.of(offset).into_iter().find(|it| is_final(&it.decision));
-        let mut places = Vec::new();
-        for (partition, place) in found.map(|it| it.outputs).unwrap_or_default() {
+        let is_final = |decision: &Decision| !matches!(decision, Decision::Retried(_));
+        let found = record.outcomes_at(offset).into_iter().find(|found| is_final(&found.decision));
+        let mut locations = Vec::new();
+        for (partition, place) in found.map(|found| found.outputs).unwrap_or_default() {
             let topic = match partition.topic {
                 TopicId::REQUESTS => Some(TopicName::requests()),
                 id => services.views.catalog().topic_name(id).cloned(),
             };
             if let Some(topic) = topic {
-                places.push((topic, partition, written(services, partition, commit, place).await?));
+                locations.push((
+                    topic,
+                    partition,
+                    find_in_commit(services, partition, csn, ts, place).await?,
+                ));
             }
         }
-        Ok(places)
+        Ok(locations)
     }
 }
 
@@ -124,7 +128,8 @@ fn outcome(handled: &Handled) -> Outcome {
 }
 
 fn shown(handled: &Handled) -> ReplayOutcome {
-    let outputs = handled.outputs.iter().map(|it| ReplayOutput::new(it.topic.clone(), &it.record));
+    let outputs =
+        handled.outputs.iter().map(|write| ReplayOutput::new(write.topic.clone(), &write.record));
     let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());
     let (verdict, outputs) = (handled.decision.into(), outputs.collect());
     limited(ReplayOutcome { verdict, detail, outputs, missing: None })
@@ -134,13 +139,13 @@ fn shown(handled: &Handled) -> ReplayOutcome {
 fn limited(outcome: ReplayOutcome) -> ReplayOutcome {
     let mut bytes = 0;
     let all = outcome.outputs.len();
-    let fits = |it: &ReplayOutput| {
-        bytes += it.bytes();
+    let fits = |output: &ReplayOutput| {
+        bytes += output.bytes();
         bytes <= REPLAY_OUTPUTS_BYTES_MAX
     };
     let outputs: Vec<_> = outcome.outputs.into_iter().take_while(fits).collect();
-    let left_out = all - outputs.len();
+    let omitted = all - outputs.len();
     let too_large =
-        (left_out > 0).then(|| format!("{left_out} of its outputs are too large to keep"));
+        (omitted > 0).then(|| format!("{omitted} of its outputs are too large to keep"));
     ReplayOutcome { outputs, missing: outcome.missing.or(too_large), ..outcome }
 }

@@ -7,7 +7,7 @@ use logmill_model::internal::{
     Decision, DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplaysRecord,
 };
 use logmill_model::{
-    Append, Commit, CommitClass, DeadLetterStatus, Offset, PartitionId, RecordBatch, Refusal,
+    Append, Commit, CommitClass, DeadLetterStatus, Offset, PartitionId, RecordBatch, Rejection,
     ReplayMode,
 };
 
@@ -18,7 +18,7 @@ use crate::modules::outputs::{OutputsHash, RecordWrite, TopicMissing};
 use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
 use crate::views::batches::batches;
-use crate::views::replays::stands_at;
+use crate::views::replays::revision_precondition;
 
 impl PartitionReplay<'_> {
     /// Adds the effects of a record to the next commit.
@@ -40,7 +40,7 @@ impl PartitionReplay<'_> {
         let (mut partitions, mut hash) = (Vec::new(), OutputsHash::default());
         for write in outputs.into_iter().chain(dead_letter) {
             hash.add(&write);
-            self.unsent.bytes += write.record.value.as_ref().map_or(0, |it| it.len());
+            self.unsent.bytes += write.record.value.as_ref().map_or(0, |value| value.len());
             // Only a live replay sends HTTP requests.
             if !is_live && write.is_request() {
                 continue;
@@ -81,10 +81,10 @@ impl PartitionReplay<'_> {
     ) -> Result<Option<(RecordPosition, DeadLetterStatus)>, Error> {
         let written = self.outputs_of(offset, decision).await?;
         let dead_letters = self.job.services.views.dead_letters();
-        let place = written
+        let position = written
             .into_iter()
             .find_map(|(_, partition, offset)| Some(RecordPosition { partition, offset: offset? }));
-        Ok(place.map(|it| (it, dead_letters.status(it))))
+        Ok(position.map(|position| (position, dead_letters.status(position))))
     }
 
     pub(super) fn commit_if_due(&mut self) -> Result<(), Error> {
@@ -95,11 +95,11 @@ impl PartitionReplay<'_> {
         };
         // Lanes wait for these keys.
         let is_full = is_full || self.runner.store.holds_keys();
-        // The clock is not read for each of many records.
-        let is_looked_at = self.job.record.rate.is_some()
+        // Avoid reading the clock for every record.
+        let checks_clock = self.job.record.rate.is_some()
             || self.is_live()
             || self.unsent.records.is_multiple_of(RUN_RECORDS_MAX);
-        let is_due = is_full || (is_looked_at && self.committed.elapsed() >= REPLAY_COMMIT_EVERY);
+        let is_due = is_full || (checks_clock && self.committed.elapsed() >= REPLAY_COMMIT_EVERY);
         if is_due { self.commit() } else { Ok(()) }
     }
 
@@ -107,7 +107,7 @@ impl PartitionReplay<'_> {
         let (job, source) = (self.job, self.range.source);
         job.check()?;
         let progress = ReplayProgressRecord {
-            revision: self.durable.as_ref().map_or(0, |it| it.revision) + 1,
+            revision: self.durable.as_ref().map_or(0, |progress| progress.revision) + 1,
             next: self.next,
             has_state: self.runner.store.has_changed(),
             counts: self.counts.clone(),
@@ -123,20 +123,23 @@ impl PartitionReplay<'_> {
         };
         let append = |partition: PartitionId| move |batch| Append::new(partition, batch);
         appends.extend(batches(records)?.into_iter().map(append(PartitionId::REPLAYS)));
-        let mut preconditions = vec![stands_at(job.id, source, self.durable.as_deref())];
+        let mut preconditions =
+            vec![revision_precondition(job.id, source, self.durable.as_deref())];
         let deployment = job.record.deployment;
         if let Some((decisions, partition)) =
             unsent.decisions.zip(PartitionId::decisions_of(deployment))
         {
-            appends.push(Append::new(partition, RecordBatch::of([&decisions.encode()])?));
+            appends.push(Append::new(partition, RecordBatch::from_records([&decisions.encode()])?));
         }
         if !unsent.dead_letters.is_empty() {
             let dead_letters = job.services.views.dead_letters();
-            let is_open = |it: &RecordPosition| dead_letters.status(*it) == DeadLetterStatus::Open;
+            let is_open = |position: &RecordPosition| {
+                dead_letters.status(*position) == DeadLetterStatus::Open
+            };
             if !unsent.dead_letters.iter().all(is_open) {
                 // The deployment is handling one of them, so resume from the durable state.
                 let (partition, end) = (PartitionId::DEAD_LETTERS, dead_letters.end());
-                return Err(Refusal::EndMoved { partition, end }.into());
+                return Err(Rejection::EndMoved { partition, end }.into());
             }
             let marking = dead_letters.mark(unsent.dead_letters, DeadLetterStatus::Redriven)?;
             appends.extend(marking.appends);

@@ -9,7 +9,7 @@ use logmill_model::{
 };
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
-use super::purge::NO_LETTER;
+use super::purge::NOT_A_DEAD_LETTER;
 use crate::limits::DEAD_LETTERS_TRIES_MAX;
 use crate::{Engine, Error};
 
@@ -18,16 +18,22 @@ impl Engine {
     /// commit. Returns the offset of the copy in the same partition.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::UnknownPartition`], [`Error::LettersRefused`] if the offset has
+    /// [`Error::UnknownDeployment`], [`Error::UnknownPartition`], [`Error::LettersRejected`] if the offset has
     /// no open dead letter, [`Error::Invalid`] if the value is too large, [`Error::Quarantined`].
-    pub async fn edit_letter(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
+    pub async fn edit_dead_letter(
+        &self,
+        edit: &DeadLetterEdit,
+        value: Bytes,
+    ) -> Result<Offset, Error> {
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
         let mut found =
             dlq.find(self.services(), [edit.offset].into(), |dead_letter| dead_letter).await?;
         let dead_letter = match found.remove(&edit.offset) {
             Some(Lookup::Letter(dead_letter)) => dead_letter,
             Some(Lookup::Unreadable(why)) => return Err(dlq.not_editable(edit.offset, &why)),
-            Some(Lookup::Other) | None => return Err(dlq.not_editable(edit.offset, NO_LETTER)),
+            Some(Lookup::Other) | None => {
+                return Err(dlq.not_editable(edit.offset, NOT_A_DEAD_LETTER));
+            }
         };
         let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.now());
         check_size(&record)?;
@@ -41,14 +47,14 @@ impl Engine {
         before: &DeadLetterEntry,
         record: &Record,
     ) -> Result<Offset, Error> {
-        let (place, mut overtaken) = (dlq.place(offset), Error::ShuttingDown);
-        let batch = RecordBatch::of([record])?;
+        let (position, mut conflict) = (dlq.position(offset), Error::ShuttingDown);
+        let batch = RecordBatch::from_records([record])?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
                 let marks = self.services().views.dead_letters();
-                match marks.status(place) {
-                    DeadLetterStatus::Open => marks.mark([place], DeadLetterStatus::Purged)?,
-                    status => return Err(dlq.not_editable(offset, &is_not_open(status))),
+                match marks.status(position) {
+                    DeadLetterStatus::Open => marks.mark([position], DeadLetterStatus::Purged)?,
+                    status => return Err(dlq.not_editable(offset, &not_open_reason(status))),
                 }
             };
             let new = Append { hops: before.hops, ..Append::new(dlq.partition, batch.clone()) };
@@ -57,11 +63,11 @@ impl Engine {
             let commit = Commit { appends, preconditions, ..Commit::default() };
             match self.services().commit(commit).await {
                 Ok(committed) => return Ok(committed.base_offsets[0]),
-                Err(error) if error.is_overtaken() => overtaken = error,
+                Err(error) if error.is_conflict() => conflict = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(overtaken)
+        Err(conflict)
     }
 }
 
@@ -75,18 +81,18 @@ fn check_size(dead_letter: &Record) -> Result<(), Error> {
 }
 
 /// Why a dead letter that is not open is left unchanged.
-pub(super) fn is_not_open(status: DeadLetterStatus) -> String {
+pub(super) fn not_open_reason(status: DeadLetterStatus) -> String {
     format!("it is already {}", status.as_str())
 }
 
 impl Dlq {
     /// The position of a dead letter.
-    pub(super) fn place(&self, offset: Offset) -> RecordPosition {
+    pub(super) fn position(&self, offset: Offset) -> RecordPosition {
         RecordPosition { partition: self.partition, offset }
     }
 
     fn not_editable(&self, offset: Offset, why: &str) -> Error {
         let (topic, partition) = (&self.topic, self.partition.index);
-        Error::LettersRefused(format!("can't edit offset {offset} of {topic}/{partition}: {why}"))
+        Error::LettersRejected(format!("cannot edit offset {offset} of {topic}/{partition}: {why}"))
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Dlq {
 /// A stored dead letter.
 pub(super) struct DeadLetterEntry {
     pub(super) record: Record,
-    pub(super) death: DeadLetter,
+    pub(super) provenance: DeadLetter,
     /// How many modules the record has passed through.
     pub(super) hops: u8,
 }
@@ -50,7 +50,7 @@ impl Engine {
             let what = format!(
                 "deployment {name} is a {world}, and only consumers and queues have dead letters"
             );
-            return Err(Error::LettersRefused(what));
+            return Err(Error::LettersRejected(what));
         }
         let topic = version.settings.dlq.clone();
         let partition = self.services().partition(&topic, partition)?;
@@ -71,19 +71,23 @@ impl Engine {
     }
 }
 
-/// The offsets of a request, sorted.
-pub(super) fn wanted(offsets: &[Offset]) -> Result<BTreeSet<Offset>, Error> {
+/// Checks the number of requested offsets, and sorts them.
+pub(super) fn requested_offsets(offsets: &[Offset]) -> Result<BTreeSet<Offset>, Error> {
     if offsets.len() > DEAD_LETTERS_MAX {
-        let what = format!("{} in one request, the limit is {DEAD_LETTERS_MAX}", offsets.len());
-        return Err(Error::LettersRefused(what));
+        let what = format!(
+            "a request must have at most {DEAD_LETTERS_MAX} offsets, got {}",
+            offsets.len()
+        );
+        return Err(Error::LettersRejected(what));
     }
     Ok(offsets.iter().copied().collect())
 }
 
 impl Dlq {
-    /// Why a record was dead-lettered, if it is a dead letter of this deployment.
-    pub(super) fn death(&self, record: &Record) -> Option<DeadLetter> {
-        DeadLetter::of(record).filter(|death| death.deployment == self.name.as_str())
+    /// The provenance of a record, if it is a dead letter of this deployment.
+    pub(super) fn provenance(&self, record: &Record) -> Option<DeadLetter> {
+        DeadLetter::from_record(record)
+            .filter(|provenance| provenance.deployment == self.name.as_str())
     }
 
     /// Reads the dead letters at these offsets. Keeps only the result of `keep` for each, since they may be
@@ -110,13 +114,13 @@ impl Dlq {
             let later = wanted.split_off(&stored.envelope.end_offset());
             let mut here = std::mem::replace(&mut wanted, later);
             here.insert(offset);
-            self.open(&stored, here, &keep, &mut found);
+            self.find_in_batch(&stored, here, &keep, &mut found);
         }
         Ok(found)
     }
 
     /// Finds these dead letters in one batch.
-    fn open<T>(
+    fn find_in_batch<T>(
         &self,
         stored: &StoredBatch,
         wanted: BTreeSet<Offset>,
@@ -134,9 +138,10 @@ impl Dlq {
         for (delta, record) in records.to_records() {
             let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);
             if wanted.contains(&offset)
-                && let Some(death) = self.death(&record)
+                && let Some(provenance) = self.provenance(&record)
             {
-                let dead_letter = DeadLetterEntry { record, death, hops: stored.envelope.hops };
+                let dead_letter =
+                    DeadLetterEntry { record, provenance, hops: stored.envelope.hops };
                 found.insert(offset, Lookup::Letter(keep(dead_letter)));
             }
         }

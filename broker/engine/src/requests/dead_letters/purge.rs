@@ -2,17 +2,17 @@
 
 use logmill_model::internal::RecordPosition;
 use logmill_model::{
-    Commit, CommitClass, DeadLetterStatus, DeadLettersLeft, DeadLettersMarked, DeploymentName,
-    Offset,
+    Commit, CommitClass, DeadLetterStatus, DeadLettersMarked, DeploymentName, Offset,
+    SkippedDeadLetters,
 };
 
-use super::find::{Dlq, Lookup, wanted};
+use super::find::{Dlq, Lookup, requested_offsets};
 use crate::limits::DEAD_LETTERS_TRIES_MAX;
 use crate::services::Services;
 use crate::{Engine, Error};
 
-/// Why a record that is no dead letter is left unchanged.
-pub(super) const NO_LETTER: &str =
+/// The reason for skipping a record that is not a dead letter.
+pub(super) const NOT_A_DEAD_LETTER: &str =
     "it is not a dead letter of this deployment, or no longer exists";
 
 impl Engine {
@@ -20,15 +20,15 @@ impl Engine {
     /// removes them.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRefused`], [`Error::LettersFull`],
+    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
     /// [`Error::UnknownPartition`], [`Error::Quarantined`].
-    pub async fn purge_letters(
+    pub async fn purge_dead_letters(
         &self,
         name: &DeploymentName,
         partition: u32,
         offsets: &[Offset],
     ) -> Result<DeadLettersMarked, Error> {
-        let wanted = wanted(offsets)?;
+        let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let found = dlq.find(self.services(), wanted, |_| ()).await?;
         let (mut marked, mut dead_letters) = (DeadLettersMarked::default(), Vec::new());
@@ -36,7 +36,9 @@ impl Engine {
             match found {
                 // A dead letter that cannot be read can still be purged.
                 Lookup::Letter(()) | Lookup::Unreadable(_) => dead_letters.push(offset),
-                Lookup::Other => DeadLettersLeft::add(&mut marked.skipped, NO_LETTER, offset),
+                Lookup::Other => {
+                    SkippedDeadLetters::add(&mut marked.skipped, NOT_A_DEAD_LETTER, offset)
+                }
             }
         }
         marked.marked = self.services().purge(&dlq, &dead_letters).await?;
@@ -47,13 +49,14 @@ impl Engine {
 
 impl Services {
     async fn purge(&self, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
-        let mut overtaken = Error::ShuttingDown;
+        let mut conflict = Error::ShuttingDown;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
-            let places = dead_letters.iter().map(|offset| dlq.place(*offset));
+            let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
             let (count, marking) = {
                 let marks = self.views.dead_letters();
-                let is_open = |it: &RecordPosition| marks.status(*it) == DeadLetterStatus::Open;
-                let open: Vec<RecordPosition> = places.filter(is_open).collect();
+                let is_open =
+                    |position: &RecordPosition| marks.status(*position) == DeadLetterStatus::Open;
+                let open: Vec<RecordPosition> = positions.filter(is_open).collect();
                 if open.is_empty() {
                     return Ok(0);
                 }
@@ -66,10 +69,10 @@ impl Services {
             };
             match self.commit(commit).await {
                 Ok(_) => return Ok(count),
-                Err(error) if error.is_overtaken() => overtaken = error,
+                Err(error) if error.is_conflict() => conflict = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(overtaken)
+        Err(conflict)
     }
 }

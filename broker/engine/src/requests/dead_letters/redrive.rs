@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeadLetterStatus, DeadLettersLeft, DeadLettersMarked, DeploymentName,
-    HttpOutput, LaneId, Offset, PartitionId,
+    BatchBuilder, DeadLetter, DeadLetterStatus, DeadLettersMarked, DeploymentName, HttpOutput,
+    LaneId, Offset, PartitionId, SkippedDeadLetters,
 };
 
-use super::find::{DeadLetterEntry, Dlq, Lookup, wanted};
-use super::purge::NO_LETTER;
+use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
+use super::purge::NOT_A_DEAD_LETTER;
 use crate::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use crate::lanes::redrive::{Redrive, redrive};
 use crate::limits::DEAD_LETTERS_TRIES_MAX;
@@ -20,18 +20,18 @@ use crate::seed::key_hash;
 use crate::{Engine, Error};
 
 /// The parts of a dead letter that a redrive needs.
-struct Kept {
-    death: DeadLetter,
+struct RedriveInfo {
+    provenance: DeadLetter,
     key: u64,
     bytes: u32,
 }
 
-impl From<DeadLetterEntry> for Kept {
+impl From<DeadLetterEntry> for RedriveInfo {
     fn from(dead_letter: DeadLetterEntry) -> Self {
-        let DeadLetterEntry { record, death, .. } = dead_letter;
+        let DeadLetterEntry { record, provenance, .. } = dead_letter;
         let bytes = u32::try_from(BatchBuilder::encoded_bytes(&record)).unwrap_or(u32::MAX);
-        let key = key_hash(record.key.as_deref(), death.source.offset);
-        Self { death, key, bytes }
+        let key = key_hash(record.key.as_deref(), provenance.source.offset);
+        Self { provenance, key, bytes }
     }
 }
 
@@ -40,7 +40,7 @@ impl Engine {
     /// returns the same result without changing anything.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRefused`], [`Error::LettersFull`],
+    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
     /// [`Error::UnknownPartition`], [`Error::Quarantined`], [`Error::DiskFull`].
     pub async fn redrive(
         &self,
@@ -49,16 +49,18 @@ impl Engine {
         offsets: &[Offset],
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
-        let wanted = wanted(offsets)?;
+        let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
-        let found = dlq.find(self.services(), wanted, Kept::from).await?;
+        let found = dlq.find(self.services(), wanted, RedriveInfo::from).await?;
         let (mut marked, mut by_lane) =
             (DeadLettersMarked::default(), BTreeMap::<_, Vec<_>>::new());
         for (offset, found) in found {
             match self.candidate(&dlq, offset, found) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
-                Err(Left::NotOpen) => marked.not_open += 1,
-                Err(Left::For(why)) => DeadLettersLeft::add(&mut marked.skipped, &why, offset),
+                Err(Skip::NotOpen) => marked.not_open += 1,
+                Err(Skip::Reason(why)) => {
+                    SkippedDeadLetters::add(&mut marked.skipped, &why, offset)
+                }
             }
         }
         for (lane, mut candidates) in by_lane {
@@ -66,8 +68,8 @@ impl Engine {
                 marked.marked += candidates.len() as u64;
                 continue;
             }
-            // If there is no room for all, the first ones are accepted.
-            candidates.sort_by_key(|it| (it.source, it.position.offset));
+            // If not all fit, the first ones are accepted.
+            candidates.sort_by_key(|candidate| (candidate.source, candidate.position.offset));
             let outcomes = self.redrive_lane(&dlq, lane, &candidates).await?;
             for (candidate, outcome) in candidates.iter().zip(outcomes) {
                 count(&mut marked, candidate.position.offset, outcome);
@@ -80,28 +82,29 @@ impl Engine {
         &self,
         dlq: &Dlq,
         offset: Offset,
-        found: Lookup<Kept>,
-    ) -> Result<(LaneId, RedriveCandidate), Left> {
-        let position = dlq.place(offset);
-        let Kept { death, key, bytes } = match found {
+        found: Lookup<RedriveInfo>,
+    ) -> Result<(LaneId, RedriveCandidate), Skip> {
+        let position = dlq.position(offset);
+        let RedriveInfo { provenance, key, bytes } = match found {
             Lookup::Letter(dead_letter) => dead_letter,
-            Lookup::Unreadable(why) => return Err(Left::For(why)),
-            Lookup::Other => return Err(Left::For(NO_LETTER.to_owned())),
+            Lookup::Unreadable(why) => return Err(Skip::Reason(why)),
+            Lookup::Other => return Err(Skip::Reason(NOT_A_DEAD_LETTER.to_owned())),
         };
         if self.services().views.dead_letters().status(position) != DeadLetterStatus::Open {
-            return Err(Left::NotOpen);
+            return Err(Skip::NotOpen);
         }
-        let source = death.source.offset;
-        let lane = self.lane_of(dlq, &death).map_err(Left::For)?;
+        let source = provenance.source.offset;
+        let lane = self.lane_of(dlq, &provenance).map_err(Skip::Reason)?;
         Ok((lane, RedriveCandidate { source, position, key, bytes }))
     }
 
-    /// The lane that the record of a dead letter came from, or why it accepts none.
-    fn lane_of(&self, dlq: &Dlq, death: &DeadLetter) -> Result<LaneId, String> {
-        let (services, source) = (self.services(), &death.source);
+    /// The lane that a dead letter came from, or why it cannot be redriven there.
+    fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, String> {
+        let (services, source) = (self.services(), &provenance.source);
         if source.topic == HttpOutput::TOPIC {
             let lane = services.views.requests_lane(dlq.deployment.id).map(|(lane, _)| lane);
-            return lane.ok_or_else(|| format!("{} may send no HTTP requests any more", dlq.name));
+            return lane
+                .ok_or_else(|| format!("{} is no longer allowed to send HTTP requests", dlq.name));
         }
         let catalog = services.views.catalog();
         let topic = source.topic.parse().ok().and_then(|name| catalog.topic(&name).cloned());
@@ -144,11 +147,11 @@ impl Engine {
                 Ok(Some(outcomes)) => return Ok(outcomes),
                 // The lane was stopped first.
                 Ok(None) => {}
-                Err(error) if error.is_overtaken() => {}
+                Err(error) if error.is_conflict() => {}
                 Err(error) => return Err(error),
             }
         }
-        let busy = RedriveOutcome::Busy("its lane does not answer");
+        let busy = RedriveOutcome::Busy("its lane is not responding");
         Ok(vec![busy; candidates.len()])
     }
 
@@ -160,7 +163,7 @@ impl Engine {
     ) -> Result<Option<Vec<RedriveOutcome>>, Error> {
         // While this is locked, the lane cannot be started or stopped.
         let control = self.deployments().control.lock(&dlq.name).await;
-        let redrives = self.deployments().get(&dlq.name).and_then(|it| it.redrives(lane));
+        let redrives = self.deployments().get(&dlq.name).and_then(|running| running.redrives(lane));
         if let Some(redrives) = redrives {
             drop(control);
             let (request, reply) = Redrive::new(candidates.to_vec());
@@ -181,13 +184,13 @@ fn count(marked: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome
     match outcome {
         RedriveOutcome::Accepted => marked.marked += 1,
         RedriveOutcome::NotOpen => marked.not_open += 1,
-        RedriveOutcome::NoRoom(why) => DeadLettersLeft::add(&mut marked.no_room, &why, offset),
-        RedriveOutcome::Busy(why) => DeadLettersLeft::add(&mut marked.busy, why, offset),
+        RedriveOutcome::NoRoom(why) => SkippedDeadLetters::add(&mut marked.no_room, &why, offset),
+        RedriveOutcome::Busy(why) => SkippedDeadLetters::add(&mut marked.busy, why, offset),
     }
 }
 
 /// Why a dead letter is not redriven.
-enum Left {
+enum Skip {
     NotOpen,
-    For(String),
+    Reason(String),
 }

@@ -21,7 +21,7 @@ impl Engine {
     /// are limited.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRefused`] if it is no consumer,
+    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer,
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
     pub async fn dead_letters(
         &self,
@@ -71,9 +71,10 @@ impl Engine {
     #[must_use]
     pub fn open_dead_letters(&self) -> u64 {
         let catalog = self.services().views.catalog();
-        let consumers = catalog.deployments().filter(|(_, it)| it.world.has_lanes());
-        let of = |name| catalog.active_version(name).map(|version| &version.settings.dlq);
-        let mut topics: Vec<&TopicName> = consumers.filter_map(|(name, _)| of(name)).collect();
+        let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
+        let dlq_topic = |name| catalog.active_version(name).map(|version| &version.settings.dlq);
+        let mut topics: Vec<&TopicName> =
+            consumers.filter_map(|(name, _)| dlq_topic(name)).collect();
         topics.sort_unstable();
         topics.dedup();
         topics.into_iter().map(|topic| self.open_dead_letters_in(&catalog, topic)).sum()
@@ -87,9 +88,9 @@ impl Engine {
             let (start, end) = (services.log.start_offset(id), services.log.end_offset(id));
             let readable = services.log.outside_losses(id, start..end).into_iter();
             let dead_letters = services.views.dead_letters();
-            let open = readable.map(|it| {
-                let marked = dead_letters.marked(id, it.start, it.end);
-                it.start.distance_to(it.end).saturating_sub(marked)
+            let open = readable.map(|range| {
+                let marked = dead_letters.marked(id, range.start, range.end);
+                range.start.distance_to(range.end).saturating_sub(marked)
             });
             open.sum::<u64>()
         });
@@ -119,7 +120,7 @@ impl Dlq {
             if into.len() >= max {
                 return offset;
             }
-            let Some(death) = self.death(&record) else { continue };
+            let Some(provenance) = self.provenance(&record) else { continue };
             let status = services
                 .views
                 .dead_letters()
@@ -127,8 +128,8 @@ impl Dlq {
             into.push(DeadLetterSummary {
                 offset,
                 status,
-                reason: death.reason,
-                source: death.source,
+                reason: provenance.reason,
+                source: provenance.source,
             });
         }
         end

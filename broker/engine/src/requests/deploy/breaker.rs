@@ -3,14 +3,14 @@
 use logmill_model::{DeploymentName, DesiredState};
 use tokio::sync::{mpsc, watch};
 
-use super::to_its_end;
+use super::run_to_completion;
 use crate::engine::WeakEngine;
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::LANE_RETRY_WAIT;
 use crate::{Engine, Error};
 
 /// Handles pause requests until the engine stops. The lanes that send them wait until they are stopped.
-pub(crate) async fn pause_broken(
+pub(crate) async fn handle_pause_requests(
     engine: WeakEngine,
     mut requests: mpsc::Receiver<PauseRequest>,
     mut stop: watch::Receiver<bool>,
@@ -28,7 +28,7 @@ pub(crate) async fn pause_broken(
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             let Err(error) = paused else { break };
-            tracing::error!(deployment = request.deployment, %error, "can't pause a failing deployment; trying again");
+            tracing::error!(deployment = request.deployment, %error, "failed to pause a failing deployment; retrying");
             drop(engine);
             tokio::select! {
                 () = tokio::time::sleep(LANE_RETRY_WAIT) => {}
@@ -43,11 +43,11 @@ impl Engine {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
         let (engine, version, reason) = (self.clone(), request.version, request.reason.clone());
-        to_its_end(async move { engine.pause_version_in_turn(&name, version, reason).await }).await
+        run_to_completion(async move { engine.apply_pause(&name, version, reason).await }).await
     }
 
-    /// Pauses a deployment, unless it was deployed again, paused or deleted in the meantime.
-    async fn pause_version_in_turn(
+    /// Pauses a deployment, unless it was redeployed, paused or deleted in the meantime.
+    async fn apply_pause(
         &self,
         name: &DeploymentName,
         version: u32,
@@ -55,10 +55,10 @@ impl Engine {
     ) -> Result<(), Error> {
         let _control = self.deployments().control.lock(name).await;
         let catalog = self.services().views.catalog();
-        let is_meant = catalog
-            .deployment(name)
-            .is_some_and(|it| it.active_version == version && it.state == DesiredState::Running);
-        if !is_meant || self.is_stopping() {
+        let is_current = catalog.deployment(name).is_some_and(|record| {
+            record.active_version == version && record.state == DesiredState::Running
+        });
+        if !is_current || self.is_stopping() {
             return Ok(());
         }
         tracing::error!(deployment = %name, version, reason, "deployment paused");

@@ -14,7 +14,7 @@ use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::seed::{new_secret, random_bytes};
 use crate::services::CatalogChange;
 use crate::views::catalog::{Catalog, CatalogCopy};
-use crate::views::cursors::{LaneCursor, stands_at};
+use crate::views::cursors::{LaneCursor, revision_precondition};
 use crate::{Engine, Error};
 
 impl Engine {
@@ -62,21 +62,21 @@ impl Engine {
         let created = self.create_missing(plan, catalog, &mut change)?;
         let name = &request.name;
         let existing = catalog.deployment(name);
-        let id = existing.map_or_else(|| DeploymentId(change.next_place(catalog)), |it| it.id);
+        let id =
+            existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);
         if PartitionId::claims_of(id).is_none() {
             // The ids run out after four billion changes of the catalog.
-            return Err(Error::DeploymentRefused(
-                "the broker has no more ids for new deployments".into(),
-            ));
+            return Err(Error::DeploymentRejected("deployment ids are exhausted".into()));
         }
-        let lease_key = match existing.and_then(|it| it.lease_key) {
+        let lease_key = match existing.and_then(|record| record.lease_key) {
             None if plan.needs_key() => Some(new_lease_key()?),
             key => key,
         };
         let versions = catalog.version_numbers(name);
         let version = versions.last().copied().unwrap_or(0) + 1;
-        let records_before = existing
-            .map_or(0, |it| self.end_version(name, it, (catalog, &plan.settings.on), &mut change));
+        let records_before = existing.map_or(0, |record| {
+            self.end_version(name, record, catalog, &plan.settings.on, &mut change)
+        });
         change.catalog.push(CatalogRecord::Deployment(
             name.clone(),
             Some(DeploymentRecord {
@@ -106,7 +106,9 @@ impl Engine {
         ));
         let old = versions.len().saturating_sub(VERSIONS_MAX - 1).min(VERSIONS_REMOVED_MAX);
         let removed = versions[..old].iter();
-        change.catalog.extend(removed.map(|it| CatalogRecord::Version(name.clone(), *it, None)));
+        change
+            .catalog
+            .extend(removed.map(|number| CatalogRecord::Version(name.clone(), *number, None)));
         let start = if plan.settings.world.has_lanes() {
             let from = match plan.settings.from {
                 // The offset applied to the sources of the first version.
@@ -118,7 +120,7 @@ impl Engine {
                 None => Ok(starts.get(&partition).copied().unwrap_or_default()),
             };
             self.plan_requests(id, &plan.settings.http, &mut change);
-            self.plan_lanes((id, &plan.settings.on), start, catalog, &mut change)?
+            self.plan_lanes(id, &plan.settings.on, start, catalog, &mut change)?
         } else {
             Vec::new()
         };
@@ -146,11 +148,11 @@ impl Engine {
         let moving = plan
             .topics()
             .into_iter()
-            .find(|topic| catalog.topic(topic).is_some_and(|it| it.moving.is_some()));
+            .find(|topic| catalog.topic(topic).is_some_and(|record| record.moving.is_some()));
         if let Some(topic) = moving {
             let text =
-                format!("topic {topic} is moving to another shard; try again when it is there");
-            return Err(Error::DeploymentRefused(text));
+                format!("topic {topic} is moving to another shard; try again after the move");
+            return Err(Error::DeploymentRejected(text));
         }
         let missing = plan.topics().into_iter().filter(|topic| catalog.topic(topic).is_none());
         let missing: Vec<TopicName> = missing.cloned().collect();
@@ -167,8 +169,9 @@ impl Engine {
     /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
     pub(crate) fn plan_lanes(
         &self,
-        (id, on): (DeploymentId, &[TopicName]),
-        first_of: impl Fn(PartitionId) -> Result<Offset, Error>,
+        id: DeploymentId,
+        on: &[TopicName],
+        start_offset: impl Fn(PartitionId) -> Result<Offset, Error>,
         catalog: &Catalog,
         change: &mut CatalogChange,
     ) -> Result<Vec<StartOffset>, Error> {
@@ -182,7 +185,7 @@ impl Engine {
             let (cursor, skipped) = match self.services().views.cursor(*lane) {
                 Some(cursor) => (cursor, 0),
                 None => {
-                    let (source, next) = (lane.source, first_of(lane.source)?);
+                    let (source, next) = (lane.source, start_offset(lane.source)?);
                     change.start_lane(*lane, next);
                     let log = &self.services().log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
@@ -191,7 +194,7 @@ impl Engine {
             };
             let topic = with_new_topics.topic_name(lane.source.topic).cloned();
             let topic = topic
-                .ok_or_else(|| Error::DeploymentRefused("a source topic is missing".into()))?;
+                .ok_or_else(|| Error::DeploymentRejected("a source topic is missing".into()))?;
             start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
         }
         for (lane, cursor) in self.services().views.lanes_of(id) {
@@ -211,11 +214,11 @@ impl CatalogChange {
     fn start_lane(&mut self, lane: LaneId, next: Offset) {
         let cursor = LaneCursor::new(1, next).record;
         self.cursors.push(CursorsRecord::Cursor(lane, Some(cursor)));
-        self.preconditions.push(stands_at(lane, None));
+        self.preconditions.push(revision_precondition(lane, None));
     }
 
     pub(super) fn end_lane(&mut self, lane: LaneId, cursor: &LaneCursor) {
         self.cursors.push(CursorsRecord::Cursor(lane, None));
-        self.preconditions.push(stands_at(lane, Some(&cursor.record)));
+        self.preconditions.push(revision_precondition(lane, Some(&cursor.record)));
     }
 }

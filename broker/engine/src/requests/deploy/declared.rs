@@ -45,7 +45,7 @@ pub(super) fn reset(
             "memory_bytes" => limits.memory_bytes = ModuleLimits::default().memory_bytes,
             "deadline_ms" => limits.deadline_ms = ModuleLimits::default().deadline_ms,
             "max_state_bytes" => limits.max_state_bytes = ModuleLimits::default().max_state_bytes,
-            _ => tracing::warn!(name, "can't reset an unknown setting"),
+            _ => tracing::warn!(name, "cannot reset an unknown setting"),
         }
     }
 }

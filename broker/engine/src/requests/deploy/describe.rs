@@ -37,7 +37,8 @@ impl Engine {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
         let running = self.deployments().get(name);
-        let condition = running.as_ref().map_or(ModuleStatus::Compiling, |it| it.condition());
+        let condition =
+            running.as_ref().map_or(ModuleStatus::Compiling, |running| running.module_status());
         let halted = self.services().quarantine.everything();
         let (state, reason) = match (&record.state, condition) {
             _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
@@ -49,13 +50,15 @@ impl Engine {
             (DesiredState::Running, _) => (DeploymentStatus::Running, None),
         };
         let (is_running, now) = (state == DeploymentStatus::Running, self.now());
-        let is_abandoned = is_running && running.as_ref().is_some_and(|it| it.is_abandoned(now));
+        let is_abandoned =
+            is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let (mut counts, mut lanes) = (Counts::default(), Vec::new());
         for (lane, cursor) in self.services().views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
             let lost = self.services().lost(lane, &cursor);
-            let status = running.as_ref().and_then(|it| it.lane_status(lane)).unwrap_or_default();
+            let status =
+                running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
             let lag = self.services().lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
             lanes.push(LaneDescription {
@@ -73,11 +76,11 @@ impl Engine {
                 },
                 lost: status.lost.or(lost),
                 waiting: status.waiting.or_else(|| match (lost, cursor.first_failed()) {
-                    (Some(lost), _) => Some(is_lost(name, lost)),
+                    (Some(lost), _) => Some(lost_reason(name, lost)),
                     (None, Some((offset, failed)))
                         if version.settings.order == Order::Partition =>
                     {
-                        Some(waits_for(offset, failed, now))
+                        Some(retry_reason(offset, failed, now))
                     }
                     _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
                     _ => None,
@@ -117,7 +120,9 @@ impl Engine {
             waiting: self.services().lag(lane, &cursor),
             sent: counts.done,
             dead_lettered: counts.dead_lettered,
-            reason: running.and_then(|it| it.lane_status(lane)).and_then(|it| it.waiting),
+            reason: running
+                .and_then(|running| running.lane_status(lane))
+                .and_then(|status| status.waiting),
         })
     }
 
@@ -140,7 +145,7 @@ impl Engine {
 }
 
 /// Why a lane waits for a failed record, as text for the user.
-fn waits_for(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String {
+fn retry_reason(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String {
     let FailedAttempts { attempts, retry_at, .. } = failed;
     let ms = now.ms_until(*retry_at);
     format!(
@@ -149,9 +154,9 @@ fn waits_for(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String 
 }
 
 /// Why a lane is lost, as text for the user.
-fn is_lost(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> String {
+fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> String {
     format!(
-        "retention removed the lane's next records, {from} to before {to}; \
+        "retention removed the lane's next records, {from} to {to} (exclusive); \
          `logmill module resume {name} --skip-lost` continues at {to}"
     )
 }

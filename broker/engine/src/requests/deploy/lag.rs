@@ -26,7 +26,7 @@ impl Engine {
     pub async fn lags(&self) -> Vec<Lag> {
         let (services, mut lags) = (self.services(), Vec::new());
         let (catalog, now) = (services.views.catalog(), services.clock.now());
-        for (name, record) in catalog.deployments().filter(|(_, it)| it.world.has_lanes()) {
+        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let runs = record.state == DesiredState::Running;
             let (records, parked, age_ms) = (0, 0, Some(0));
             let mut lag = Lag { name: name.clone(), runs, records, parked, age_ms };
@@ -36,7 +36,7 @@ impl Engine {
                 // Exclude redriven records, whose age does not indicate lag.
                 let from = cursor.low_watermark();
                 if from < services.log.end_offset(lane.source) {
-                    let since = services.appended(lane.source, from).await;
+                    let since = services.append_time(lane.source, from).await;
                     let age_ms = since.map(|since| since.ms_until(now));
                     lag.age_ms = lag.age_ms.zip(age_ms).map(|(a, b)| a.max(b));
                 }
@@ -55,7 +55,11 @@ impl Services {
     }
 
     /// The append time of the first record at or after this offset.
-    pub(crate) async fn appended(&self, partition: PartitionId, from: Offset) -> Option<Timestamp> {
+    pub(crate) async fn append_time(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+    ) -> Option<Timestamp> {
         let batches = self.read(partition, from, 1).await.ok()?;
         Some(batches.first()?.envelope.append_ts)
     }

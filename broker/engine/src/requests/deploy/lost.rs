@@ -3,7 +3,7 @@
 use logmill_model::internal::{CatalogRecord, DeploymentRecord};
 use logmill_model::{DeploymentName, DesiredState, LaneId, LostOffsets, Offset, SkippedLane};
 
-use super::to_its_end;
+use super::run_to_completion;
 use crate::delivery::Delivery;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::services::{CatalogChange, Services};
@@ -30,8 +30,8 @@ impl Engine {
         let Some(record) = catalog.deployment(name) else { return false };
         let mut lanes = services.views.lanes_of(record.id).into_iter();
         lanes.any(|(lane, cursor)| {
-            let is_whole = services.log.start_offset(lane.source) == Offset::ZERO;
-            !is_whole && services.lost(lane, &cursor).is_some()
+            let is_untrimmed = services.log.start_offset(lane.source) == Offset::ZERO;
+            !is_untrimmed && services.lost(lane, &cursor).is_some()
         })
     }
 
@@ -45,10 +45,10 @@ impl Engine {
         name: &DeploymentName,
     ) -> Result<Vec<SkippedLane>, Error> {
         let (engine, name) = (self.clone(), name.clone());
-        to_its_end(async move { engine.skip_lost_in_turn(&name).await }).await
+        run_to_completion(async move { engine.apply_skip_lost(&name).await }).await
     }
 
-    async fn skip_lost_in_turn(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
+    async fn apply_skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         let _control = self.deployments().control.lock(name).await;
         if let Some(running) = self.deployments().get(name) {
             running.stop_lanes().await;
@@ -104,7 +104,7 @@ impl Engine {
 
 impl CatalogChange {
     fn skip(&mut self, lane: LaneId, cursor: &LaneCursor, lost: LostOffsets) {
-        let changes = Delivery::move_cursor(cursor, |it| it.skip_lost(lost));
+        let changes = Delivery::move_cursor(cursor, |delivery| delivery.skip_lost(lost));
         self.cursors.extend(changes.records(lane));
         self.preconditions.push(changes.precondition(lane));
     }

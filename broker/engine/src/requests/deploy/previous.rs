@@ -25,20 +25,20 @@ pub(super) struct Previous {
 
 impl Previous {
     /// Compares the active version with the requested one, and returns the state that the deployment gets.
-    pub(super) fn of(
+    pub(super) fn compare(
         record: &DeploymentRecord,
         version: &VersionRecord,
-        now: Content<'_>,
-        asked: DesiredState,
+        after: Content<'_>,
+        requested: DesiredState,
     ) -> (Self, DesiredState) {
         let before = (version.digest, &version.settings, record.limits);
-        let mut changed = changes(&by_name(before), &by_name(now));
+        let mut changed = changes(&by_name(before), &by_name(after));
         let is_same = changed.is_empty();
         // Only a new version of a module resumes a paused deployment.
-        let state = match (&record.state, asked) {
-            (DesiredState::Running, asked) => asked,
+        let state = match (&record.state, requested) {
+            (DesiredState::Running, requested) => requested,
             (paused, _) if is_same || !record.world.has_module() => paused.clone(),
-            (_, asked) => asked,
+            (_, requested) => requested,
         };
         if state_name(&record.state) != state_name(&state) {
             let (before, after) = (state_name(&record.state), state_name(&state));
@@ -60,10 +60,11 @@ fn state_name(state: &DesiredState) -> &'static str {
 }
 
 /// Each setting as text, by its JSON name; the entries of `config` are listed one by one.
-pub(super) fn by_name((digest, settings, limits): Content<'_>) -> BTreeMap<String, String> {
+pub(super) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
+    let (digest, settings, limits) = content;
     let mut named = BTreeMap::from([("digest".to_owned(), digest.to_string())]);
     for part in [serde_json::to_value(settings), serde_json::to_value(limits)] {
-        let Value::Object(part) = part.expect("its keys are text") else { continue };
+        let Value::Object(part) = part.expect("map keys are strings") else { continue };
         named.extend(part.into_iter().map(|(name, value)| match value {
             Value::String(text) => (name, text),
             other => (name, other.to_string()),
@@ -79,7 +80,7 @@ pub(super) fn by_name((digest, settings, limits): Content<'_>) -> BTreeMap<Strin
     }
     if let Some(BuiltIn::Webhook(webhook)) = &settings.built_in {
         named.remove("built_in");
-        named.extend(by_name_of_webhook(webhook));
+        named.extend(webhook_by_name(webhook));
     }
     named.remove("config");
     let config = settings.config.iter();
@@ -88,7 +89,7 @@ pub(super) fn by_name((digest, settings, limits): Content<'_>) -> BTreeMap<Strin
 }
 
 /// Each key is shown by a hash of its encrypted form.
-fn by_name_of_webhook(webhook: &WebhookSettings) -> impl Iterator<Item = (String, String)> {
+fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, String)> {
     let WebhookSettings { url, keys, filter, expression, allow_private } = webhook;
     let keys = keys.iter().map(|key| {
         let hash = Sha256::digest(&key.secret.sealed);

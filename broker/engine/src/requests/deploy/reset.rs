@@ -5,7 +5,7 @@ use logmill_model::{
     CommitClass, DeploymentName, LaneId, MovedLane, PartitionId, ResetRequest, StartPosition, World,
 };
 
-use super::to_its_end;
+use super::run_to_completion;
 use crate::delivery::{Delivery, DeliveryChanges};
 use crate::limits::{DEAD_LETTERS_TRIES_MAX, PARKED_RECORDS_MAX};
 use crate::services::CatalogChange;
@@ -26,15 +26,15 @@ impl Engine {
     /// redriven records become open dead letters again. Counts are kept.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::ResetRefused`] with the reason; [`Error::OffsetOutOfRange`].
+    /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`].
     /// Nothing has changed then. After any other error some lanes may have moved; the same request moves the
     /// others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let engine = self.clone();
-        to_its_end(async move { engine.reset_in_turn(&request).await }).await
+        run_to_completion(async move { engine.apply_reset(&request).await }).await
     }
 
-    async fn reset_in_turn(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
+    async fn apply_reset(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let name = &request.name;
         let _control = self.deployments().control.lock(name).await;
         if let Some(running) = self.deployments().get(name) {
@@ -51,26 +51,26 @@ impl Engine {
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let moves = self.plan_moves(request).await?;
         self.confirm_resending(request, &moves)?;
-        let (mut moved, mut together) = (Vec::new(), Vec::<Move>::new());
-        let lanes: Vec<LaneId> = moves.iter().map(|it| it.lane).collect();
+        let (mut moved, mut batch) = (Vec::new(), Vec::<Move>::new());
+        let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
         if request.forget_state {
             self.forget_state(&request.name, &lanes).await?;
         }
         // Forget the claims in the first commit, or else the moved lanes would find their records claimed.
         let first = lanes.first().filter(|_| request.forget_claims);
-        let mut claims = first.and_then(|lane| self.past_claims(*lane));
+        let mut claims = first.and_then(|lane| self.truncate_claims(*lane));
         let mut records = 0;
-        for it in moves {
-            records += 1 + it.cursor.parked_records.len();
-            if records > PARKED_RECORDS_MAX && !together.is_empty() {
-                self.commit_moves(&together, claims.take()).await?;
-                records = 1 + it.cursor.parked_records.len();
-                together.clear();
+        for planned in moves {
+            records += 1 + planned.cursor.parked_records.len();
+            if records > PARKED_RECORDS_MAX && !batch.is_empty() {
+                self.commit_moves(&batch, claims.take()).await?;
+                records = 1 + planned.cursor.parked_records.len();
+                batch.clear();
             }
-            moved.push(it.moved.clone());
-            together.push(it);
+            moved.push(planned.moved.clone());
+            batch.push(planned);
         }
-        self.commit_moves(&together, claims).await?;
+        self.commit_moves(&batch, claims).await?;
         if request.forget_claims
             && let Some(deployment) = self.deployments().get(&request.name)
         {
@@ -98,7 +98,7 @@ impl Engine {
 
     /// A start record after all claims of the lane's deployment, which forgets them. None of its lanes is
     /// running.
-    fn past_claims(&self, lane: LaneId) -> Option<SegmentsRecord> {
+    fn truncate_claims(&self, lane: LaneId) -> Option<SegmentsRecord> {
         let partition = PartitionId::claims_of(lane.deployment)?;
         let offset = self.services().log.end_offset(partition);
         Some(SegmentsRecord::Start(partition, Some(StartRecord { offset })))
@@ -112,10 +112,12 @@ impl Engine {
         claims: Option<SegmentsRecord>,
     ) -> Result<(), Error> {
         let plan = || -> Result<_, Error> {
-            let dead_letters = moves.iter().flat_map(|it| it.cursor.dead_letters());
+            let dead_letters = moves.iter().flat_map(|planned| planned.cursor.dead_letters());
             let dead_letters = self.services().views.dead_letters().reopen(dead_letters)?;
-            let cursors = moves.iter().flat_map(|it| it.changes.records(it.lane)).collect();
-            let preconditions = moves.iter().map(|it| it.changes.precondition(it.lane)).collect();
+            let cursors =
+                moves.iter().flat_map(|planned| planned.changes.records(planned.lane)).collect();
+            let preconditions =
+                moves.iter().map(|planned| planned.changes.precondition(planned.lane)).collect();
             let class = CommitClass::Progress;
             let change = CatalogChange {
                 cursors,
@@ -129,7 +131,7 @@ impl Engine {
         };
         for _ in 1..DEAD_LETTERS_TRIES_MAX {
             match self.services().change_catalog(|_| plan()).await {
-                Err(error) if error.is_overtaken() => {}
+                Err(error) if error.is_conflict() => {}
                 done => return done,
             }
         }
@@ -139,9 +141,9 @@ impl Engine {
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {
         let ResetRequest { name, to, topic, partition, forget_claims, .. } = request;
         if *forget_claims && (topic.is_some() || partition.is_some()) {
-            return Err(refused(
+            return Err(rejected(
                 name,
-                "its claims belong to all its lanes; leave out the topic and the partition",
+                "its claims belong to all its lanes; omit the topic and the partition",
             ));
         }
         let catalog = self.services().views.catalog();
@@ -151,8 +153,8 @@ impl Engine {
         for (lane, cursor) in self.services().views.lanes_of(record.id) {
             let Some(source) = catalog.topic_name(lane.source.topic) else { continue };
             let index = lane.source.index;
-            if topic.as_ref().is_some_and(|it| it != source)
-                || partition.is_some_and(|it| it != index)
+            if topic.as_ref().is_some_and(|topic| topic != source)
+                || partition.is_some_and(|partition| partition != index)
             {
                 continue;
             }
@@ -173,17 +175,17 @@ impl Engine {
         }
         match (moves.len(), to) {
             (0, _) => {
-                Err(refused(name, "it has no such lane; `logmill module describe` shows them"))
+                Err(rejected(name, "it has no such lane; `logmill module describe` shows them"))
             }
-            (2.., StartPosition::Offset(_)) => Err(refused(
+            (2.., StartPosition::Offset(_)) => Err(rejected(
                 name,
-                "an offset belongs to one partition; name the topic and the partition",
+                "an offset requires a single partition; specify the topic and the partition",
             )),
             _ => Ok(moves),
         }
     }
 }
 
-fn refused(deployment: &DeploymentName, what: &str) -> Error {
-    Error::ResetRefused { deployment: deployment.clone(), what: what.to_owned() }
+fn rejected(deployment: &DeploymentName, what: &str) -> Error {
+    Error::ResetRejected { deployment: deployment.clone(), what: what.to_owned() }
 }

@@ -17,7 +17,7 @@ use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
 use crate::outbox::access::HttpAccess;
 use crate::outbox::url;
-use crate::requests::deploy::BY_HAND;
+use crate::requests::deploy::MANUAL_PAUSE_REASON;
 use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 
@@ -40,13 +40,13 @@ pub(crate) struct ResolvedSettings {
     pub(super) previous: Option<Previous>,
 }
 
-pub(super) fn refused(why: impl Into<String>) -> Error {
-    Error::DeploymentRefused(why.into())
+pub(super) fn rejected(why: impl Into<String>) -> Error {
+    Error::DeploymentRejected(why.into())
 }
 
 impl ResolvedSettings {
     /// Resolves a request, and authorizes the result.
-    pub(crate) fn of(
+    pub(crate) fn resolve(
         principal: &Principal,
         request: &DeployRequest,
         module: Option<&Module>,
@@ -54,8 +54,8 @@ impl ResolvedSettings {
     ) -> Result<Self, Error> {
         let existing = catalog.deployment(&request.name);
         let before = catalog.active_version(&request.name);
-        let worlds = module.map(|it| it.description().worlds.as_slice());
-        let world = world(request, worlds, existing.map(|it| it.world))?;
+        let worlds = module.map(|module| module.description().worlds.as_slice());
+        let world = world(request, worlds, existing.map(|record| record.world))?;
         check_flags(request, world, existing.is_some())?;
         let mut settings = match before {
             Some(version) => version.settings.clone(),
@@ -64,7 +64,7 @@ impl ResolvedSettings {
         if before.is_none() {
             built_in_defaults(&mut settings);
         }
-        let mut limits = existing.map(|it| it.limits).unwrap_or_default();
+        let mut limits = existing.map(|record| record.limits).unwrap_or_default();
         let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
         if request.declared.is_some() {
             declared::reset(&declared, &mut settings, &mut limits, || defaults(request, world));
@@ -85,15 +85,15 @@ impl ResolvedSettings {
             }
         }
         principal.check_quotas(catalog, &request.name, limits.memory_bytes)?;
-        let asked = match request.paused {
-            true => DesiredState::Paused { reason: BY_HAND.to_owned() },
+        let requested = match request.paused {
+            true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
             false => DesiredState::Running,
         };
         let Some((record, version)) = existing.zip(before) else {
-            return Ok(Self { settings, limits, declared, state: asked, previous: None });
+            return Ok(Self { settings, limits, declared, state: requested, previous: None });
         };
         let now = (request.digest, &settings, limits);
-        let (previous, state) = Previous::of(record, version, now, asked);
+        let (previous, state) = Previous::compare(record, version, now, requested);
         Ok(Self { settings, limits, declared, state, previous: Some(previous) })
     }
 
@@ -123,7 +123,11 @@ impl ResolvedSettings {
             start,
             created: Vec::new(),
             previous_version: self.previous.as_ref().map(|previous| previous.version),
-            changed: self.previous.iter().flat_map(|it| it.changed.iter().cloned()).collect(),
+            changed: self
+                .previous
+                .iter()
+                .flat_map(|previous| previous.changed.iter().cloned())
+                .collect(),
         }
     }
 
@@ -139,7 +143,7 @@ impl ResolvedSettings {
     /// dead-letter topic gets one: its records are then in the order in which they failed, a redrive keeps
     /// the order of records without a key, and an offset alone identifies a dead letter.
     pub(super) fn partitions_of(&self, topic: &TopicName, catalog: &Catalog) -> u32 {
-        if !self.settings.outputs().any(|it| it == topic) {
+        if !self.settings.outputs().any(|output| output == topic) {
             return 1;
         }
         let sources = self.settings.on.iter().filter_map(|source| catalog.topic(source));
@@ -162,7 +166,7 @@ fn approve_hosts(
         grants.has_unapproved_hosts = true;
     }
     if grants.has_unapproved_hosts && grants.is_privileged() {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "a token without admin rights chose its hosts ({}); name the hosts that may get secrets or private-network access with --allow-http",
             grants.hosts.join(", ")
         )));
@@ -177,8 +181,8 @@ fn world(
     before: Option<World>,
 ) -> Result<World, Error> {
     let Some(exported) = exported else {
-        let world = request.world.filter(|it| !it.has_module());
-        let world = world.ok_or_else(|| refused("it has no module; upload one first"))?;
+        let world = request.world.filter(|world| !world.has_module());
+        let world = world.ok_or_else(|| rejected("it has no module; upload one first"))?;
         return unchanged(request, world, before);
     };
     let list = exported.iter().map(|world| world.as_str()).collect::<Vec<_>>().join(", ");
@@ -186,13 +190,13 @@ fn world(
         (Some(world), _) => world,
         (None, [world]) => *world,
         (None, _) => {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "the module exports {list}; choose one with --world, or with `world` in its logmill.toml"
             )));
         }
     };
     if !exported.contains(&world) {
-        return Err(refused(format!("the module exports {list}, not {world}")));
+        return Err(rejected(format!("the module exports {list}, not {world}")));
     }
     unchanged(request, world, before)
 }
@@ -202,7 +206,7 @@ fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Re
         None => Ok(world),
         Some(before) => {
             let name = &request.name;
-            Err(refused(format!("{name} is a {before}, not a {world}; use another name")))
+            Err(rejected(format!("{name} is a {before}, not a {world}; use another name")))
         }
     }
 }
@@ -224,27 +228,27 @@ fn check_flags(request: &DeployRequest, world: World, exists: bool) -> Result<()
     if !world.has_lanes()
         && let Some((flag, _)) = consumers_only.iter().find(|(_, given)| *given)
     {
-        return Err(refused(format!("{flag} is for consumers, and this is a {world}")));
+        return Err(rejected(format!("{flag} applies only to consumers, not to a {world}")));
     }
     let http = [request.allow_http.is_some(), request.secrets.is_some()].contains(&true);
     if http && world != World::Consumer {
-        return Err(refused(format!("--allow-http is for consumers, and this is a {world}")));
+        return Err(rejected(format!("--allow-http applies only to consumers, not to a {world}")));
     }
     let idempotency = request.idempotency.is_some() || request.idempotency_window_ms.is_some();
     if !world.has_module() && idempotency {
-        return Err(refused(format!("--idempotency is for consumers, and this is a {world}")));
+        return Err(rejected(format!("--idempotency applies only to consumers, not to a {world}")));
     }
     if !matches!(world, World::Router | World::Binding) && request.unrouted.is_some() {
-        return Err(refused(format!(
-            "--unrouted and --alternate are for routers and bindings, and this is a {world}"
+        return Err(rejected(format!(
+            "--unrouted and --alternate apply only to routers and bindings, not to a {world}"
         )));
     }
     if world == World::Filter && request.out.as_ref().is_some_and(|out| !out.is_empty()) {
-        return Err(refused("--out is for consumers and routers, and this is a filter"));
+        return Err(rejected("--out applies only to consumers and routers, not to a filter"));
     }
     if exists && let Some(from) = request.from {
         let name = &request.name;
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "{name} already exists and keeps its position; deploy it without --from, and move it with \
              `logmill module reset {name} --to {from}`"
         )));
@@ -292,9 +296,9 @@ fn built_in_defaults(settings: &mut DeploymentSettings) {
 }
 
 fn overlay(settings: &mut DeploymentSettings, request: &DeployRequest) {
-    fn set<T: Clone>(setting: &mut T, asked: &Option<T>) {
-        if let Some(asked) = asked {
-            setting.clone_from(asked);
+    fn set<T: Clone>(setting: &mut T, requested: &Option<T>) {
+        if let Some(requested) = requested {
+            setting.clone_from(requested);
         }
     }
     set(&mut settings.on, &request.on);
@@ -321,12 +325,12 @@ fn overlay(settings: &mut DeploymentSettings, request: &DeployRequest) {
 fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) -> Result<(), Error> {
     for name in &request.config_unset {
         if request.config_set.iter().any(|(set, _)| set == name) {
-            return Err(refused(format!("{name} is to be set and unset; leave one out")));
+            return Err(rejected(format!("cannot both set and unset {name}")));
         }
         let Some(at) = config.iter().position(|(known, _)| known == name) else {
             let known: Vec<&str> = config.iter().map(|(known, _)| known.as_str()).collect();
             let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
-            return Err(refused(format!("can't unset {name}: its config has {known}")));
+            return Err(rejected(format!("cannot unset {name}: its config has {known}")));
         };
         config.remove(at);
     }
@@ -347,27 +351,31 @@ pub(super) fn check_limits(
     catalog: &Catalog,
 ) -> Result<(), Error> {
     if !MEMORY_BYTES.contains(&limits.memory_bytes) {
-        return Err(refused("memory is 64 KiB to 4 GiB"));
+        let bytes = limits.memory_bytes;
+        return Err(rejected(format!(
+            "memory must be between 64 KiB and 4 GiB, got {bytes} bytes"
+        )));
     }
     if !DEADLINE_MS.contains(&limits.deadline_ms) {
-        return Err(refused("deadline is 1 ms to 60 s"));
+        let ms = limits.deadline_ms;
+        return Err(rejected(format!("deadline must be between 1ms and 60s, got {ms}ms")));
     }
     let others = catalog.deployments().filter(|(other, _)| *other != name);
-    let others: u64 = others.map(|(_, it)| it.limits.memory_bytes).sum();
+    let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
     let machine = machine_memory::total_bytes();
     let state = limits.max_state_bytes;
     if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
-        return Err(refused(format!("--max-state is for consumers, and this is a {world}")));
+        return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));
     }
     if !(1..=machine).contains(&state) {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "the state limit must be between 1 and {machine} bytes (the machine's memory), got {state}"
         )));
     }
     if others + limits.memory_bytes > machine {
         let mib = |bytes: u64| bytes >> 20;
-        return Err(refused(format!(
-            "its instances may take {} MiB and those of other deployments {} MiB, but the machine has {} MiB; lower a limit with `logmill module limits NAME --memory`",
+        return Err(rejected(format!(
+            "its instances may use {} MiB and those of other deployments {} MiB, but the machine has {} MiB; lower a limit with `logmill module limits NAME --memory`",
             mib(limits.memory_bytes),
             mib(others),
             mib(machine)
@@ -379,65 +387,79 @@ pub(super) fn check_limits(
 fn check(settings: &DeploymentSettings) -> Result<(), Error> {
     let DeploymentSettings { on, out, config, max_attempts, max_parked, dlq, world, .. } = settings;
     if on.is_empty() {
-        return Err(refused("it has no source topic; name one with --on"));
+        return Err(rejected("a source topic is required; specify one with --on"));
     }
     if on.len() > SOURCES_MAX || out.len() > OUTPUTS_MAX {
-        return Err(refused(format!("at most {SOURCES_MAX} sources and {OUTPUTS_MAX} outputs")));
+        return Err(rejected(format!(
+            "a deployment must have at most {SOURCES_MAX} sources and {OUTPUTS_MAX} outputs"
+        )));
     }
     if !(1..=ATTEMPTS_MAX).contains(max_attempts) {
-        return Err(refused(format!("max attempts is 1 to {ATTEMPTS_MAX}")));
+        return Err(rejected(format!(
+            "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
+        )));
     }
     if !(1..=PARKED_RECORDS_MAX).contains(&(*max_parked as usize)) {
-        return Err(refused(format!("max parked is 1 to {PARKED_RECORDS_MAX}")));
+        return Err(rejected(format!(
+            "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
+        )));
     }
-    let (unfit, orders) = match world {
+    let (unsupported, orders) = match world {
         World::Queue => (Order::Partition, "key or none"),
         _ => (Order::None, "partition or key"),
     };
-    if settings.order == unfit {
-        return Err(refused(format!("the order of a {world} is {orders}, not {unfit}")));
+    if settings.order == unsupported {
+        return Err(rejected(format!(
+            "the order of a {world} must be {orders}, got {unsupported}"
+        )));
     }
-    HttpAccess::new(&settings.http).map_err(refused)?;
+    HttpAccess::new(&settings.http).map_err(rejected)?;
     let built_in_world = match &settings.built_in {
         Some(BuiltIn::Binding(conditions)) => {
-            Binding::new(conditions, settings).map_err(refused)?;
+            Binding::new(conditions, settings).map_err(rejected)?;
             Some(World::Binding)
         }
         Some(BuiltIn::Queue { lease_ms }) if !LEASE_MS_RANGE.contains(lease_ms) => {
-            return Err(refused("a lease is 1 s to 12 h"));
+            return Err(rejected(format!(
+                "lease must be between 1s and 12h, got {}",
+                logmill_model::format_duration(*lease_ms)
+            )));
         }
         Some(BuiltIn::Queue { .. }) => Some(World::Queue),
         Some(BuiltIn::Webhook(webhook)) => {
-            url::parse(&webhook.url).map_err(refused)?;
+            url::parse(&webhook.url).map_err(rejected)?;
             Some(World::Webhook)
         }
         None => None,
     };
-    if built_in_world != Some(*world).filter(|it| !it.has_module()) {
-        return Err(refused(format!("it is a {world}, with settings of something else")));
+    if built_in_world != Some(*world).filter(|world| !world.has_module()) {
+        return Err(rejected(format!("the built-in settings do not match a {world}")));
     }
     if !(1..=Idempotency::WINDOW_MS_MAX).contains(&settings.idempotency_window_ms) {
-        return Err(refused("an idempotency window is 1 ms to 365 d"));
+        return Err(rejected(format!(
+            "idempotency window must be between 1ms and 365d, got {}",
+            logmill_model::format_duration(settings.idempotency_window_ms)
+        )));
     }
     let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
     if config_bytes > CONFIG_BYTES_MAX {
-        return Err(refused(format!(
-            "config has {config_bytes} bytes, at most {CONFIG_BYTES_MAX}"
+        return Err(rejected(format!(
+            "config must be at most {CONFIG_BYTES_MAX} bytes, got {config_bytes}"
         )));
     }
-    if let Some(twice) = first_twice(on.iter().map(TopicName::as_str)) {
-        return Err(refused(format!("source {twice} is named twice")));
+    if let Some(name) = first_duplicate(on.iter().map(TopicName::as_str)) {
+        return Err(rejected(format!("source {name} is specified twice")));
     }
-    if let Some(twice) = first_twice(out.iter().map(OutputGrant::name)) {
-        return Err(refused(format!("output {twice} is named twice")));
+    if let Some(name) = first_duplicate(out.iter().map(OutputGrant::name)) {
+        return Err(rejected(format!("output {name} is specified twice")));
     }
     if world.has_lanes() && on.contains(dlq) {
-        return Err(refused(format!("{dlq} is both a source and its dead-letter topic")));
+        return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
     }
     Ok(())
 }
 
-fn first_twice<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+fn first_duplicate<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
@@ -464,9 +486,9 @@ mod tests {
             ("new=1", "region", Ok("tag=eu new=1")),
             ("", "region tag", Ok("")),
             ("", "", Ok("tag=eu region=north")),
-            ("", "regoin", Err("can't unset regoin: its config has tag, region")),
-            ("", "tag region tag", Err("can't unset tag: its config has nothing")),
-            ("tag=us", "tag", Err("tag is to be set and unset")),
+            ("", "regoin", Err("cannot unset regoin: its config has tag, region")),
+            ("", "tag region tag", Err("cannot unset tag: its config has nothing")),
+            ("tag=us", "tag", Err("cannot both set and unset tag")),
         ] {
             let mut config = pairs("tag=eu region=north");
             let request = DeployRequest {
@@ -476,7 +498,9 @@ mod tests {
             };
             match (change_config(&mut config, &request), expected) {
                 (Ok(()), Ok(expected)) => assert_eq!(config, pairs(expected)),
-                (Err(error), Err(says)) => assert!(error.to_string().contains(says), "{error}"),
+                (Err(error), Err(message)) => {
+                    assert!(error.to_string().contains(message), "{error}")
+                }
                 (result, _) => unreachable!("--config {set} --unset {unset}: {result:?}"),
             }
         }

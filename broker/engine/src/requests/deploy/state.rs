@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    DeploymentId, LaneId, PartitionId, StateEntry, StatePlace, StateQuery, TopicId, TopicName,
+    DeploymentId, LaneId, PartitionId, StateEntry, StateKey, StateQuery, TopicId, TopicName,
 };
 
 use crate::lanes::deployment_store::DeploymentStore;
@@ -22,9 +22,9 @@ impl Engine {
     pub async fn module_state(&self, query: &StateQuery) -> Result<Vec<StateEntry>, Error> {
         let id = self.deployment_id(&query.name)?;
         let deployment_store = self.deployment_store(&query.name, id).await?;
-        let mut page = Page::of(query);
-        for lane in self.asked(query, id, &deployment_store)? {
-            lane.state.checkpointed_csn(lane.revision).await;
+        let mut page = Page::new(query);
+        for lane in self.requested_lanes(query, id, &deployment_store)? {
+            lane.state.wait_for_revision(lane.revision).await;
             if page.add(&lane, query) == Room::None {
                 break;
             }
@@ -33,12 +33,12 @@ impl Engine {
     }
 
     /// The requested lanes, starting with that of `after`.
-    fn asked(
+    fn requested_lanes(
         &self,
         query: &StateQuery,
         deployment: DeploymentId,
         deployment_store: &DeploymentStore,
-    ) -> Result<Vec<Asked>, Error> {
+    ) -> Result<Vec<RequestedLane>, Error> {
         let id_of = |topic: &TopicName| self.services().topic(topic).map(|topic| topic.id);
         let only = query.topic.as_ref().map(id_of).transpose()?;
         let begin = match &query.after {
@@ -47,19 +47,19 @@ impl Engine {
         };
         let catalog = self.services().views.catalog();
         let lane = |(source, state): (PartitionId, Arc<SharedKeyedState>)| {
-            let is_asked = only.is_none_or(|topic| topic == source.topic)
+            let is_requested = only.is_none_or(|topic| topic == source.topic)
                 && query.partition.is_none_or(|index| index == source.index)
                 && begin <= source;
-            let topic = catalog.topic_name(source.topic).filter(|_| is_asked)?.clone();
-            // An ended lane has no state, though it may not be deleted yet.
+            let topic = catalog.topic_name(source.topic).filter(|_| is_requested)?.clone();
+            // A removed lane has no state, even if it is not deleted yet.
             let cursor = self.services().views.cursor(LaneId { deployment, source })?;
-            let is_begin = query.after.is_some() && begin == source;
-            Some(Asked {
+            let is_first = query.after.is_some() && begin == source;
+            Some(RequestedLane {
                 topic,
                 partition: source.index,
                 state,
                 revision: cursor.record.revision,
-                is_begin,
+                is_first,
             })
         };
         Ok(deployment_store.all().into_iter().filter_map(lane).collect())
@@ -67,14 +67,14 @@ impl Engine {
 }
 
 /// A requested lane.
-struct Asked {
+struct RequestedLane {
     topic: TopicName,
     partition: u32,
     state: Arc<SharedKeyedState>,
     /// The durable revision of its cursor.
     revision: u64,
     /// Whether the page starts in this lane.
-    is_begin: bool,
+    is_first: bool,
 }
 
 /// Whether a page has room for more entries.
@@ -92,13 +92,13 @@ struct Page {
 }
 
 impl Page {
-    fn of(query: &StateQuery) -> Self {
+    fn new(query: &StateQuery) -> Self {
         Self { entries: Vec::new(), bytes: 0, max: query.max.min(STATE_PAGE_MAX) as usize }
     }
 
-    /// Adds the requested entries of a lane, as far as there is room.
-    fn add(&mut self, lane: &Asked, query: &StateQuery) -> Room {
-        let after = query.after.as_ref().filter(|_| lane.is_begin).map(|place| place.key.as_str());
+    /// Adds the requested entries of a lane until the page is full.
+    fn add(&mut self, lane: &RequestedLane, query: &StateQuery) -> Room {
+        let after = query.after.as_ref().filter(|_| lane.is_first).map(|place| place.key.as_str());
         let state = lane.state.read();
         match &query.key {
             Some(key) if after.is_none_or(|after| after < key.as_str()) => match state.get(key) {
@@ -117,13 +117,13 @@ impl Page {
         }
     }
 
-    fn push(&mut self, lane: &Asked, key: &str, value: &Bytes) -> Room {
+    fn push(&mut self, lane: &RequestedLane, key: &str, value: &Bytes) -> Room {
         if self.entries.len() >= self.max || self.bytes >= STATE_PAGE_BYTES_MAX {
             return Room::None;
         }
         self.bytes += cost(key, value);
         let (topic, partition) = (lane.topic.clone(), lane.partition);
-        let place = StatePlace { topic, partition, key: key.to_owned() };
+        let place = StateKey { topic, partition, key: key.to_owned() };
         self.entries.push(StateEntry { place, value: value.clone() });
         Room::Some
     }

@@ -8,8 +8,8 @@ use logmill_model::{
 };
 
 use super::previous::{by_name, changes};
-use super::settings::{check_limits, refused};
-use super::{declared, to_its_end};
+use super::settings::{check_limits, rejected};
+use super::{declared, run_to_completion};
 use crate::services::CatalogChange;
 use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::{Engine, Error, Principal};
@@ -46,7 +46,7 @@ impl Engine {
     /// The differences between the settings of two versions.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`] if a version is not kept.
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if a version is not kept.
     pub fn compare_versions(
         &self,
         name: &DeploymentName,
@@ -63,7 +63,7 @@ impl Engine {
     /// runs again.
     ///
     /// # Errors
-    /// As for a deploy; [`Error::DeploymentRefused`] if the version is not kept.
+    /// As for a deploy; [`Error::DeploymentRejected`] if the version is not kept.
     pub async fn rollback(
         &self,
         principal: &Principal,
@@ -73,11 +73,13 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let (engine, name) = (self.clone(), name.clone());
         let principal = principal.clone();
-        to_its_end(async move { engine.rollback_in_turn(&principal, &name, to, confirmed).await })
-            .await
+        run_to_completion(
+            async move { engine.apply_rollback(&principal, &name, to, confirmed).await },
+        )
+        .await
     }
 
-    async fn rollback_in_turn(
+    async fn apply_rollback(
         &self,
         principal: &Principal,
         name: &DeploymentName,
@@ -86,9 +88,9 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let catalog = self.services().views.catalog();
         let active = catalog.existing(name)?.active_version;
-        let earlier = || catalog.version_numbers(name).into_iter().rfind(|it| *it < active);
+        let earlier = || catalog.version_numbers(name).into_iter().rfind(|number| *number < active);
         let to = to.or_else(earlier).ok_or_else(|| {
-            refused(format!("{name} has no version before {active}; choose another one with `logmill module rollback {name} --to VERSION`"))
+            rejected(format!("{name} has no version before {active}; choose another one with `logmill module rollback {name} --to VERSION`"))
         })?;
         let target = version(&catalog, name, to)?;
         // Compiled before the lanes stop.
@@ -131,7 +133,7 @@ impl Engine {
         let (target, mut change) = (version(catalog, name, to)?, CatalogChange::default());
         let before = version(catalog, name, record.active_version)?;
         let records_before =
-            self.end_version(name, record, (catalog, &target.settings.on), &mut change);
+            self.end_version(name, record, catalog, &target.settings.on, &mut change);
         let (active_version, state) = (to, DesiredState::Running);
         let activated =
             DeploymentRecord { active_version, state, records_before, ..(**record).clone() };
@@ -146,7 +148,7 @@ impl Engine {
                     let latest = self.services().untimed_position(partition, StartPosition::Latest);
                     latest.map(Option::unwrap_or_default)
                 };
-                self.plan_lanes((record.id, on), latest, catalog, &mut change)?
+                self.plan_lanes(record.id, on, latest, catalog, &mut change)?
             }
             false => Vec::new(),
         };
@@ -168,7 +170,8 @@ impl Engine {
         &self,
         name: &DeploymentName,
         record: &DeploymentRecord,
-        (catalog, next_on): (&Catalog, &[TopicName]),
+        catalog: &Catalog,
+        next_on: &[TopicName],
         change: &mut CatalogChange,
     ) -> u64 {
         if let Some(active) = catalog.active_version(name) {
@@ -206,7 +209,7 @@ impl Engine {
         let catalog = self.services().views.catalog();
         let record = catalog.existing(name)?;
         if !record.world.has_module() {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "{name} is a {}, which has no module to limit",
                 record.world
             )));
@@ -224,7 +227,7 @@ impl Engine {
     /// Changes the limits of a deployment's instances immediately; None keeps a limit. Returns all of them.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRefused`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`].
     pub async fn set_limits(
         &self,
         principal: &Principal,
@@ -263,7 +266,7 @@ impl Engine {
             }
             Ok(limits)
         };
-        to_its_end(change).await
+        run_to_completion(change).await
     }
 }
 
@@ -272,8 +275,8 @@ fn version<'a>(
     name: &DeploymentName,
     number: u32,
 ) -> Result<&'a VersionRecord, Error> {
-    let version = catalog.version(name, number).map(|it| &**it);
-    version.ok_or_else(|| refused(unknown_version(name, number)))
+    let version = catalog.version(name, number).map(|version| &**version);
+    version.ok_or_else(|| rejected(unknown_version(name, number)))
 }
 
 pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
@@ -282,6 +285,8 @@ pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
 
 /// The differences between two versions. Limits are not versioned.
 fn difference(before: &VersionRecord, after: &VersionRecord) -> Vec<SettingChange> {
-    let named = |it: &VersionRecord| by_name((it.digest, &it.settings, ModuleLimits::default()));
+    let named = |version: &VersionRecord| {
+        by_name((version.digest, &version.settings, ModuleLimits::default()))
+    };
     changes(&named(before), &named(after))
 }

@@ -15,7 +15,7 @@ use crate::matching::MatchInput;
 use crate::matching::bindings::Bindings;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::outputs::{BatchAccumulator, RecordWrite, TopicMissing};
-use crate::modules::pool::give_way;
+use crate::modules::pool::yield_if_preempted;
 use crate::seed::seed;
 use crate::services::Services;
 use crate::views::catalog::Catalog;
@@ -54,17 +54,17 @@ impl<'a> Route<'a> {
         batches: &[Produce],
         routes: &Routes,
     ) -> Result<BatchAccumulator, Error> {
-        let mut gathered = BatchAccumulator::default();
+        let mut outputs = BatchAccumulator::default();
         let started = Instant::now();
         for (append, Produce { partition, batch, .. }) in (0..).zip(batches) {
             let (records, crc) = (batch.decompressed(BATCH_BYTES_MAX)?, batch.crc());
             let append = routes.has_keys.then_some(append);
             let route = Self { services, topic, partition: *partition, append, records, crc };
             let mut routers = routes.routers.iter();
-            routers.try_for_each(|it| route.through(it, started, &mut gathered))?;
-            route.copy(&routes.bindings, started, &mut gathered)?;
+            routers.try_for_each(|router| route.run_router(router, started, &mut outputs))?;
+            route.copy(&routes.bindings, started, &mut outputs)?;
         }
-        Ok(gathered)
+        Ok(outputs)
     }
 
     /// Copies records according to the topic's bindings.
@@ -72,17 +72,18 @@ impl<'a> Route<'a> {
         &self,
         bindings: &Bindings,
         started: Instant,
-        gathered: &mut BatchAccumulator,
+        outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         let Some((first, _)) = bindings.first_of(self.topic) else { return Ok(()) };
         let catalog = self.services.views.catalog();
         for record in &self.records {
-            // Nothing interrupts an expression.
-            give_way(&|| false);
+            // Expressions cannot be preempted, so yield between records.
+            yield_if_preempted(&|| false);
             let index = record.offset_delta;
-            gathered.source = self.append.map(|append| (append, index));
+            outputs.source = self.append.map(|append| (append, index));
             let found = bindings.destinations(self.topic, &MatchInput::new(record));
-            let found = found.map_err(|it| refused(&it.binding, index, it.reason, it.detail))?;
+            let found = found
+                .map_err(|error| rejected(&error.binding, index, error.reason, error.detail))?;
             if !found.is_empty() {
                 let copied = record.to_record(self.records.bytes());
                 for (topic, hops) in found {
@@ -92,10 +93,10 @@ impl<'a> Route<'a> {
                         hops,
                         deliver_at: None,
                     };
-                    self.add(&catalog, &write, (first, index), gathered)?;
+                    self.add(&catalog, &write, first, index, outputs)?;
                 }
             }
-            check_limits((first, index), started, gathered)?;
+            check_limits(first, index, started, outputs)?;
         }
         Ok(())
     }
@@ -106,31 +107,34 @@ impl<'a> Route<'a> {
         &self,
         catalog: &Catalog,
         write: &RecordWrite,
-        (router, index): (&DeploymentName, u32),
-        gathered: &mut BatchAccumulator,
+        router: &DeploymentName,
+        index: u32,
+        outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         if write.deliver_at.is_some() && self.append.is_some() {
-            // A duplicate would be delayed too: which records are ones is known only when they are sequenced.
-            let detail = "its topic has a dedupe window, so its outputs can't be delayed; delay them in a consumer";
-            return Err(refused(router, index, "invalid-output", detail.to_owned()));
+            // A duplicate would be delayed too, since duplicates are detected only by the
+            // sequencer.
+            let detail = "its topic has a dedupe window, so its outputs cannot be delayed; delay them in a consumer";
+            return Err(rejected(router, index, "invalid-output", detail.to_owned()));
         }
-        let added = gathered.add(catalog, write, u64::from(self.crc));
+        let added = outputs.add(catalog, write, u64::from(self.crc));
         added.map(drop).map_err(|TopicMissing(topic)| {
-            refused(router, index, "not-granted", format!("topic {topic} does not exist"))
+            rejected(router, index, "not-granted", format!("topic {topic} does not exist"))
         })
     }
 
-    fn through(
+    fn run_router(
         &self,
         router: &Router,
         started: Instant,
-        gathered: &mut BatchAccumulator,
+        outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         let (now, active) = (self.services.clock.now(), &router.active);
         let name = &router.deployment;
-        let failed =
-            |index, failure: Failure| refused(name, index, failure.reason.as_str(), failure.detail);
-        let mut instance = active.take_instance(now).map_err(|it| failed(0, it))?;
+        let failed = |index, failure: Failure| {
+            rejected(name, index, failure.reason.as_str(), failure.detail)
+        };
+        let mut instance = active.take_instance(now).map_err(|failure| failed(0, failure))?;
         let catalog = self.services.views.catalog();
         let seed = seed(&router.deployment, self.topic, self.partition);
         for record in &self.records {
@@ -143,25 +147,26 @@ impl<'a> Route<'a> {
             let seed = active.guest.seed_key.for_call(seed, number, now, 1);
             let call = CallContext { now, seed, log: &mut log, state: None };
             let routed = instance.route(&message, call);
-            let routed = routed.and_then(|outputs| match outputs.is_empty() {
+            let routed = routed.and_then(|returned| match returned.is_empty() {
                 true => Ok(Vec::new()),
-                false => active.grants.writes(outputs, 1, now),
+                false => active.grants.writes(returned, 1, now),
             });
             let mut writes = match (routed, &active.unrouted) {
                 (Err(failure), Unrouted::Alternate(_)) => {
                     let text = format!("{failure}; the record goes to the alternate topic");
                     active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
                     if failure.instance_lost {
-                        instance = active.take_instance(now).map_err(|it| failed(index, it))?;
+                        instance =
+                            active.take_instance(now).map_err(|failure| failed(index, failure))?;
                     }
                     Vec::new()
                 }
-                (routed, _) => routed.map_err(|it| failed(index, it))?,
+                (routed, _) => routed.map_err(|failure| failed(index, failure))?,
             };
             match &active.unrouted {
                 Unrouted::Refuse if writes.is_empty() => {
                     let detail = "the router returned no output".to_owned();
-                    return Err(refused(name, index, "unrouted", detail));
+                    return Err(rejected(name, index, "unrouted", detail));
                 }
                 Unrouted::Alternate(topic) if writes.is_empty() => {
                     let record = message.record.clone();
@@ -174,9 +179,9 @@ impl<'a> Route<'a> {
                 }
                 _ => {}
             }
-            gathered.source = self.append.map(|append| (append, index));
-            writes.iter().try_for_each(|it| self.add(&catalog, it, (name, index), gathered))?;
-            check_limits((name, index), started, gathered)?;
+            outputs.source = self.append.map(|append| (append, index));
+            writes.iter().try_for_each(|write| self.add(&catalog, write, name, index, outputs))?;
+            check_limits(name, index, started, outputs)?;
         }
         active.put_instance(instance);
         Ok(())
@@ -195,24 +200,25 @@ impl<'a> Route<'a> {
     }
 }
 
-fn refused(router: &DeploymentName, index: u32, reason: &str, detail: String) -> Error {
+fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -> Error {
     let (deployment, reason) = (router.clone(), reason.to_owned());
-    Error::RouterRefused { deployment, index, reason, detail }
+    Error::RouterRejected { deployment, index, reason, detail }
 }
 
 /// Checks the combined output size and run time of all routers and bindings for a batch.
 fn check_limits(
-    (router, index): (&DeploymentName, u32),
+    router: &DeploymentName,
+    index: u32,
     started: Instant,
-    gathered: &BatchAccumulator,
+    outputs: &BatchAccumulator,
 ) -> Result<(), Error> {
-    if gathered.bytes() > ROUTE_BYTES_MAX {
+    if outputs.bytes() > ROUTE_BYTES_MAX {
         let detail = format!("more than {ROUTE_BYTES_MAX} bytes for one batch");
-        return Err(refused(router, index, "output-limit", detail));
+        return Err(rejected(router, index, "output-limit", detail));
     }
     if started.elapsed() > ROUTE_TIME_MAX {
         let detail = format!("more than {} s for one batch", ROUTE_TIME_MAX.as_secs());
-        return Err(refused(router, index, "deadline", detail));
+        return Err(rejected(router, index, "deadline", detail));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use logmill_model::{PlainBatch, Timestamp, TopicName};
 
-use super::{Ack, Produce, look_at};
+use super::{Ack, Produce, with_records};
 use crate::spans::{HEADER, Span, TraceParent, Tracer, Work};
 use crate::{Engine, Error};
 
@@ -37,7 +37,8 @@ impl TracedProduce {
         let started = (engine.now(), Instant::now());
         let mut traced = Vec::new();
         for Produce { partition, batch, .. } in batches {
-            let records = look_at(batch.clone(), |records| Ok(traced_records(&records))).await?;
+            let records =
+                with_records(batch.clone(), |records| Ok(traced_records(&records))).await?;
             traced.push((*partition, records));
         }
         let (tracer, topic) = (Arc::clone(tracer), topic.clone());
@@ -71,10 +72,10 @@ impl TracedProduce {
 fn traced_records(records: &PlainBatch) -> Vec<TracedRecord> {
     let traced = records.iter().filter_map(|record| {
         let (_, header) = record.headers().find(|(name, _)| *name == HEADER)?;
-        let parent = TraceParent::read(header).filter(|it| it.is_sampled)?;
+        let parent = TraceParent::parse(header).filter(|parent| parent.is_sampled)?;
         Some(TracedRecord { parent, index: record.offset_delta })
     });
     let mut traced: Vec<_> = traced.collect();
-    traced.dedup_by_key(|it| it.parent);
+    traced.dedup_by_key(|record| record.parent);
     traced
 }

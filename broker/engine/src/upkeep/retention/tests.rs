@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{Clock, Hands};
+use crate::clock::{Clock, MockClock};
 use crate::tests::{Disk as _, wait};
 
 const TOPIC: TopicId = TopicId(16);
@@ -24,16 +24,16 @@ struct Bench {
 }
 
 impl Bench {
-    fn open(storage: &FaultyStorage, hands: &Hands) -> Self {
+    fn open(storage: &FaultyStorage, mock_clock: &MockClock) -> Self {
         let (opened, recovered_state) = storage.open_log().unwrap();
-        let clock = Clock::of(Box::new(hands.clone()));
+        let clock = Clock::new(Box::new(mock_clock.clone()));
         let crate::services::Started { services, .. } =
             Services::start(opened, recovered_state, clock, Duration::MAX, None).unwrap();
         Self { services }
     }
 
     async fn append(&self, partition: PartitionId, records: &[Record]) {
-        let append = Append::new(partition, RecordBatch::of(records).unwrap());
+        let append = Append::new(partition, RecordBatch::from_records(records).unwrap());
         let commit = Commit { appends: vec![append], ..Commit::default() };
         self.services.commit(commit).await.unwrap();
     }
@@ -60,7 +60,7 @@ impl Bench {
     }
 
     async fn pass(&self) {
-        assert_eq!(Retention::default().pass(&self.services).await.unwrap(), Pass::Whole);
+        assert_eq!(Retention::default().pass(&self.services).await.unwrap(), Pass::Complete);
     }
 
     fn ends(&self) -> (Offset, Offset) {
@@ -153,9 +153,9 @@ impl Model {
 }
 
 async fn play(steps: Vec<Step>) {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
     let mut model = Model::default();
-    let mut bench = Bench::open(&storage, &hands);
+    let mut bench = Bench::open(&storage, &mock_clock);
     bench.set(model.policy).await;
     for step in steps {
         match step {
@@ -164,7 +164,7 @@ async fn play(steps: Vec<Step>) {
                 let stored = bench.read().pop().unwrap();
                 model.batches.push((stored.envelope.append_ts, stored.bytes() as u64));
             }
-            Step::Pass(ms) => hands.pass(ms),
+            Step::Pass(ms) => mock_clock.pass(ms),
             Step::Alter(retention_time_ms, retention_bytes) => {
                 model.policy =
                     TopicPolicy { retention_time_ms, retention_bytes, ..TopicPolicy::default() };
@@ -172,18 +172,18 @@ async fn play(steps: Vec<Step>) {
             }
             Step::Retain => {
                 bench.pass().await;
-                model.retained(bench.ends().0.0 as usize, hands.now());
+                model.retained(bench.ends().0.0 as usize, mock_clock.now());
             }
             Step::Restart => {
                 bench.close().await;
                 storage.restart();
-                bench = Bench::open(&storage, &hands);
+                bench = Bench::open(&storage, &mock_clock);
             }
             Step::PowerCut(seed) => {
                 // Everything was acknowledged, so nothing may disappear or come back.
                 storage.power_cut(seed);
                 bench.abandon().await;
-                bench = Bench::open(&storage, &hands);
+                bench = Bench::open(&storage, &mock_clock);
             }
         }
         let end = model.batches.len();
@@ -204,18 +204,18 @@ proptest! {
 
 #[tokio::test]
 async fn offsets_continue_after_everything_has_expired_and_the_broker_restarts() {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
-    let bench = Bench::open(&storage, &hands);
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let bench = Bench::open(&storage, &mock_clock);
     bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
     for _ in 0..5 {
         bench.produce(10).await;
     }
-    hands.pass(1001);
+    mock_clock.pass(1001);
     bench.pass().await;
     assert_eq!(bench.ends(), (Offset(5), Offset(5)));
     bench.close().await;
     storage.restart();
-    let bench = Bench::open(&storage, &hands);
+    let bench = Bench::open(&storage, &mock_clock);
     assert_eq!((bench.ends(), bench.read()), ((Offset(5), Offset(5)), vec![]));
     bench.produce(10).await;
     assert_eq!(bench.read()[0].envelope.base_offset, Offset(5));
@@ -224,24 +224,23 @@ async fn offsets_continue_after_everything_has_expired_and_the_broker_restarts()
 
 #[tokio::test]
 async fn a_record_exactly_as_old_as_the_limit_is_kept() {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
-    let bench = Bench::open(&storage, &hands);
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let bench = Bench::open(&storage, &mock_clock);
     bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
     bench.produce(10).await;
-    hands.pass(1000);
+    mock_clock.pass(1000);
     bench.pass().await;
     assert_eq!(bench.ends(), (Offset(0), Offset(1)));
-    hands.pass(1);
+    mock_clock.pass(1);
     bench.pass().await;
     assert_eq!(bench.ends(), (Offset(1), Offset(1)));
     bench.close().await;
 }
 
 #[tokio::test]
-async fn a_topic_that_rejects_loses_nothing_to_its_bytes_and_a_limit_that_is_taken_off_nothing_more()
- {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
-    let bench = Bench::open(&storage, &hands);
+async fn size_limit_removes_nothing_with_on_full_reject_or_once_lifted() {
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let bench = Bench::open(&storage, &mock_clock);
     let limit = TopicPolicy { retention_bytes: Some(1), ..TopicPolicy::default() };
     bench.set(TopicPolicy { on_full: OnFull::Reject, ..limit }).await;
     bench.produce(10).await;
@@ -262,22 +261,22 @@ async fn a_topic_that_rejects_loses_nothing_to_its_bytes_and_a_limit_that_is_tak
 
 #[tokio::test]
 async fn ages_are_checked_periodically_and_at_once_when_the_limit_changes() {
-    let (storage, hands) = (FaultyStorage::new(), Hands::new());
-    let bench = Bench::open(&storage, &hands);
+    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let bench = Bench::open(&storage, &mock_clock);
     let keep = |ms| TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() };
     bench.set(keep(100_000)).await;
     bench.produce(10).await;
-    hands.pass(99_999);
+    mock_clock.pass(99_999);
     let mut retention = Retention::default();
     retention.pass(&bench.services).await.unwrap();
-    hands.pass(4999);
+    mock_clock.pass(4999);
     retention.pass(&bench.services).await.unwrap();
     assert_eq!(bench.ends().0, Offset(0), "a twentieth of the limit has not passed");
-    hands.pass(1);
+    mock_clock.pass(1);
     retention.pass(&bench.services).await.unwrap();
     assert_eq!(bench.ends().0, Offset(1));
     bench.produce(10).await;
-    hands.pass(50);
+    mock_clock.pass(50);
     bench.set(keep(10)).await;
     retention.pass(&bench.services).await.unwrap();
     assert_eq!(bench.ends().0, Offset(2));
@@ -326,27 +325,27 @@ fn consumer(window_ms: u64) -> [Record; 2] {
 }
 
 #[test]
-fn claims_older_than_their_window_are_removed_for_good() {
+fn claims_older_than_their_window_are_removed_permanently() {
     run(async {
-        let (storage, hands) = (FaultyStorage::new(), Hands::new());
+        let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
         let claims = PartitionId::claims_of(DeploymentId(3)).unwrap();
-        let bench = Bench::open(&storage, &hands);
+        let bench = Bench::open(&storage, &mock_clock);
         bench.append(PartitionId::CATALOG, &consumer(10_000)).await;
         for _ in 0..10 {
             bench.append(claims, &[Record::default(), Record::default()]).await;
-            hands.pass(1_000);
+            mock_clock.pass(1_000);
         }
         let start = |bench: &Bench| bench.services.log.start_offset(claims);
         bench.pass().await;
         assert_eq!(start(&bench), Offset(0), "the oldest claim is exactly as old as the window");
-        hands.pass(3_000);
+        mock_clock.pass(3_000);
         bench.pass().await;
         assert_eq!(start(&bench), Offset(6));
         bench.append(PartitionId::CATALOG, &consumer(5_000)).await;
         bench.pass().await;
         assert_eq!(start(&bench), Offset(16), "a shorter window applies at once");
         bench.close().await;
-        let bench = Bench::open(&storage, &hands);
+        let bench = Bench::open(&storage, &mock_clock);
         assert_eq!(
             (start(&bench), bench.services.log.end_offset(claims)),
             (Offset(16), Offset(20))

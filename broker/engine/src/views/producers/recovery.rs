@@ -14,10 +14,10 @@ impl Producers {
     pub(crate) fn restore(&mut self, record: ProducersRecord) {
         match record {
             ProducersRecord::Producer(id, producer) => {
-                let is_as_before = |it: &ProducerRecord| {
-                    self.by_id.get(&id).is_some_and(|known| known.epoch == it.epoch)
+                let is_unchanged = |record: &ProducerRecord| {
+                    self.by_id.get(&id).is_some_and(|known| known.epoch == record.epoch)
                 };
-                if producer.as_ref().is_some_and(is_as_before) {
+                if producer.as_ref().is_some_and(is_unchanged) {
                     return;
                 }
                 self.remove(id);
@@ -44,7 +44,9 @@ impl Producers {
         let old = producer.partitions.remove(&partition);
         self.bytes -= old.map_or(0, |old| old.bytes());
         // Sequences of an older epoch are obsolete.
-        let Some(record) = sequences.filter(|it| it.epoch >= producer.epoch) else { return };
+        let Some(record) = sequences.filter(|record| record.epoch >= producer.epoch) else {
+            return;
+        };
         let batches = VecDeque::from(record.batches);
         let sequences = Sequences { epoch: record.epoch, batches };
         let last_time = sequences.batches.back().map(|batch| batch.append_ts);
@@ -59,7 +61,7 @@ impl Producers {
         let Some(stamp) = envelope.producer else { return };
         let Some(producer) = self.by_id.get(&stamp.id) else { return };
         let sequences = producer.partitions.get(&partition);
-        let epoch = sequences.map_or(producer.epoch, |it| it.epoch);
+        let epoch = sequences.map_or(producer.epoch, |sequences| sequences.epoch);
         let (first, next) = (stamp.first_sequence, sequences.map_or(0, Sequences::next));
         if stamp.epoch > epoch || stamp.epoch == epoch && (first >= next || is_next(first, next)) {
             self.append(partition, stamp, sequenced(stamp, envelope));

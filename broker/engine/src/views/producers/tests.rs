@@ -37,40 +37,45 @@ fn envelope(producer: ProducerStamp, count: u32, csn: u64, time: u64) -> Envelop
 /// A table with one producer that has sent the batches with these numbers, of two records each.
 fn with_batches(numbers: std::ops::Range<u64>) -> (Producers, ProducerIdentity) {
     let mut table = Producers::default();
-    let it = table.register(None, 1, Timestamp(0));
+    let identity = table.register(None, 1, Timestamp(0));
     for n in numbers {
-        let stamp = stamp(it.id, it.epoch, n * 2);
-        assert_eq!(table.standing(stamp, 2, partition(0), Timestamp(n)), Ok(SequenceCheck::Next));
+        let stamp = stamp(identity.id, identity.epoch, n * 2);
+        assert_eq!(
+            table.check_sequence(stamp, 2, partition(0), Timestamp(n)),
+            Ok(SequenceCheck::Next)
+        );
         table.append(partition(0), stamp, sequenced(stamp, &envelope(stamp, 2, n + 1, n)));
     }
-    (table, it)
+    (table, identity)
 }
 
 #[test]
 fn the_last_sixteen_batches_are_known_with_their_offsets() {
-    let (table, it) = with_batches(0..20);
-    let standing =
-        |n: u64| table.standing(stamp(1, it.epoch, n * 2), 2, partition(0), Timestamp(9));
+    let (table, identity) = with_batches(0..20);
+    let check = |n: u64| {
+        table.check_sequence(stamp(1, identity.epoch, n * 2), 2, partition(0), Timestamp(9))
+    };
     for n in 4..20 {
-        let Ok(SequenceCheck::Known(batch)) = standing(n) else {
-            panic!("batch {n}: {:?}", standing(n))
-        };
+        let Ok(SequenceCheck::Known(batch)) = check(n) else { panic!("batch {n}: {:?}", check(n)) };
         assert_eq!((batch.base_offset, batch.csn), (Offset((n + 1) * 1000), Csn(n + 1)));
     }
     for n in 0..4 {
         let (producer, partition, sequence) = (1, partition(0), n * 2);
-        assert_eq!(standing(n), Err(Refusal::ExpiredDuplicate { producer, partition, sequence }));
+        assert_eq!(check(n), Err(Rejection::ExpiredDuplicate { producer, partition, sequence }));
     }
-    assert_eq!(standing(20), Ok(SequenceCheck::Next));
+    assert_eq!(check(20), Ok(SequenceCheck::Next));
     let gap = |sequence, last| {
-        Err(Refusal::SequenceGap { producer: 1, partition: partition(0), sequence, last })
+        Err(Rejection::SequenceGap { producer: 1, partition: partition(0), sequence, last })
     };
-    assert_eq!(standing(21), gap(42, Some(39)));
+    assert_eq!(check(21), gap(42, Some(39)));
     // Another batch starts there, but has a different length.
-    assert_eq!(table.standing(stamp(1, 1, 38), 3, partition(0), Timestamp(9)), gap(38, Some(39)));
-    let elsewhere = table.standing(stamp(1, 1, 5), 1, partition(1), Timestamp(9));
+    assert_eq!(
+        table.check_sequence(stamp(1, 1, 38), 3, partition(0), Timestamp(9)),
+        gap(38, Some(39))
+    );
+    let elsewhere = table.check_sequence(stamp(1, 1, 5), 1, partition(1), Timestamp(9));
     let last = None;
-    let gap = Refusal::SequenceGap { producer: 1, partition: partition(1), sequence: 5, last };
+    let gap = Rejection::SequenceGap { producer: 1, partition: partition(1), sequence: 5, last };
     assert_eq!(elsewhere, Err(gap));
 }
 
@@ -86,70 +91,81 @@ fn a_name_that_registers_again_gets_the_next_epoch_and_fences_the_old_one() {
     assert_eq!((first.id, first.epoch), (1, 1));
     assert_eq!((second.id, second.epoch), (1, 2));
     assert_eq!((other.id, other.epoch), (3, 1));
-    let standing = |stamp| table.standing(stamp, 5, partition(0), Timestamp(3));
-    let fenced = Refusal::Fenced { producer: 1, epoch: 1, current: 2 };
-    assert_eq!(standing(stamp(1, 1, 0)), Err(fenced));
-    assert_eq!(standing(stamp(1, 2, 0)), Ok(SequenceCheck::Next));
-    assert_eq!(standing(stamp(1, 3, 1)), Err(Refusal::UnknownProducer(1)));
-    assert_eq!(standing(stamp(2, 1, 0)), Err(Refusal::UnknownProducer(2)));
+    let check = |stamp| table.check_sequence(stamp, 5, partition(0), Timestamp(3));
+    let fenced = Rejection::Fenced { producer: 1, epoch: 1, current: 2 };
+    assert_eq!(check(stamp(1, 1, 0)), Err(fenced));
+    assert_eq!(check(stamp(1, 2, 0)), Ok(SequenceCheck::Next));
+    assert_eq!(check(stamp(1, 3, 1)), Err(Rejection::UnknownProducer(1)));
+    assert_eq!(check(stamp(2, 1, 0)), Err(Rejection::UnknownProducer(2)));
 }
 
 #[test]
-fn a_client_may_raise_its_epoch_in_each_partition_and_begin_again_after_31_bits() {
+fn a_client_may_bump_its_epoch_per_partition_and_wrap_sequences_at_31_bits() {
     let mut table = Producers::default();
-    let it = table.register(None, 1, Timestamp(0));
+    let identity = table.register(None, 1, Timestamp(0));
     let last = (1 << 31) - 2;
-    for (index, epoch, first) in [(0, it.epoch, last), (1, it.epoch, 0), (0, it.epoch + 1, 0)] {
-        let sent = stamp(it.id, epoch, first);
+    for (index, epoch, first) in
+        [(0, identity.epoch, last), (1, identity.epoch, 0), (0, identity.epoch + 1, 0)]
+    {
+        let sent = stamp(identity.id, epoch, first);
         table.append(partition(index), sent, sequenced(sent, &envelope(sent, 5, 1, 1)));
         let next = (first + 5) % (1 << 31);
-        let standing = |epoch, first| {
-            table.standing(stamp(it.id, epoch, first), 5, partition(index), Timestamp(3))
+        let check = |epoch, first| {
+            table.check_sequence(
+                stamp(identity.id, epoch, first),
+                5,
+                partition(index),
+                Timestamp(3),
+            )
         };
-        assert_eq!(standing(epoch, next), Ok(SequenceCheck::Next));
-        assert!(matches!(standing(epoch, first), Ok(SequenceCheck::Known(_))));
+        assert_eq!(check(epoch, next), Ok(SequenceCheck::Next));
+        assert!(matches!(check(epoch, first), Ok(SequenceCheck::Known(_))));
         assert!(matches!(
-            standing(epoch, next + 1),
-            Err(Refusal::SequenceGap { .. } | Refusal::ExpiredDuplicate { .. })
+            check(epoch, next + 1),
+            Err(Rejection::SequenceGap { .. } | Rejection::ExpiredDuplicate { .. })
         ));
-        assert_eq!(standing(epoch + 1, 0), Ok(SequenceCheck::Next));
+        assert_eq!(check(epoch + 1, 0), Ok(SequenceCheck::Next));
     }
-    let old = table.standing(stamp(it.id, it.epoch, 3), 5, partition(0), Timestamp(3));
-    assert_eq!(old, Err(Refusal::Fenced { producer: 1, epoch: 1, current: 2 }));
-    let again = table.standing(stamp(it.id, 1 << 16, 77), 5, partition(2), Timestamp(3));
+    let old =
+        table.check_sequence(stamp(identity.id, identity.epoch, 3), 5, partition(0), Timestamp(3));
+    assert_eq!(old, Err(Rejection::Fenced { producer: 1, epoch: 1, current: 2 }));
+    let again =
+        table.check_sequence(stamp(identity.id, 1 << 16, 77), 5, partition(2), Timestamp(3));
     assert_eq!(again, Ok(SequenceCheck::Next), "its topic was created again");
-    let other = table.standing(stamp(it.id, it.epoch, 5), 5, partition(1), Timestamp(3));
+    let other =
+        table.check_sequence(stamp(identity.id, identity.epoch, 5), 5, partition(1), Timestamp(3));
     assert_eq!(other, Ok(SequenceCheck::Next));
 }
 
 /// Kafka clients treat "duplicate" as an acknowledgment.
 #[test]
-fn a_batch_of_kafka_that_was_never_stored_is_no_duplicate() {
+fn a_kafka_batch_that_was_never_stored_is_not_a_duplicate() {
     let mut table = Producers::default();
-    let it = table.register(None, 1, Timestamp(0));
-    let kafka = |epoch: u32, first| stamp(it.id, (1 << 16) + epoch, first);
+    let identity = table.register(None, 1, Timestamp(0));
+    let kafka = |epoch: u32, first| stamp(identity.id, (1 << 16) + epoch, first);
     let append = |table: &mut Producers, index, sent| {
         table.append(partition(index), sent, sequenced(sent, &envelope(sent, 5, 1, 1)));
     };
     append(&mut table, 0, kafka(0, 0));
-    let standing = |table: &Producers, index, sent| {
-        table.standing(sent, 5, partition(index), Timestamp(3)).map(drop)
+    let check = |table: &Producers, index, sent| {
+        table.check_sequence(sent, 5, partition(index), Timestamp(3)).map(drop)
     };
-    let is_gap = |result| matches!(result, Err(Refusal::SequenceGap { .. }));
-    // After a refused batch, the client raises its epoch and sends the rest again, the newest first.
-    assert!(is_gap(standing(&table, 0, kafka(1, 10))));
-    assert_eq!(standing(&table, 0, kafka(1, 0)), Ok(()));
+    let is_gap = |result| matches!(result, Err(Rejection::SequenceGap { .. }));
+    // After a rejected batch, the client bumps its epoch and resends the rest, newest first.
+    assert!(is_gap(check(&table, 0, kafka(1, 10))));
+    assert_eq!(check(&table, 0, kafka(1, 0)), Ok(()));
     // The broker has forgotten the producer: it begins with the batch that comes first.
     append(&mut table, 1, kafka(0, 40));
-    assert!(is_gap(standing(&table, 1, kafka(0, 35))));
+    assert!(is_gap(check(&table, 1, kafka(0, 35))));
 }
 
 #[test]
 fn a_producer_expires_after_seven_idle_days() {
-    let (table, it) = with_batches(0..3);
-    let standing = |time| table.standing(stamp(1, it.epoch, 6), 1, partition(0), Timestamp(time));
-    assert_eq!(standing(2 + 7 * DAY), Ok(SequenceCheck::Next));
-    assert_eq!(standing(3 + 7 * DAY), Err(Refusal::UnknownProducer(1)));
+    let (table, identity) = with_batches(0..3);
+    let check =
+        |time| table.check_sequence(stamp(1, identity.epoch, 6), 1, partition(0), Timestamp(time));
+    assert_eq!(check(2 + 7 * DAY), Ok(SequenceCheck::Next));
+    assert_eq!(check(3 + 7 * DAY), Err(Rejection::UnknownProducer(1)));
 }
 
 #[test]
@@ -200,7 +216,7 @@ impl Model {
         if first == next {
             return "next".into();
         }
-        if let Some((.., csn)) = known.iter().find(|it| (it.0, it.1) == (first, count)) {
+        if let Some((.., csn)) = known.iter().find(|batch| (batch.0, batch.1) == (first, count)) {
             return format!("known {csn}");
         }
         if known.first().is_some_and(|oldest| first < oldest.0) {
@@ -211,14 +227,14 @@ impl Model {
     }
 }
 
-fn describe(standing: Result<SequenceCheck<'_>, Refusal>) -> String {
-    match standing {
+fn describe(result: Result<SequenceCheck<'_>, Rejection>) -> String {
+    match result {
         Ok(SequenceCheck::Next) => "next".into(),
         Ok(SequenceCheck::Known(batch)) => format!("known {}", batch.csn),
-        Err(Refusal::UnknownProducer(_)) => "unknown".into(),
-        Err(Refusal::Fenced { .. }) => "fenced".into(),
-        Err(Refusal::ExpiredDuplicate { .. }) => "old".into(),
-        Err(Refusal::SequenceGap { .. }) => "gap".into(),
+        Err(Rejection::UnknownProducer(_)) => "unknown".into(),
+        Err(Rejection::Fenced { .. }) => "fenced".into(),
+        Err(Rejection::ExpiredDuplicate { .. }) => "old".into(),
+        Err(Rejection::SequenceGap { .. }) => "gap".into(),
         Err(other) => other.to_string(),
     }
 }
@@ -271,7 +287,9 @@ impl Disk {
         let mut table = Producers::default();
         self.topic.iter().for_each(|record| table.restore(record.clone()));
         let after = table.checkpoint();
-        for (partition, envelope) in self.envelopes.iter().filter(|(_, it)| it.csn > after) {
+        for (partition, envelope) in
+            self.envelopes.iter().filter(|(_, envelope)| envelope.csn > after)
+        {
             table.recover(*partition, envelope);
         }
         table
@@ -285,7 +303,8 @@ impl Disk {
         }
         let last: BTreeSet<usize> = last.into_values().collect();
         let records = std::mem::take(&mut self.topic).into_iter().enumerate();
-        self.topic = records.filter(|(at, _)| last.contains(at)).map(|(_, it)| it).collect();
+        self.topic =
+            records.filter(|(at, _)| last.contains(at)).map(|(_, record)| record).collect();
     }
 }
 
@@ -302,26 +321,26 @@ proptest! {
             match step {
                 Step::Register(name) => {
                     let name: Option<ProducerName> = name.map(|n| format!("n{n}").parse().unwrap());
-                    let known = model.producers.iter().find(|(_, (_, its, last))| {
-                        its.is_some() && *its == name && time - last <= PRODUCER_IDLE_MS
+                    let known = model.producers.iter().find(|(_, (_, known_name, last))| {
+                        known_name.is_some() && *known_name == name && time - last <= PRODUCER_IDLE_MS
                     });
                     let expected = known.map_or((ids, 1), |(id, (epoch, ..))| (*id, epoch + 1));
-                    let it = table.register(name.clone(), ids, Timestamp(time));
-                    prop_assert_eq!((it.id, it.epoch), expected);
-                    model.producers.insert(it.id, (it.epoch, name, time));
+                    let identity = table.register(name.clone(), ids, Timestamp(time));
+                    prop_assert_eq!((identity.id, identity.epoch), expected);
+                    model.producers.insert(identity.id, (identity.epoch, name, time));
                     (csn, ids) = (csn + 1, ids + 1);
-                    disk.topic.push(ProducersRecord::Producer(it.id, Some(table.by_id[&it.id].record())));
+                    disk.topic.push(ProducersRecord::Producer(identity.id, Some(table.by_id[&identity.id].record())));
                 }
                 Step::Send { producer, older_epoch, partition: index, off_by, count } => {
-                    let epoch = model.producers.get(&producer).map_or(1, |it| it.0) - u32::from(older_epoch);
+                    let epoch = model.producers.get(&producer).map_or(1, |state| state.0) - u32::from(older_epoch);
                     let to = partition(index);
-                    let sent = model.sent.get(&(producer, epoch, to)).and_then(|it| it.last());
+                    let sent = model.sent.get(&(producer, epoch, to)).and_then(|batches| batches.last());
                     let next = sent.map_or(0, |(first, count, _)| first + u64::from(*count));
                     let first = next.saturating_add_signed(off_by);
                     let stamp = stamp(producer, epoch, first);
                     let expected = model.expected(stamp, count, to, time);
-                    let standing = describe(table.standing(stamp, count, to, Timestamp(time)));
-                    prop_assert_eq!(&standing, &expected);
+                    let result = describe(table.check_sequence(stamp, count, to, Timestamp(time)));
+                    prop_assert_eq!(&result, &expected);
                     if expected == "next" {
                         csn += 1;
                         let envelope = envelope(stamp, count, csn, time);

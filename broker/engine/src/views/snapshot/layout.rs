@@ -133,7 +133,7 @@ fn batch(bytes: &mut Bytes) -> Option<RecordBatch> {
     let (length, crc) = (bytes.get_u32_le() as usize, bytes.get_u32_le());
     (length <= bytes.len())
         .then(|| bytes.split_to(length))
-        .and_then(|it| RecordBatch::check(it, crc).ok())
+        .and_then(|bytes| RecordBatch::check(bytes, crc).ok())
 }
 
 fn count(count: usize) -> u32 {
@@ -159,8 +159,9 @@ mod tests {
                     newest: Some(EntryId { csn: Csn(5), crc: Some(6) }),
                     next: Offset(7),
                     batches: vec![
-                        RecordBatch::of(&[record(b"a", b"1"), record(b"b", b"2")]).unwrap(),
-                        RecordBatch::of(&[record(b"c", b"3")]).unwrap(),
+                        RecordBatch::from_records(&[record(b"a", b"1"), record(b"b", b"2")])
+                            .unwrap(),
+                        RecordBatch::from_records(&[record(b"c", b"3")]).unwrap(),
                     ],
                 },
                 PartitionSnapshot {

@@ -53,7 +53,7 @@ pub fn dump(
         let file = storage.open(path).context("open", path)?;
         let mut buffer = ReadBuffer::new(path, file);
         let Some(header) = read_header(&mut buffer)? else { continue };
-        let checked = FileCheck::of(&mut buffer, path, &header, |position, head, bytes| {
+        let checked = FileCheck::run(&mut buffer, path, &header, |position, head, bytes| {
             visit(dumped(path, position, head, bytes))
         })?;
         if checked.is_none() {

@@ -64,11 +64,12 @@ impl Existing {
     fn take(&mut self, at: Offset, record: CatalogRecord) {
         match record {
             CatalogRecord::Topic(name, topic) => {
-                let item = topic.map(|it| (it.id.0, it.partition_ids().collect()));
+                let item = topic.map(|topic| (topic.id.0, topic.partition_ids().collect()));
                 update(&mut self.topics, name, TopicId::FIRST_USER + at.0, item);
             }
             CatalogRecord::Deployment(name, deployment) => {
-                let item = deployment.map(|it| (it.id.0, it.partition_ids().collect()));
+                let item = deployment
+                    .map(|deployment| (deployment.id.0, deployment.partition_ids().collect()));
                 update(&mut self.deployments, name, at.0, item);
             }
             CatalogRecord::Version(..) | CatalogRecord::Place(..) => {}
@@ -99,8 +100,8 @@ mod tests {
 
     use super::*;
 
-    fn topic(place: u64) -> CatalogRecord {
-        let (id, policy) = (TopicId(TopicId::FIRST_USER + place), TopicPolicy::default());
+    fn topic(offset: u64) -> CatalogRecord {
+        let (id, policy) = (TopicId(TopicId::FIRST_USER + offset), TopicPolicy::default());
         let topic = TopicRecord {
             id,
             partitions: 1,
@@ -127,9 +128,10 @@ mod tests {
             let mut existing = Existing::default();
             known.into_iter().for_each(|record| existing.take(Offset::ZERO, record));
             records.into_iter().for_each(|(at, record)| existing.take(Offset(at), record));
-            let partitions: Vec<u64> = existing.partitions().map(|it| it.topic.0).collect();
+            let partitions: Vec<u64> =
+                existing.partitions().map(|partition| partition.topic.0).collect();
             let expected: Vec<u64> =
-                expected.into_iter().map(|place| TopicId::FIRST_USER + place).collect();
+                expected.into_iter().map(|offset| TopicId::FIRST_USER + offset).collect();
             assert_eq!(partitions, expected);
         }
     }

@@ -48,7 +48,8 @@ fn remove_indexes(storage: &dyn Storage, paths: &BTreeSet<String>) -> Result<(),
     for path in paths {
         let Ok(file) = storage.open(path) else { continue };
         let header = read_header(&mut ReadBuffer::new(path, Arc::clone(&file)))?;
-        let summary = header.and_then(|it| index_file::read_summary(storage, path, &it, &*file));
+        let summary =
+            header.and_then(|header| index_file::read_summary(storage, path, &header, &*file));
         if summary.is_none() {
             continue;
         }

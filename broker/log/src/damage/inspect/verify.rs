@@ -49,10 +49,10 @@ pub struct Finding {
 pub enum Cost {
     /// Data is unreadable.
     Loss,
-    /// No broker starts on the directory, and accepting a loss would not help: the finding says
-    /// what does.
-    Refused,
-    /// A loss that somebody has accepted.
+    /// A broker cannot start on the directory, and accepting a loss would not help. The finding
+    /// describes the remedy.
+    Rejected,
+    /// A loss that an operator has accepted.
     Accepted,
     /// A torn write at the end of the journal, left by a power cut. No data known to be durable is
     /// lost.
@@ -78,7 +78,7 @@ pub fn verify(
     let opened = open_log(storage, known);
     let mut findings = 0;
     let mut report_file = |report: FileReport| {
-        let counts = |it: &&Finding| !matches!(it.cost, Cost::Accepted | Cost::Torn);
+        let counts = |finding: &&Finding| !matches!(finding.cost, Cost::Accepted | Cost::Torn);
         findings += report.findings.iter().filter(counts).count() as u64;
         report_file(report);
     };
@@ -90,27 +90,27 @@ pub fn verify(
                 report.add_opened(opened);
             }
             let of_this = changed.extract_if(.., |(changed, _, _)| path == changed);
-            of_this.for_each(|changed| report.add_changed(changed));
+            of_this.for_each(|(path, bytes, expected)| report.add_changed(path, bytes, expected));
             report_file(report);
         } else if path.ends_with(INDEX_SUFFIX) {
             report_file(verify_index(storage, path, &paths)?);
         }
     }
-    for file in changed {
-        let (path, entries, bytes) = (file.0.to_owned(), 0, file.1);
-        let mut report = FileReport { path, entries, bytes, findings: Vec::new() };
-        report.add_changed(file);
+    for (path, bytes, expected) in changed {
+        let mut report =
+            FileReport { path: path.to_owned(), entries: 0, bytes, findings: Vec::new() };
+        report.add_changed(path, bytes, expected);
         report_file(report);
     }
     if let Err(error) = opened {
-        report_file(refused(error)?);
+        report_file(rejected(error)?);
     }
     Ok(findings)
 }
 
 /// Opens the log as a broker would, treating the loss of missing files as accepted if necessary.
 fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<JournalLog, Error> {
-    let log = match open_read_only(storage, known, MissingFiles::Refused) {
+    let log = match open_read_only(storage, known, MissingFiles::Rejected) {
         Err(error) if error.is_missing() => open_read_only(storage, known, MissingFiles::Accepted)?,
         opened => opened?,
     };
@@ -118,8 +118,8 @@ fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<Journal
     Ok(log)
 }
 
-/// The reason why no broker would start.
-fn refused(error: Error) -> Result<FileReport, Error> {
+/// Reports an error that would prevent a broker from starting.
+fn rejected(error: Error) -> Result<FileReport, Error> {
     let (path, position) = match &error {
         Error::Corrupt { path, position, .. } => (path.clone(), *position),
         Error::SegmentMissing { file, .. } => (format!("{SEGMENT_FOLDER}/{file}"), 0),
@@ -131,7 +131,7 @@ fn refused(error: Error) -> Result<FileReport, Error> {
         _ => return Err(error),
     };
     let mut report = FileReport { path, entries: 0, bytes: 0, findings: Vec::new() };
-    report.push(Corruption::at(&report.path, position, 0, error.to_string()), Cost::Refused);
+    report.push(Corruption::at(&report.path, position, 0, error.to_string()), Cost::Rejected);
     Ok(report)
 }
 
@@ -154,7 +154,7 @@ fn verify_file(storage: &Arc<dyn Storage>, path: &str, is_last: bool) -> Result<
         let what = "one copy of the file's header is corrupt; the other is used, and a backup will have both";
         report.push(Corruption::at(path, position, 1, what), Cost::Nothing);
     }
-    let checked = FileCheck::of(&mut buffer, path, &header, |_, _, _| ControlFlow::Continue(()))?;
+    let checked = FileCheck::run(&mut buffer, path, &header, |_, _, _| ControlFlow::Continue(()))?;
     let Some(checked) = checked else { return Ok(report) };
     report.entries = checked.entries;
     let mut is_ended = checked.is_sealed || is_last;
@@ -189,7 +189,7 @@ impl FileReport {
         }
     }
 
-    fn add_changed(&mut self, (path, bytes, expected): (&str, u64, u64)) {
+    fn add_changed(&mut self, path: &str, bytes: u64, expected: u64) {
         let what = format!("it has {bytes} bytes, but {expected} according to backup.json");
         self.push(Corruption::at(path, bytes.min(expected), 0, what), Cost::Loss);
     }
@@ -201,13 +201,14 @@ impl FileReport {
         for known in
             opened.all_corruptions().into_iter().filter(|corruption| corruption.path == path)
         {
-            match self.findings.iter_mut().find(|it| it.position == known.position) {
-                Some(it) => {
-                    if it.cost == Cost::Torn {
+            match self.findings.iter_mut().find(|finding| finding.position == known.position) {
+                Some(finding) => {
+                    if finding.cost == Cost::Torn {
                         // It was durable after all.
-                        it.what.clone_from(&known.what);
+                        finding.what.clone_from(&known.what);
                     }
-                    it.corruption = Some(Corruption { bytes: known.bytes.max(it.bytes), ..known });
+                    finding.corruption =
+                        Some(Corruption { bytes: known.bytes.max(finding.bytes), ..known });
                 }
                 None => self.push_corruption(known),
             }
@@ -218,7 +219,7 @@ impl FileReport {
                 finding.cost = if is_accepted { Cost::Accepted } else { Cost::Loss };
             }
         }
-        self.findings.sort_by_key(|it| it.position);
+        self.findings.sort_by_key(|finding| finding.position);
     }
 }
 
@@ -237,7 +238,7 @@ fn verify_index(
     let file = storage.open(path).context("open", path)?;
     let bytes = file.bytes().context("read", path)?;
     let mut report = FileReport { path: path.to_owned(), entries: 0, bytes, findings: Vec::new() };
-    let owner = paths.iter().find(|it| is_log_file(it) && index_path(it) == path);
+    let owner = paths.iter().find(|file| is_log_file(file) && index_path(file) == path);
     let Some(owner) = owner else { return Ok(report) };
     let owner_file = storage.open(owner).context("open", owner)?;
     let header = read_header(&mut ReadBuffer::new(owner, Arc::clone(&owner_file)))?;

@@ -23,7 +23,7 @@ impl IndexBuilder {
         partitions.sort_unstable_by_key(|(partition, _)| *partition);
         let mut points = Vec::new();
         let points_at = SUMMARY_HEADER_BYTES + partitions.len() * ROW_BYTES;
-        let summarise = |(partition, index): (PartitionId, PartitionIndex)| {
+        let summarize = |(partition, index): (PartitionId, PartitionIndex)| {
             let begin = points.len();
             index.points.iter().for_each(|point| encode_point(*point, &mut points));
             PartitionSummary {
@@ -35,13 +35,13 @@ impl IndexBuilder {
                 first_time: index.first_time,
                 last_time: index.last_time,
                 points: IndexRange {
-                    position: fits(points_at + begin),
-                    count: fits(index.points.len()),
+                    position: to_u32(points_at + begin),
+                    count: to_u32(index.points.len()),
                     crc: crc32c::crc32c(&points[begin..]),
                 },
             }
         };
-        let partitions = partitions.into_iter().map(summarise).collect();
+        let partitions = partitions.into_iter().map(summarize).collect();
         let summary = Summary { salt, first, seal, partitions };
         let mut bytes = summary.encode();
         bytes.extend(points);
@@ -49,7 +49,7 @@ impl IndexBuilder {
     }
 }
 
-fn fits(number: usize) -> u32 {
+fn to_u32(number: usize) -> u32 {
     u32::try_from(number).expect("an index is smaller than its file, which is 30 bits")
 }
 
@@ -61,9 +61,9 @@ fn encode_point(point: IndexEntry, out: &mut Vec<u8>) {
 }
 
 /// Reads the points of one partition; `None` when they are corrupt or out of order.
-pub(crate) fn decode_points(bytes: &[u8], place: IndexRange) -> Option<Vec<IndexEntry>> {
+pub(crate) fn decode_points(bytes: &[u8], range: IndexRange) -> Option<Vec<IndexEntry>> {
     let (raw, rest) = bytes.as_chunks::<POINT_BYTES>();
-    if raw.len() != place.count as usize || !rest.is_empty() || crc32c::crc32c(bytes) != place.crc {
+    if raw.len() != range.count as usize || !rest.is_empty() || crc32c::crc32c(bytes) != range.crc {
         return None;
     }
     let decode = |raw: &[u8; POINT_BYTES]| IndexEntry {
@@ -73,8 +73,8 @@ pub(crate) fn decode_points(bytes: &[u8], place: IndexRange) -> Option<Vec<Index
         bytes: u32_at(raw, 20),
     };
     let points: Vec<IndexEntry> = raw.iter().map(decode).collect();
-    let rises = |[a, b]: &[IndexEntry; 2]| a.base < b.base && a.end() <= b.begin();
-    points.array_windows().all(rises).then_some(points)
+    let is_ascending = |[a, b]: &[IndexEntry; 2]| a.base < b.base && a.end() <= b.begin();
+    points.array_windows().all(is_ascending).then_some(points)
 }
 
 impl IndexRange {
@@ -98,7 +98,7 @@ impl Summary {
         bytes[56..60].copy_from_slice(&newest.entry_crc.to_le_bytes());
         bytes[60..64].copy_from_slice(&prev_crc.to_le_bytes());
         bytes[64..72].copy_from_slice(&end.to_le_bytes());
-        bytes[72..76].copy_from_slice(&fits(self.partitions.len()).to_le_bytes());
+        bytes[72..76].copy_from_slice(&to_u32(self.partitions.len()).to_le_bytes());
         self.partitions.iter().for_each(|row| row.encode(&mut bytes));
         let crc = summary_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -169,8 +169,8 @@ pub(crate) fn decode_summary(bytes: &[u8]) -> Option<Summary> {
     let Some(Kind::Seal(reason)) = Kind::from_code(header[9]) else { return None };
     let (rows, _) = rows.as_chunks::<ROW_BYTES>();
     let partitions: Vec<_> = rows.iter().map(PartitionSummary::decode).collect::<Option<_>>()?;
-    let rises = |[a, b]: &[PartitionSummary; 2]| a.partition < b.partition;
-    partitions.array_windows().all(rises).then(|| Summary {
+    let is_ascending = |[a, b]: &[PartitionSummary; 2]| a.partition < b.partition;
+    partitions.array_windows().all(is_ascending).then(|| Summary {
         salt: Salt(array_at(header, 16)),
         first: Csn(u64_at(header, 32)),
         seal: seal(reason, header),

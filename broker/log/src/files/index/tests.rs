@@ -39,10 +39,10 @@ fn points_of(index: &PartitionIndex) -> Vec<(u32, u32)> {
 #[test]
 fn the_layout_is_the_documented_one() {
     let mut builder = IndexBuilder::default();
-    let place = |position, bytes| EntryLocation { position, bytes };
-    builder.add(partition(2), place(0x1100, 0x100), &envelope(0, 2, 0x40, 0x50));
-    builder.add(partition(1), place(0x1000, 0x100), &envelope(9, 3, 0x20, 0x51));
-    builder.add(partition(1), place(0xf000, 0x100), &envelope(12, 1, 0x20, 0x55));
+    let location = |position, bytes| EntryLocation { position, bytes };
+    builder.add(partition(2), location(0x1100, 0x100), &envelope(0, 2, 0x40, 0x50));
+    builder.add(partition(1), location(0x1000, 0x100), &envelope(9, 3, 0x20, 0x51));
+    builder.add(partition(1), location(0xf000, 0x100), &envelope(12, 1, 0x20, 0x55));
     let (summary, bytes) = builder.finish(SALT, Csn(0x33), seal());
     let mut points = Vec::new();
     points.extend([9, 0, 0, 0, 0, 0, 0, 0, 0x51, 0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 1, 0, 0]);
@@ -78,15 +78,15 @@ fn the_layout_is_the_documented_one() {
 
 #[test]
 fn a_point_covers_neighboring_entries_or_a_single_one() {
-    let place = |position, bytes| EntryLocation { position, bytes };
+    let location = |position, bytes| EntryLocation { position, bytes };
     let mut index = PartitionIndex::before(&envelope(0, 1, 100, 1));
-    index.add(place(4096, 16 * 1024), &envelope(0, 1, 100, 1));
-    index.add(place(4096 + 16 * 1024, 16 * 1024), &envelope(1, 1, 100, 2));
+    index.add(location(4096, 16 * 1024), &envelope(0, 1, 100, 1));
+    index.add(location(4096 + 16 * 1024, 16 * 1024), &envelope(1, 1, 100, 2));
     assert_eq!(points_of(&index), [(4096, 32 * 1024)]);
-    index.add(place(50_000, 8), &envelope(2, 1, 100, 3));
-    index.add(place(60_000, 1_000_000), &envelope(3, 1, 100, 4));
-    index.add(place(60_000, 1_000_000), &envelope(4, 1, 100, 4));
-    index.add(place(1_060_000, 8), &envelope(5, 1, 100, 5));
+    index.add(location(50_000, 8), &envelope(2, 1, 100, 3));
+    index.add(location(60_000, 1_000_000), &envelope(3, 1, 100, 4));
+    index.add(location(60_000, 1_000_000), &envelope(4, 1, 100, 4));
+    index.add(location(1_060_000, 8), &envelope(5, 1, 100, 5));
     let expected = [(4096, 32 * 1024), (50_000, 8), (60_000, 1_000_000), (1_060_000, 8)];
     assert_eq!(points_of(&index), expected);
     assert_eq!((index.end, index.records, index.bytes), (Offset(6), 6, 6 * 164));
@@ -105,8 +105,8 @@ proptest! {
         let (mut ends, mut position) = ([5_u64; 4], 4096);
         for (n, (index, records, bytes)) in entries.iter().enumerate() {
             let end = &mut ends[*index as usize];
-            let place = EntryLocation { position, bytes: bytes + 200 };
-            builder.add(partition(*index), place, &envelope(*end, *records, *bytes, n as u64));
+            let location = EntryLocation { position, bytes: bytes + 200 };
+            builder.add(partition(*index), location, &envelope(*end, *records, *bytes, n as u64));
             *end += u64::from(*records);
             position += bytes + 200;
         }
@@ -129,10 +129,10 @@ proptest! {
     #[test]
     fn any_bytes_decode_to_an_index_or_none(
         mut bytes in prop::collection::vec(any::<u8>(), 0..400),
-        honest in any::<bool>(),
-        place in (any::<u32>(), any::<u32>()),
+        has_valid_header in any::<bool>(),
+        location in (any::<u32>(), any::<u32>()),
     ) {
-        if honest && bytes.len() >= SUMMARY_HEADER_BYTES {
+        if has_valid_header && bytes.len() >= SUMMARY_HEADER_BYTES {
             bytes[..8].copy_from_slice(b"LOGMILLI");
             bytes[8] = 1;
             bytes[74..76].fill(0);
@@ -142,8 +142,8 @@ proptest! {
         if let Some(summary) = decode_summary(&bytes) {
             prop_assert_eq!(bytes.len(), 80 + 80 * summary.partitions.len());
         }
-        let place = IndexRange { position: place.0, count: place.1 % 20, crc: crc32c::crc32c(&bytes) };
-        if let Some(points) = decode_points(&bytes, place) {
+        let location = IndexRange { position: location.0, count: location.1 % 20, crc: crc32c::crc32c(&bytes) };
+        if let Some(points) = decode_points(&bytes, location) {
             prop_assert_eq!(bytes.len(), 24 * points.len());
         }
     }
@@ -152,9 +152,9 @@ proptest! {
 #[test]
 fn one_flipped_bit_invalidates_a_summary_or_points() {
     let mut builder = IndexBuilder::default();
-    let place = EntryLocation { position: 4096, bytes: 1000 };
-    builder.add(partition(0), place, &envelope(0, 1, 100, 1));
-    builder.add(partition(1), place, &envelope(0, 1, 100, 1));
+    let location = EntryLocation { position: 4096, bytes: 1000 };
+    builder.add(partition(0), location, &envelope(0, 1, 100, 1));
+    builder.add(partition(1), location, &envelope(0, 1, 100, 1));
     let (summary, bytes) = builder.finish(SALT, Csn(3), seal());
     for bit in 0..bytes.len() * 8 {
         let mut bad = bytes.clone();

@@ -43,13 +43,14 @@ impl Head {
         let batch_bytes: usize = self.rows.iter().map(|row| row.envelope.bytes as usize).sum();
         // A coverage entry has appends without batches.
         if entry_bytes(self.header.appends as usize, batch_bytes) != entry.len() {
-            return Err("the lengths of the batches don't match the entry's".to_owned());
+            return Err("the batch lengths do not match the entry length".to_owned());
         }
         if entry[self.header.head_bytes() + batch_bytes..].iter().any(|byte| *byte != 0) {
             return Err("its padding is not zero".to_owned());
         }
         let stored = |(row, batch): (&Row, Checked)| {
-            let (Row { partition, envelope }, batch) = (*row, batch.map_err(|it| it.to_string())?);
+            let (Row { partition, envelope }, batch) =
+                (*row, batch.map_err(|error| error.to_string())?);
             Ok(StoredBatch { partition, envelope, batch })
         };
         self.checked(entry).map(stored).collect()

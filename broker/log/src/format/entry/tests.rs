@@ -10,7 +10,7 @@ const SALT: Salt = Salt([7; 16]);
 
 fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> StoredBatch {
     let record = Record { value: Some(Bytes::copy_from_slice(value)), ..Record::default() };
-    let batch = RecordBatch::of([&record]).unwrap();
+    let batch = RecordBatch::from_records([&record]).unwrap();
     let envelope = Envelope {
         base_offset: Offset(offset),
         append_ts: Timestamp(9),
@@ -47,7 +47,7 @@ fn encode(appends: &[StoredBatch], salt: Salt) -> (Vec<u8>, u32) {
 }
 
 fn encode_as(kind: Kind, appends: &[StoredBatch], salt: Salt) -> (Vec<u8>, u32) {
-    let table = Table::of(appends);
+    let table = Table::new(appends);
     let (whole, padding) = table.entry_bytes();
     let (head, crc) = header(kind, whole, appends.len(), table.crc).encode(salt);
     let mut bytes = head.to_vec();
@@ -199,9 +199,9 @@ proptest! {
     #[test]
     fn any_bytes_decode_without_a_panic(
         mut bytes in prop::collection::vec(any::<u8>(), 0..400),
-        honest in any::<bool>(),
+        has_valid_header in any::<bool>(),
     ) {
-        if honest && bytes.len() >= 6 {
+        if has_valid_header && bytes.len() >= 6 {
             bytes[..4].copy_from_slice(&MAGIC);
             bytes[4] = VERSION;
             bytes[5] = bytes[5] % 9 + 1;

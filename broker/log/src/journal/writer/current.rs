@@ -13,8 +13,8 @@ use crate::storage::Storage;
 #[derive(Debug)]
 pub(crate) struct Current {
     pub(crate) file: ActiveFile,
-    /// The same file for readers.
-    pub(crate) shown: Arc<LogFile>,
+    /// The read-side handle to the same file.
+    pub(crate) log_file: Arc<LogFile>,
     index: IndexBuilder,
     /// The commit before its first.
     before: Newest,
@@ -23,9 +23,9 @@ pub(crate) struct Current {
 impl Current {
     /// A new file for the commits after `before`.
     pub(crate) fn new(file: ActiveFile, before: Newest, visible: &VisibleLog) -> Self {
-        let shown = visible.files.add(file.path(), *file.header());
-        visible.sealed.set_active(&shown);
-        Self { file, shown, index: IndexBuilder::default(), before }
+        let log_file = visible.files.add(file.path(), *file.header());
+        visible.sealed.set_active(&log_file);
+        Self { file, log_file, index: IndexBuilder::default(), before }
     }
 
     /// Adds a batch of a durable entry.
@@ -46,12 +46,12 @@ impl Current {
         storage: &dyn Storage,
         visible: &VisibleLog,
     ) {
-        let FileHeader { salt, first, .. } = self.shown.header;
+        let FileHeader { salt, first, .. } = self.log_file.header;
         let (prev_crc, end) = (self.before.entry_crc, self.file.position());
         let seal = Seal { reason, prev_crc, newest, end };
         let (summary, bytes) = std::mem::take(&mut self.index).finish(salt, first, seal);
-        index_file::write(storage, &self.shown.path, &bytes);
-        self.shown.set_seal(seal);
-        visible.seal_file(&self.shown, &summary);
+        index_file::write(storage, &self.log_file.path, &bytes);
+        self.log_file.set_seal(seal);
+        visible.seal_file(&self.log_file, &summary);
     }
 }

@@ -43,17 +43,17 @@ impl LostOffsets {
     }
 
     fn is_accepted(&self, from: Offset, to: Offset) -> bool {
-        self.accepted.iter().any(|it| it.0 <= from && to <= it.1)
+        self.accepted.iter().any(|range| range.0 <= from && to <= range.1)
     }
 
-    fn open(&self) -> impl Iterator<Item = &CorruptRange> {
+    fn unaccepted(&self) -> impl Iterator<Item = &CorruptRange> {
         self.lost.iter().filter(|lost| !self.is_accepted(lost.from, lost.to))
     }
 
     /// The unaccepted loss at an offset, and the start of the next loss, accepted or not, so that
     /// no read silently skips a loss.
     pub(super) fn around(&self, offset: Offset) -> (Option<&CorruptRange>, Option<Offset>) {
-        let at = self.open().find(|lost| lost.from <= offset && offset < lost.to);
+        let at = self.unaccepted().find(|lost| lost.from <= offset && offset < lost.to);
         let next = self.lost.iter().find(|lost| lost.from > offset).map(|lost| lost.from);
         (at, next)
     }
@@ -61,8 +61,12 @@ impl LostOffsets {
     /// All losses, and those in `more`.
     fn all(&self, more: &[OffsetRange]) -> Vec<Loss> {
         let loss = |from, to| Loss { offsets: from..to, is_accepted: self.is_accepted(from, to) };
-        let lost = self.lost.iter().map(|it| (it.from, it.to)).chain(self.accepted.iter().copied());
-        lost.chain(more.iter().map(|it| (it.from, it.to)))
+        let lost = self
+            .lost
+            .iter()
+            .map(|range| (range.from, range.to))
+            .chain(self.accepted.iter().copied());
+        lost.chain(more.iter().map(|range| (range.from, range.to)))
             .map(|(from, to)| loss(from, to))
             .collect()
     }
@@ -79,7 +83,7 @@ impl Partition {
         state.end = state.end.max(lost.to);
         let ranges = &mut state.losses.lost;
         if !ranges.contains(&lost) {
-            let at = ranges.partition_point(|it| it.from <= lost.from);
+            let at = ranges.partition_point(|range| range.from <= lost.from);
             ranges.insert(at, lost);
         }
     }
@@ -94,11 +98,11 @@ impl Partition {
     pub(crate) fn accept(&self, mut from: Offset, mut to: Offset) {
         let mut state = self.write();
         state.end = state.end.max(to);
-        // Adjacent ranges are merged, since a later start may find one loss instead of two.
-        state.losses.accepted.retain(|it| {
-            let meets = it.0 <= to && from <= it.1;
+        // Adjacent ranges are merged, since a later recovery may find one loss instead of two.
+        state.losses.accepted.retain(|range| {
+            let meets = range.0 <= to && from <= range.1;
             if meets {
-                (from, to) = (from.min(it.0), to.max(it.1));
+                (from, to) = (from.min(range.0), to.max(range.1));
             }
             !meets
         });

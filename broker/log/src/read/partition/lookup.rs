@@ -41,7 +41,8 @@ impl Partition {
         let state = self.read();
         let start = state.start();
         let spans = state.spans.iter().map(|span| (span.base, span.end, span.bytes));
-        let active = state.active.iter().map(|it| (it.index.base, it.index.end, it.index.bytes));
+        let active =
+            state.active.iter().map(|span| (span.index.base, span.index.end, span.index.bytes));
         spans.chain(active).map(|(base, end, bytes)| bytes_from(start, base, end, bytes)).sum()
     }
 }

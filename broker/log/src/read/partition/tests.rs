@@ -38,7 +38,7 @@ fn envelope(base: u64, last_delta: u32) -> Envelope {
     }
 }
 
-fn place(n: u64) -> EntryLocation {
+fn location(n: u64) -> EntryLocation {
     EntryLocation::new(4096 + n * 40_000, 1100)
 }
 
@@ -46,7 +46,7 @@ fn place(n: u64) -> EntryLocation {
 fn span(id: u64, bases: &[u64]) -> Span {
     let mut index = IndexBuilder::default();
     for (n, base) in bases.iter().enumerate() {
-        index.add(PARTITION, place(n as u64), &envelope(*base, 1));
+        index.add(PARTITION, location(n as u64), &envelope(*base, 1));
     }
     let newest = crate::format::Newest::default();
     let reason = crate::format::SealReason::Rolled;
@@ -61,8 +61,8 @@ fn example() -> Partition {
     partition.push_span(span(0, &[3, 5, 9, 11])).unwrap();
     partition.push_span(span(1, &[15, 17])).unwrap();
     let active = file(2);
-    partition.push_place(&active, place(0), &envelope(19, 1));
-    partition.push_place(&active, place(1), &envelope(21, 1));
+    partition.push_uncached(&active, location(0), &envelope(19, 1));
+    partition.push_uncached(&active, location(1), &envelope(21, 1));
     partition
 }
 
@@ -128,12 +128,12 @@ fn sealed_batches_are_found_by_index_and_trimmed_ones_are_gone() {
     assert_eq!(partition.read().spans.len(), 2);
     partition.trim(Offset(40));
     assert_eq!(partition.ends(), Offset(40)..Offset(40));
-    partition.push_place(&file(3), place(0), &envelope(40, 1));
+    partition.push_uncached(&file(3), location(0), &envelope(40, 1));
     assert_eq!(partition.ends(), Offset(40)..Offset(42));
 }
 
 #[test]
-fn a_file_that_begins_before_the_end_is_refused() {
+fn a_file_that_begins_before_the_end_is_rejected() {
     let partition = example();
     assert_eq!(partition.push_span(span(3, &[22])).unwrap_err(), Offset(23));
 }

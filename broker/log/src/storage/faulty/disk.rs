@@ -69,7 +69,7 @@ pub(super) struct Disk {
     pub(super) data_syncs_off: bool,
     pub(super) dir_syncs_off: bool,
     pub(super) capacity: Option<u64>,
-    pub(super) renames_refused: bool,
+    pub(super) renames_rejected: bool,
 }
 
 enum SyncFate {
@@ -132,7 +132,8 @@ impl Disk {
         let mut randoms = BTreeMap::new();
         for change in std::mem::take(&mut self.changes) {
             let path = change.path().to_owned();
-            let random = randoms.entry(path).or_insert_with_key(|path| Random::of(seed, path));
+            let random =
+                randoms.entry(path).or_insert_with_key(|path| Random::for_path(seed, path));
             if random.coin() {
                 self.make_durable(change);
             }
@@ -147,7 +148,7 @@ impl Disk {
         let linked: BTreeSet<u64> = self.names.values().copied().collect();
         self.files.retain(|inode, _| linked.contains(inode));
         for (path, inode) in self.names.clone() {
-            self.file(inode).power_cut(&mut Random::of(seed, &path));
+            self.file(inode).power_cut(&mut Random::for_path(seed, &path));
         }
     }
 
@@ -236,7 +237,7 @@ impl Disk {
     pub(super) fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.step_whole()?;
         let inode = self.find(from)?;
-        if self.renames_refused {
+        if self.renames_rejected {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.names.remove(from);
@@ -286,7 +287,8 @@ impl Disk {
     }
 
     pub(super) fn preallocate(&mut self, inode: u64, end: u64) -> io::Result<()> {
-        let path = self.names.iter().find(|(_, it)| **it == inode).map(|(path, _)| path.clone());
+        let path =
+            self.names.iter().find(|(_, linked)| **linked == inode).map(|(path, _)| path.clone());
         self.step_unless_ahead(path.as_deref().unwrap_or_default())?;
         self.check_capacity(inode, end)?;
         self.file(inode).grow(end);

@@ -8,8 +8,8 @@ impl Random {
         Self(seed)
     }
 
-    /// The numbers of one path.
-    pub(super) fn of(seed: u64, path: &str) -> Self {
+    /// A generator seeded for one path.
+    pub(super) fn for_path(seed: u64, path: &str) -> Self {
         let mut random = Self(seed ^ (u64::from(crc32c::crc32c(path.as_bytes())) << 32));
         random.next();
         random

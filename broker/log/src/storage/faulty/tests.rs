@@ -95,7 +95,7 @@ fn the_machine_can_stop_in_the_middle_of_a_write() {
 }
 
 #[test]
-fn a_full_disk_refuses_writes() {
+fn a_full_disk_rejects_writes() {
     let (storage, file) = with_synced_file();
     storage.set_capacity(Some(8));
     assert_eq!(file.preallocate(9).unwrap_err().kind(), io::ErrorKind::StorageFull);

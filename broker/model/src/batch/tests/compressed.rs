@@ -8,7 +8,7 @@ const MAX: usize = limits::BATCH_BYTES_MAX;
 /// A batch that compresses well.
 fn repetitive() -> RecordBatch {
     let record = Record { value: Some("again and again, ".repeat(4).into()), ..example() };
-    RecordBatch::of(&vec![record; 3]).unwrap()
+    RecordBatch::from_records(&vec![record; 3]).unwrap()
 }
 
 /// A compressed batch with an arbitrary header.
@@ -28,7 +28,7 @@ fn decompressed(bytes: &[u8]) -> Result<PlainBatch, Error> {
 #[test]
 fn the_layout_is_the_documented_one() {
     let record = Record { value: Some(vec![b'a'; 32].into()), ..Record::default() };
-    let batch = RecordBatch::of([&record]).unwrap();
+    let batch = RecordBatch::from_records([&record]).unwrap();
     #[rustfmt::skip]
     let header = |code| [
         1, code, 0, 0,  1, 0, 0, 0,  0, 0, 0, 0,  60, 0, 0, 0,
@@ -82,8 +82,8 @@ fn a_compressed_batch_keeps_its_header_and_its_records() {
 #[test]
 fn a_batch_that_does_not_shrink_stays_uncompressed() {
     for batch in [
-        RecordBatch::of([]).unwrap(),
-        RecordBatch::of([&example()]).unwrap(),
+        RecordBatch::from_records([]).unwrap(),
+        RecordBatch::from_records([&example()]).unwrap(),
         plain(&repetitive()).retain(|_| false),
     ] {
         for compression in BOTH {
@@ -95,20 +95,20 @@ fn a_batch_that_does_not_shrink_stays_uncompressed() {
 }
 
 #[test]
-fn the_callers_limit_holds() {
+fn the_callers_size_limit_is_enforced() {
     let batch = repetitive();
     let bytes = batch.bytes().len();
     for compression in BOTH {
         let compressed = batch.compress(compression);
         assert!(compressed.decompressed(bytes).is_ok());
-        let refused = compressed.decompressed(bytes - 1);
-        assert_eq!(refused, Err(Error::BatchTooLarge { bytes, max: bytes - 1 }));
+        let rejected = compressed.decompressed(bytes - 1);
+        assert_eq!(rejected, Err(Error::BatchTooLarge { bytes, max: bytes - 1 }));
     }
     assert!(batch.decompressed(0).is_ok(), "an uncompressed batch takes no memory");
 }
 
 #[test]
-fn a_wrong_header_is_refused() {
+fn a_wrong_header_is_rejected() {
     let batch = repetitive();
     let length = u32::try_from(batch.records_bytes()).unwrap();
     for compression in BOTH {
@@ -127,23 +127,23 @@ fn a_wrong_header_is_refused() {
             [3, 2, length + 1],
             [3, 2, 2_000_000],
         ] {
-            let refused = decompressed(&forged(compression, header, records));
-            assert!(matches!(refused, Err(Error::Batch { .. })), "{header:?}: {refused:?}");
+            let rejected = decompressed(&forged(compression, header, records));
+            assert!(matches!(rejected, Err(Error::Batch { .. })), "{header:?}: {rejected:?}");
         }
-        for seen_at_once in [[0, 2, length], [3, 1, length], [65_537, 65_536, u32::MAX >> 12]] {
-            let refused = checked(&forged(compression, seen_at_once, records));
-            assert!(matches!(refused, Err(Error::Batch { .. })), "before decompressing");
+        for header in [[0, 2, length], [3, 1, length], [65_537, 65_536, u32::MAX >> 12]] {
+            let rejected = checked(&forged(compression, header, records));
+            assert!(matches!(rejected, Err(Error::Batch { .. })), "before decompressing");
         }
         for claimed in [u32::try_from(MAX).unwrap(), u32::MAX] {
-            let refused = checked(&forged(compression, [3, 2, claimed], records));
-            assert!(matches!(refused, Err(Error::BatchTooLarge { .. })), "before decompressing");
+            let rejected = checked(&forged(compression, [3, 2, claimed], records));
+            assert!(matches!(rejected, Err(Error::BatchTooLarge { .. })), "before decompressing");
         }
     }
 }
 
 /// The records inside are checked like those of an uncompressed batch.
 #[test]
-fn malformed_records_are_refused_after_decompression() {
+fn malformed_records_are_rejected_after_decompression() {
     let good = repetitive().bytes().to_vec();
     for (at, value) in [(16, 3), (16, 255), (20, 1), (32, 4), (33, 1), (34, 2), (36, 99), (40, 199)]
     {
@@ -163,9 +163,10 @@ fn malformed_records_are_refused_after_decompression() {
 #[test]
 fn produce_rules_hold_for_compressed_batches() {
     let header = vec![Header::new("dlq-reason", vec![b'x'; 100])];
-    let reserved = RecordBatch::of([&example(), &Record { headers: header, ..example() }]).unwrap();
+    let reserved =
+        RecordBatch::from_records([&example(), &Record { headers: header, ..example() }]).unwrap();
     let large = Record { value: Some(vec![b'x'; 2000].into()), ..Record::default() };
-    let large = RecordBatch::of([&large]).unwrap();
+    let large = RecordBatch::from_records([&large]).unwrap();
     for compression in BOTH {
         let check = |batch: &RecordBatch| {
             let compressed = batch.compress(compression);
@@ -222,8 +223,8 @@ fn compressions() -> impl Strategy<Value = Compression> {
 
 proptest! {
     #[test]
-    fn records_decode_to_the_same(records in records(), compression in compressions()) {
-        let batch = RecordBatch::of(&records).unwrap().compress(compression);
+    fn records_round_trip(records in records(), compression in compressions()) {
+        let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
         let read = checked(batch.bytes()).unwrap();
         let plain = read.decompressed(MAX).unwrap();
         prop_assert_eq!(plain.to_records().map(|(_, record)| record).collect::<Vec<_>>(), records);
@@ -231,7 +232,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_after_a_header_panic(
+    fn arbitrary_bytes_after_a_header_do_not_panic(
         compression in compressions(),
         count in 1..100u32,
         length in 0..5000u32,
@@ -247,12 +248,12 @@ proptest! {
     }
 
     #[test]
-    fn no_flipped_bytes_panic(
+    fn bit_flips_do_not_panic(
         records in records(),
         compression in compressions(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 1..=255u8), 1..6),
     ) {
-        let mut bytes = RecordBatch::of(&records).unwrap().compress(compression).bytes().to_vec();
+        let mut bytes = RecordBatch::from_records(&records).unwrap().compress(compression).bytes().to_vec();
         for (at, mask) in flips {
             let at = at.index(bytes.len());
             bytes[at] ^= mask;

@@ -55,7 +55,7 @@ mod tests {
         let _host = TestHost::new();
         assert!(handle(r#"{"account":"a","deposit":100}"#).contains("deposited"));
         assert!(handle(r#"{"account":"a","withdraw":70}"#).contains("withdrawn"));
-        let refused = handle(r#"{"account":"a","withdraw":70}"#);
-        assert!(refused.contains("refused") && refused.contains(r#""balance":30"#), "{refused}");
+        let rejected = handle(r#"{"account":"a","withdraw":70}"#);
+        assert!(rejected.contains("refused") && rejected.contains(r#""balance":30"#), "{rejected}");
     }
 }

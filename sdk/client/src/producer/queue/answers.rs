@@ -26,24 +26,24 @@ impl From<Error> for StreamFailure {
 }
 
 impl Queue {
-    /// Handles the answer to a batch.
-    pub(in super::super) fn answer(
+    /// Handles the response to a batch.
+    pub(in super::super) fn handle_response(
         &mut self,
         request: u64,
-        answer: Result<Ack, Error>,
+        response: Result<Ack, Error>,
     ) -> Result<(), StreamFailure> {
         let unknown =
-            || Error::Protocol(format!("an answer to request {request}, which is not open"));
+            || Error::Protocol(format!("response to request {request}, which is not in flight"));
         let batch = self.sent.remove(&request).ok_or_else(unknown)?;
-        match answer {
-            Ok(ack) => return self.acked(request, batch, ack),
-            Err(error) if self.idempotent => return self.refused(request, batch, error),
+        match response {
+            Ok(ack) => return self.handle_ack(request, batch, ack),
+            Err(error) if self.idempotent => return self.handle_rejection(request, batch, error),
             Err(error) => self.fail_sent(batch, &error),
         }
         Ok(())
     }
 
-    fn acked(
+    fn handle_ack(
         &mut self,
         request: u64,
         mut batch: InFlightBatch,
@@ -51,7 +51,7 @@ impl Queue {
     ) -> Result<(), StreamFailure> {
         let fits = batch.parts.get(batch.acks.len()).is_some_and(|part| fits(&ack, part));
         if !fits {
-            let error = Error::Protocol("an ack that does not fit its batch".to_owned());
+            let error = Error::Protocol("ack does not match its batch".to_owned());
             self.fail_sent(batch, &error);
             return Err(error.into());
         }
@@ -63,13 +63,13 @@ impl Queue {
         for (part, ack) in batch.parts.iter().zip(batch.acks.drain(..)) {
             let queue = &mut self.queues[part.partition as usize];
             queue.next = part.end().map_or(queue.next, |end| end.max(queue.next));
-            resolve(&part.answer, Ok(ack));
+            resolve(&part.response, Ok(ack));
         }
         self.finish(batch);
         Ok(())
     }
 
-    fn refused(
+    fn handle_rejection(
         &mut self,
         request: u64,
         mut batch: InFlightBatch,
@@ -86,10 +86,11 @@ impl Queue {
             return Ok(());
         }
         // Sending it again determines its outcome.
-        let is_open = !error.has_no_side_effects() || (was_sent_before && error.is_retryable());
+        let is_undetermined =
+            !error.has_no_side_effects() || (was_sent_before && error.is_retryable());
         // Another stream finds where the topic is now.
         let has_moved = matches!(code, Some(ErrorCode::NotOwner | ErrorCode::OtherShard));
-        if is_open || has_moved || code == Some(ErrorCode::Fenced) {
+        if is_undetermined || has_moved || code == Some(ErrorCode::Fenced) {
             self.sent.insert(request, batch);
             return Err(StreamFailure::Stream(error));
         }
@@ -175,7 +176,7 @@ impl Queue {
     }
 
     /// Fails all batches, none of which was sent.
-    pub(in super::super) fn refuse(&mut self, error: &Error) {
+    pub(in super::super) fn fail_unsent(&mut self, error: &Error) {
         (0..self.groups.len()).for_each(|group| self.close_batch(group));
         for batch in self.take_waiting() {
             batch.fail(error);
@@ -183,11 +184,11 @@ impl Queue {
         }
     }
 
-    /// The stream has ended: unanswered batches are queued to be sent again on another one.
-    /// `happened` is false if certainly none of them was appended.
-    pub(in super::super) fn suspend(&mut self, happened: bool) {
+    /// Queues in-flight batches to be resent after the stream has ended. `may_be_appended` is false
+    /// if none of them can have been appended.
+    pub(in super::super) fn suspend(&mut self, may_be_appended: bool) {
         for (_, mut batch) in std::mem::take(&mut self.sent) {
-            if !happened && batch.tries == 1 {
+            if !may_be_appended && batch.tries == 1 {
                 batch.tries = 0;
             }
             self.requeue(batch);
@@ -220,14 +221,14 @@ impl Queue {
     /// Fails everything that is left. Unsent batches had no effect; the outcome of in-flight ones
     /// is unknown.
     pub(in super::super) fn fail(&mut self, error: &Error) {
-        let (unsent, unanswered) = (error.of_unsent(), error.of_unanswered());
-        let again = Error::OutcomeUnknown { reason: error.to_string() };
+        let (unsent, in_flight) = (error.for_unsent(), error.for_in_flight());
+        let unknown = Error::OutcomeUnknown { reason: error.to_string() };
         for batch in std::mem::take(&mut self.sent).into_values() {
-            batch.fail(if batch.tries > 1 { &again } else { &unanswered });
+            batch.fail(if batch.tries > 1 { &unknown } else { &in_flight });
         }
         (0..self.groups.len()).for_each(|group| self.close_batch(group));
         for batch in self.take_waiting() {
-            batch.fail(if batch.tries > 0 { &again } else { &unsent });
+            batch.fail(if batch.tries > 0 { &unknown } else { &unsent });
         }
         self.failed = Some(unsent);
         self.room.close();
@@ -236,13 +237,13 @@ impl Queue {
 
 fn fits(ack: &Ack, part: &Part) -> bool {
     let records = part.batch.record_count();
-    let indices = ack.duplicates.iter().map(|it| it.index);
+    let indices = ack.duplicates.iter().map(|duplicate| duplicate.index);
     ack.partition == part.partition
         && ack.base_offset.checked_add(u64::from(records)).is_some()
         && indices.max().is_none_or(|index| index < records)
 }
 
-pub(super) fn resolve(answer: &AckCell, result: Result<Ack, Failed>) {
-    // A batch is in one place only and leaves it with its answer, so this is set once.
-    let _ = answer.set(result);
+pub(super) fn resolve(response: &AckCell, result: Result<Ack, Failed>) {
+    // A batch is in only one collection and leaves it with its response, so this is set once.
+    let _ = response.set(result);
 }

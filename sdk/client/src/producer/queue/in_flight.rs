@@ -28,7 +28,7 @@ pub(super) struct InFlightBatch {
 pub(in super::super) struct Part {
     pub(super) partition: u32,
     pub(super) batch: RecordBatch,
-    pub(super) answer: AckCell,
+    pub(super) response: AckCell,
     /// Set when it is first sent.
     pub(super) first_sequence: Option<u64>,
     pub(super) expected_end: Option<Offset>,
@@ -53,12 +53,12 @@ pub(super) struct PartitionQueue {
 
 impl Part {
     pub(super) fn new(partition: u32, batch: RecordBatch) -> Self {
-        let (answer, first_sequence, expected_end) = (AckCell::default(), None, None);
-        Self { partition, batch, answer, first_sequence, expected_end, is_accumulated: false }
+        let (response, first_sequence, expected_end) = (AckCell::default(), None, None);
+        Self { partition, batch, response, first_sequence, expected_end, is_accumulated: false }
     }
 
     pub(super) fn handle(&self) -> DeliveryHandle {
-        DeliveryHandle { answer: AckCell::clone(&self.answer), delta: 0 }
+        DeliveryHandle { response: AckCell::clone(&self.response), delta: 0 }
     }
 
     /// Number of its sequences.
@@ -69,8 +69,8 @@ impl Part {
     /// The failure of its records.
     fn failed(&self, error: &Error) -> Failed {
         let is_here = |index: &u32| self.is_accumulated && *index < self.batch.record_count();
-        let refused_record = error.refused_record().filter(is_here);
-        Failed { error: error.clone(), refused_record, before: None }
+        let rejected_record = error.rejected_record().filter(is_here);
+        Failed { error: error.clone(), rejected_record, before: None }
     }
 
     pub(super) fn end(&self) -> Option<u64> {
@@ -86,20 +86,20 @@ impl InFlightBatch {
 
     /// Fails all its records with this error.
     pub(super) fn fail(&self, error: &Error) {
-        self.parts.iter().for_each(|part| resolve(&part.answer, Err(part.failed(error))));
+        self.parts.iter().for_each(|part| resolve(&part.response, Err(part.failed(error))));
     }
 
     /// Keeps the records before the rejected one for resending. Fails the others and returns their
     /// permits. None if no record precedes it, or the application sent the batch as a whole.
     pub(super) fn retain_before(&mut self, error: &Error) -> Option<u32> {
         let [part] = &mut self.parts[..] else { return None };
-        let Failed { error, refused_record, .. } = part.failed(error);
-        let before = part.batch.plain()?.without(refused_record?..part.batch.record_count())?;
+        let Failed { error, rejected_record, .. } = part.failed(error);
+        let before = part.batch.plain()?.without(rejected_record?..part.batch.record_count())?;
         let bytes = part.batch.bytes().len() - before.bytes().len();
         part.batch = before;
-        let answer = std::mem::take(&mut part.answer);
-        let before = Some(AckCell::clone(&part.answer));
-        resolve(&answer, Err(Failed { error, refused_record, before }));
+        let response = std::mem::take(&mut part.response);
+        let before = Some(AckCell::clone(&part.response));
+        resolve(&response, Err(Failed { error, rejected_record, before }));
         let permits = u32::try_from(bytes).map_or(self.permits, |bytes| bytes.min(self.permits));
         self.permits -= permits;
         self.tries = 0;
@@ -163,7 +163,10 @@ impl Outgoing {
     /// Whether encoding the frame compresses more than this many bytes.
     pub(in super::super) fn compresses(&self, bytes: usize) -> bool {
         self.compression != Compression::None
-            && self.parts.iter().any(|it| it.is_accumulated && it.batch.records_bytes() > bytes)
+            && self
+                .parts
+                .iter()
+                .any(|part| part.is_accumulated && part.batch.records_bytes() > bytes)
     }
 
     pub(in super::super) fn into_frame(self) -> Frame {

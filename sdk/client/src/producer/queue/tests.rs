@@ -78,11 +78,11 @@ fn a_batch_is_sent_if_its_group_is_idle_and_fills_otherwise() {
         assert_eq!(push(&mut queue, Target::RoundRobin, value).1, Due::Later);
     }
     assert_eq!(queue.next_batch(), None, "a batch that is not full waits for the one before");
-    queue.answer(first.request, Ok(ack(&first, 0))).unwrap();
+    queue.handle_response(first.request, Ok(ack(&first, 0))).unwrap();
     assert_eq!(released(&queue), 1);
     let second = queue.next_batch().unwrap();
     assert_eq!(values(&second), [1, 2, 3, 4]);
-    queue.answer(second.request, Ok(ack(&second, 1))).unwrap();
+    queue.handle_response(second.request, Ok(ack(&second, 1))).unwrap();
     assert_eq!(released(&queue), 1 + 4);
 }
 
@@ -96,7 +96,7 @@ fn a_partial_batch_waits_for_the_full_one_before_it() {
     let full = queue.next_batch().unwrap();
     assert_eq!(values(&full), [0, 1, 2, 3, 4, 5]);
     assert_eq!(queue.next_batch(), None);
-    queue.answer(full.request, Ok(ack(&full, 0))).unwrap();
+    queue.handle_response(full.request, Ok(ack(&full, 0))).unwrap();
     assert_eq!(values(&queue.next_batch().unwrap()), [6]);
 }
 
@@ -109,7 +109,7 @@ fn full_batches_are_sent_immediately_up_to_the_limit() {
     assert_eq!(sent.len(), 3, "the maximum in flight");
     let first: Vec<_> = sent.iter().flat_map(values).collect();
     assert_eq!(first, (0..first.len()).collect::<Vec<_>>());
-    queue.answer(sent[0].request, Ok(ack(&sent[0], 0))).unwrap();
+    queue.handle_response(sent[0].request, Ok(ack(&sent[0], 0))).unwrap();
     assert!(queue.next_batch().is_some());
     assert_eq!(queue.next_batch(), None);
 }
@@ -122,7 +122,7 @@ fn batches_without_keys_are_distributed_over_partitions() {
         let (handle, _) = push(&mut queue, Target::RoundRobin, value);
         let frame = queue.next_batch().unwrap();
         partitions.push(only(&frame).partition);
-        queue.answer(frame.request, Ok(ack(&frame, 0))).unwrap();
+        queue.handle_response(frame.request, Ok(ack(&frame, 0))).unwrap();
         assert!(outcome(&handle).is_some());
     }
     assert_eq!(partitions, [0, 1, 2, 0, 1, 2, 0]);
@@ -134,37 +134,37 @@ fn a_complete_batch_is_sent_after_earlier_records() {
     let _ticket = push(&mut queue, Target::RoundRobin, 0);
     let first = queue.next_batch().unwrap();
     let _ticket = push(&mut queue, Target::Partition(0), 1);
-    let batch = RecordBatch::of([&record(2), &record(3)]).unwrap();
+    let batch = RecordBatch::from_records([&record(2), &record(3)]).unwrap();
     let _ticket = queue.push_batch(0, batch, None, 100).unwrap();
     let _ticket = push(&mut queue, Target::RoundRobin, 4);
     let second = [queue.next_batch().unwrap(), queue.next_batch().unwrap()];
     assert_eq!(second.each_ref().map(values), [vec![1], vec![2, 3]]);
-    queue.answer(second[0].request, Ok(ack(&second[0], 1))).unwrap();
-    queue.answer(first.request, Ok(ack(&first, 0))).unwrap();
+    queue.handle_response(second[0].request, Ok(ack(&second[0], 1))).unwrap();
+    queue.handle_response(first.request, Ok(ack(&first, 0))).unwrap();
     assert_eq!(queue.next_batch(), None, "a batch of its group is still in flight");
     assert_eq!(released(&queue), 2);
-    queue.answer(second[1].request, Ok(ack(&second[1], 2))).unwrap();
+    queue.handle_response(second[1].request, Ok(ack(&second[1], 2))).unwrap();
     assert_eq!(released(&queue), 2 + 100);
     assert_eq!(values(&queue.next_batch().unwrap()), [4]);
 }
 
 #[test]
-fn an_answer_without_a_request_is_a_protocol_violation() {
+fn a_response_without_a_request_is_a_protocol_violation() {
     let mut queue = Queue::new(2, &options());
     let (handle, _) = push(&mut queue, Target::Partition(1), 0);
     let frame = queue.next_batch().unwrap();
     assert!(matches!(
-        queue.answer(7, Ok(ack(&frame, 0))),
+        queue.handle_response(7, Ok(ack(&frame, 0))),
         Err(StreamFailure::Stream(Error::Protocol(_)))
     ));
     let elsewhere = Ack { partition: 0, ..ack(&frame, 0) };
     assert!(matches!(
-        queue.answer(frame.request, Ok(elsewhere)),
+        queue.handle_response(frame.request, Ok(elsewhere)),
         Err(StreamFailure::Stream(Error::Protocol(_)))
     ));
     assert!(matches!(outcome(&handle), Some(Err(Error::Protocol(_)))));
     assert!(matches!(
-        queue.answer(frame.request, Ok(ack(&frame, 0))),
+        queue.handle_response(frame.request, Ok(ack(&frame, 0))),
         Err(StreamFailure::Stream(Error::Protocol(_)))
     ));
 }
@@ -186,7 +186,7 @@ fn a_failure_distinguishes_sent_from_unsent_records() {
     assert_eq!(queue.push(Target::RoundRobin, &record(0), 1).unwrap_err(), error);
     assert_eq!(queue.next_batch(), None);
     assert!(queue.outstanding().is_empty());
-    assert!(queue.answer(frame.request, Ok(ack(&frame, 0))).is_err());
+    assert!(queue.handle_response(frame.request, Ok(ack(&frame, 0))).is_err());
 }
 
 #[test]
@@ -236,7 +236,7 @@ impl Run {
     }
 
     fn push_batch(&mut self, partition: u32) {
-        let batch = RecordBatch::of([&record(self.pushed.len())]).unwrap();
+        let batch = RecordBatch::from_records([&record(self.pushed.len())]).unwrap();
         let (handle, _) = self.queue.push_batch(partition, batch, None, 5).unwrap();
         self.permits += 5;
         self.pushed.push((Target::Partition(partition), handle));
@@ -249,11 +249,11 @@ impl Run {
         true
     }
 
-    fn answer(&mut self, which: usize, ok: bool) {
+    fn respond(&mut self, which: usize, ok: bool) {
         let frame = self.out.remove(which);
-        let refused = || Error::Disconnected { code: None, reason: "refused".into() };
-        let answer = if ok { Ok(ack(&frame, 0)) } else { Err(refused()) };
-        self.queue.answer(frame.request, answer).unwrap();
+        let rejected = || Error::Disconnected { code: None, reason: "refused".into() };
+        let response = if ok { Ok(ack(&frame, 0)) } else { Err(rejected()) };
+        self.queue.handle_response(frame.request, response).unwrap();
     }
 }
 
@@ -273,7 +273,7 @@ proptest! {
                 Step::PushBatch(partition) => run.push_batch(partition % partitions),
                 Step::Send => { run.send(); }
                 Step::Answer(which, ok) if !run.out.is_empty() => {
-                    run.answer(which.index(run.out.len()), ok);
+                    run.respond(which.index(run.out.len()), ok);
                 }
                 Step::Answer(..) => {}
             }
@@ -282,7 +282,7 @@ proptest! {
         run.queue.close();
         while run.send() || !run.out.is_empty() {
             if !run.out.is_empty() {
-                run.answer(0, true);
+                run.respond(0, true);
             }
         }
         prop_assert!(run.queue.is_settled());

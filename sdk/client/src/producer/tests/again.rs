@@ -22,7 +22,7 @@ async fn ack(stream: &mut Served, append: &Append, base_offset: u64, is_duplicat
 }
 
 #[tokio::test]
-async fn unanswered_batches_are_sent_again_unchanged_on_a_new_connection() {
+async fn in_flight_batches_are_resent_unchanged_on_a_new_connection() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let (producer, mut stream) = open(&client, &peer, 1).await;
@@ -38,7 +38,7 @@ async fn unanswered_batches_are_sent_again_unchanged_on_a_new_connection() {
     ack(&mut stream, &sent[0], 10, false).await;
     soon(handles[0].wait()).await.unwrap();
     peer.close(ErrorCode::ShuttingDown.number(), "SIGTERM");
-    let peer = broker.let_in().await;
+    let peer = broker.accept_client().await;
     let mut stream = peer.producer(1).await;
     assert_eq!(stream.message::<ProduceOpen>().producer, Some(IDENTITY), "with the same identity");
     for (n, is_duplicate) in [(1, true), (2, false)] {
@@ -114,14 +114,14 @@ async fn a_producer_registers_its_name_and_fails_once_it_is_fenced() {
     let sent = soon(producer.send(record("x"))).await.unwrap();
     let append = stream.appended().await;
     let fenced = Fault::new(ErrorCode::Fenced, "epoch 2 has taken over");
-    stream.refuse(fenced.of_request(append.request)).await;
+    stream.reject(fenced.for_request(append.request)).await;
     let error = soon(sent.wait()).await.unwrap_err();
     assert_eq!((error.code(), error.has_no_side_effects()), (Some(ErrorCode::Fenced), true));
     assert_eq!(soon(producer.send(record("y"))).await.unwrap_err().code(), Some(ErrorCode::Fenced));
 }
 
 #[tokio::test]
-async fn records_fail_if_registration_is_refused_and_later_ones_try_again() {
+async fn records_fail_if_registration_is_rejected_and_later_ones_try_again() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
     let opened = client.producer("t".parse().unwrap());
@@ -132,14 +132,14 @@ async fn records_fail_if_registration_is_refused_and_later_ones_try_again() {
     };
     let (producer, _stream) = soon(async { tokio::join!(opened, serve) }).await;
     let producer = producer.unwrap();
-    let refused = soon(producer.send(record("x"))).await.unwrap();
+    let rejected = soon(producer.send(record("x"))).await.unwrap();
     let mut control = peer.stream().await;
     assert_eq!(
         control.message::<Request>(),
         Request::ProducerRegister(ops::ProducerRegister { name: None })
     );
-    control.refuse(Fault::new(ErrorCode::DiskFull, "no room")).await;
-    let error = soon(refused.wait()).await.unwrap_err();
+    control.reject(Fault::new(ErrorCode::DiskFull, "no room")).await;
+    let error = soon(rejected.wait()).await.unwrap_err();
     assert!(error.code() == Some(ErrorCode::DiskFull) && error.is_retryable(), "{error}");
     let taken = soon(producer.send(record("y"))).await.unwrap();
     peer.stream().await.register(IDENTITY).await;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::super::partition_reader::{Event, PartitionReader};
 use super::super::{SubscribeOptions, open_reader};
-use super::{Progress, TURN_WAIT};
+use super::{Progress, ROUND_ROBIN_WAIT};
 use crate::{Client, Error};
 
 /// One partition that this member reads.
@@ -26,18 +26,18 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// Starts to read, if there are too many partitions in turns.
-    pub(super) async fn start(self, turns: Option<Arc<Semaphore>>) -> Result<JoinSet<()>, Error> {
+    /// Starts reading; round-robin if `slots` limits the number of concurrent readers.
+    pub(super) async fn start(self, slots: Option<Arc<Semaphore>>) -> Result<JoinSet<()>, Error> {
         let mut running = JoinSet::new();
-        match turns {
+        match slots {
             None => {
                 let reader = self.open(&self.options).await?;
                 running.spawn(reader.run());
             }
-            Some(turns) => {
+            Some(slots) => {
                 self.progress.expect(self.partition);
                 running.spawn(async move {
-                    if let Err(error) = self.read_in_turns(&turns).await {
+                    if let Err(error) = self.read_round_robin(&slots).await {
                         // Sending fails if the subscriber was dropped.
                         let _ = self.events.send(Err(error)).await;
                     }
@@ -68,17 +68,17 @@ impl Reading {
         Ok(reader)
     }
 
-    async fn read_in_turns(&self, turns: &Semaphore) -> Result<(), Error> {
+    async fn read_round_robin(&self, slots: &Semaphore) -> Result<(), Error> {
         let mut from = self.options.from;
         loop {
-            let turn = turns.acquire().await;
+            let permit = slots.acquire().await;
             let reader = self.open(&self.options.clone().from(from).until_end()).await?;
-            from = StartPosition::Offset(reader.read_turn().await?);
-            drop(turn);
+            from = StartPosition::Offset(reader.read_round().await?);
+            drop(permit);
             if self.options.until_end {
                 return Ok(());
             }
-            sleep(TURN_WAIT).await;
+            sleep(ROUND_ROBIN_WAIT).await;
         }
     }
 }

@@ -26,13 +26,13 @@ async fn reading_resumes_without_a_gap_or_a_repeat() {
     }
     peer.close(ErrorCode::ShuttingDown.number(), "SIGTERM");
     let serve = async {
-        let peer = broker.let_in().await;
+        let peer = broker.accept_client().await;
         let (mut stream, open) = peer.subscriber(6, 200).await;
         stream.send(&Frame::Data(data(5, &values(5..9)))).await;
         // The batch was read to its end.
         stream.credited().await;
         peer.close(0, "");
-        let peer = broker.let_in().await;
+        let peer = broker.accept_client().await;
         let (mut stream, again) = peer.subscriber(9, 200).await;
         stream.send(&Frame::Data(data(9, &values(9..20)))).await;
         (open, again, stream)
@@ -58,10 +58,10 @@ async fn nothing_is_fetched_until_the_application_has_finished_its_batches() {
     assert_eq!(next(&mut subscriber).await, 0);
     peer.close(0, "");
     soon(client.connection().closed()).await;
-    let early = tokio::time::timeout(Duration::from_millis(50), broker.let_in()).await;
+    let early = tokio::time::timeout(Duration::from_millis(50), broker.accept_client()).await;
     assert!(early.is_err(), "the first batch is still in use");
     let serve = async {
-        let peer = broker.let_in().await;
+        let peer = broker.accept_client().await;
         let (mut stream, _) = peer.subscriber(1, 100).await;
         stream.send(&Frame::Data(data(1, &values(1..2)))).await;
         (peer, stream)
@@ -77,10 +77,10 @@ async fn resuming_waits_for_a_filter_that_is_compiling() {
     let (mut subscriber, _stream, _) = open(&client, &peer, options(), (0, 0)).await;
     peer.close(0, "");
     let serve = async {
-        let peer = broker.let_in().await;
+        let peer = broker.accept_client().await;
         for _ in 0..3 {
             let mut stream = peer.stream().await;
-            stream.refuse(Fault::new(ErrorCode::FilterNotReady, "it is compiling")).await;
+            stream.reject(Fault::new(ErrorCode::FilterNotReady, "it is compiling")).await;
         }
         let (mut stream, _) = peer.subscriber(0, 0).await;
         stream.send(&Frame::Data(data(0, &values(0..1)))).await;
@@ -91,7 +91,7 @@ async fn resuming_waits_for_a_filter_that_is_compiling() {
 }
 
 #[tokio::test]
-async fn partitions_that_are_read_in_turns_resume() {
+async fn partitions_that_are_read_round_robin_resume() {
     const PARTITIONS: u32 = 101;
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;
@@ -100,9 +100,9 @@ async fn partitions_that_are_read_in_turns_resume() {
         peer.subscriber(0, 3).await;
         let mut first = peer.stream().await;
         assert_eq!(first.message::<SubscribeOpen>().topic_id, Some(TOPIC_ID));
-        first.refuse(Fault::new(ErrorCode::FilterNotReady, "it is compiling")).await;
+        first.reject(Fault::new(ErrorCode::FilterNotReady, "it is compiling")).await;
         peer.close(0, "");
-        let (peer, mut served) = (broker.let_in().await, Vec::new());
+        let (peer, mut served) = (broker.accept_client().await, Vec::new());
         for _ in 0..PARTITIONS {
             let (mut stream, open) = peer.subscriber(0, 3).await;
             stream.send(&Frame::Data(data(0, &values(0..3)))).await;
@@ -134,15 +134,16 @@ async fn a_permanent_error_ends_the_subscription_with_its_reason() {
         let (client, peer) = broker.connect().await;
         let (mut subscriber, _stream, _) = open(&client, &peer, options(), (0, 0)).await;
         peer.close(0, "");
-        let refuse = async {
+        let reject = async {
             let is_of_hello =
                 matches!(code, ErrorCode::Unauthenticated | ErrorCode::UnsupportedVersion);
-            let peer = if is_of_hello { broker.accept().await } else { broker.let_in().await };
+            let peer =
+                if is_of_hello { broker.accept().await } else { broker.accept_client().await };
             let mut stream = peer.stream().await;
-            stream.refuse(Fault::new(code, "the partition has 7 to 9")).await;
+            stream.reject(Fault::new(code, "the partition has 7 to 9")).await;
             (peer, stream)
         };
-        let (read, _refused) = soon(async { tokio::join!(subscriber.next(), refuse) }).await;
+        let (read, _rejected) = soon(async { tokio::join!(subscriber.next(), reject) }).await;
         let error = read.unwrap().unwrap_err();
         assert_eq!(error.code(), Some(code));
         assert!(error.to_string().contains("the partition has 7 to 9"), "{error}");
@@ -178,7 +179,7 @@ async fn a_client_can_subscribe_again_after_a_lost_connection() {
     peer.close(0, "");
     soon(client.connection().closed()).await;
     let serve = async {
-        let peer = broker.let_in().await;
+        let peer = broker.accept_client().await;
         let (mut stream, _) = peer.subscriber(0, 1).await;
         stream.send(&Frame::Data(data(0, &values(0..1)))).await;
         (peer, stream)

@@ -29,8 +29,8 @@ pub(super) enum Task {
 }
 
 impl Task {
-    /// What can be done with values of this size.
-    pub(super) fn of_size(size: usize) -> impl Iterator<Item = Self> {
+    /// Returns the tasks that apply to values of `size` bytes.
+    pub(super) fn for_size(size: usize) -> impl Iterator<Item = Self> {
         let all = [Self::Copy, Self::Remember, Self::Parse];
         all.into_iter().filter(move |task| *task != Self::Parse || size >= JSON_BYTES_MIN)
     }
@@ -55,8 +55,8 @@ impl Task {
 
 /// Builds the module.
 pub(super) async fn build() -> Result<Vec<u8>> {
-    let dir = tempfile::tempdir().context("can't create a temporary directory")?;
-    write_rust_project(dir.path(), "bench", (SOURCE, DEPENDENCIES))?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+    write_rust_project(dir.path(), "bench", SOURCE, DEPENDENCIES)?;
     let project = project::load(dir.path())?;
     Ok(project::component(&project.modules[0]).await?.bytes)
 }
@@ -81,10 +81,10 @@ pub(super) fn handle(task: Task, message: &Message) -> Option<Verdict> {
     let logmill_module::Verdict::Done(outputs) = consumer.handle(message).ok()? else {
         return None;
     };
-    let output = |it: logmill_module::Output| Output {
-        topic: it.topic,
-        key: it.key.map(Into::into),
-        value: it.value.map(Into::into),
+    let output = |output: logmill_module::Output| Output {
+        topic: output.topic,
+        key: output.key.map(Into::into),
+        value: output.value.map(Into::into),
         headers: Vec::new(),
     };
     Some(Verdict::Done(outputs.into_iter().map(output).collect()))

@@ -104,7 +104,7 @@ pub(crate) struct Flags {
 
 fn parse_grant(text: &str) -> Result<OutputGrant, String> {
     let (alias, topic) = match text.split_once('=') {
-        Some(("", _)) => return Err(format!("bad output {text:?}; use [ALIAS=]TOPIC")),
+        Some(("", _)) => return Err(format!("invalid output {text:?}; use [ALIAS=]TOPIC")),
         Some((alias, topic)) => (Some(alias.to_owned()), topic),
         None => (None, text),
     };
@@ -116,7 +116,7 @@ pub(crate) fn parse_unrouted(text: &str) -> Result<Unrouted, String> {
     match text {
         "keep" => Ok(Unrouted::Keep),
         "refuse" => Ok(Unrouted::Refuse),
-        _ => Err(format!("bad value {text:?}; use keep or refuse")),
+        _ => Err(format!("invalid value {text:?}; use keep or refuse")),
     }
 }
 
@@ -152,7 +152,7 @@ impl Flags {
             ("--alternate", self.alternate.is_some() && !is_router),
         ];
         match misfits.iter().find(|(_, is_misfit)| *is_misfit) {
-            Some((name, _)) => Err(usage(format!("{name} does not fit a {world}; leave it out"))),
+            Some((name, _)) => Err(usage(format!("{name} does not apply to a {world}; remove it"))),
             None => Ok(()),
         }
     }
@@ -166,7 +166,8 @@ impl Flags {
         file: &Deploy,
     ) -> Result<DeployRequest> {
         let typed = self.clone();
-        let mut on = file.on.as_ref().map(|on| on.iter().map(|it| parsed("on", it)).collect());
+        let mut on =
+            file.on.as_ref().map(|on| on.iter().map(|topic| parsed("on", topic)).collect());
         if !typed.on.is_empty() {
             let topic = |name: &String| name.parse().map_err(|why| usage(format!("--on: {why}")));
             on = Some(typed.on.iter().map(topic).collect());
@@ -224,7 +225,6 @@ fn unrouted(file: &Deploy) -> Result<Option<Unrouted>> {
     }
 }
 
-/// The values of a flag that was given.
 fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
     (!values.is_empty()).then_some(values)
 }
@@ -247,7 +247,7 @@ fn either<T: FromStr<Err: Display>>(
 
 /// Parses a value of the project file.
 fn parsed<T: FromStr<Err: Display>>(key: &str, text: &str) -> Result<T> {
-    text.parse().map_err(|why| anyhow!("bad `{key}` in logmill.toml: {why}"))
+    text.parse().map_err(|why| anyhow!("invalid `{key}` in logmill.toml: {why}"))
 }
 
 #[cfg(test)]
@@ -351,11 +351,11 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_do_not_fit_the_world_are_refused() {
+    fn flags_of_other_worlds_are_rejected() {
         for (line, fits) in [
             (
                 "--on a --config k=v --unset l --memory 1MiB --deadline 1s --paused",
-                &World::OF_MODULES[..],
+                &World::MODULE_WORLDS[..],
             ),
             ("--out b", &[World::Consumer, World::Router]),
             ("--from latest", &[World::Consumer]),
@@ -367,7 +367,7 @@ mod tests {
             ("--unrouted keep", &[World::Router]),
             ("--alternate t", &[World::Router]),
         ] {
-            for world in World::OF_MODULES {
+            for world in World::MODULE_WORLDS {
                 let verdict = parse::<Flags>(line).unwrap().check_fit(world);
                 assert_eq!(verdict.is_ok(), fits.contains(&world), "{line} on a {world}");
             }
@@ -399,6 +399,6 @@ mod tests {
         let bad = Deploy { backoff: Some("1s".into()), ..Deploy::default() };
         let error =
             Flags::default().request(name(), ModuleDigest([7; 32]), None, &bad).unwrap_err();
-        assert!(error.to_string().starts_with("bad `backoff` in logmill.toml"), "{error}");
+        assert!(error.to_string().starts_with("invalid `backoff` in logmill.toml"), "{error}");
     }
 }

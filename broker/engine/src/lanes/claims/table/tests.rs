@@ -10,7 +10,7 @@ const WINDOW_MS: u64 = 100;
 const SINCE: Timestamp = Timestamp(1_000_000);
 
 fn key(number: u64) -> Fingerprint {
-    Fingerprint::of(&number.to_le_bytes())
+    Fingerprint::from_key(&number.to_le_bytes())
 }
 
 fn table(begin: u64) -> Table {
@@ -70,7 +70,7 @@ fn the_maximum_number_of_claims_takes_less_than_250_mb_and_frees_them() {
     // Distributed like a hash, but faster.
     let spread = |number: u64| {
         let half = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Fingerprint::of_claim(u128::from(half) << 64 | u128::from(half.rotate_left(32) ^ number))
+        Fingerprint::from_claim(u128::from(half) << 64 | u128::from(half.rotate_left(32) ^ number))
     };
     for number in 0..CLAIMS {
         table.insert(Offset(number), SINCE.plus_ms(number / 100_000), spread(number));

@@ -126,8 +126,8 @@ enum Step {
     End,
     /// The oldest commit in flight is durable.
     Complete,
-    /// All commits in flight are refused, and the run with them.
-    Refuse,
+    /// All commits in flight are rejected, and the run with them.
+    Reject,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -136,7 +136,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => any::<bool>().prop_map(Step::Settle),
         1 => Just(Step::End),
         1 => Just(Step::Complete),
-        1 => Just(Step::Refuse),
+        1 => Just(Step::Reject),
     ];
     prop::collection::vec(step, 1..80)
 }
@@ -144,7 +144,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     /// Compared with plain maps.
     #[test]
-    fn a_lane_keeps_what_was_committed(steps in steps()) {
+    fn a_lane_keeps_committed_changes(steps in steps()) {
         let lane = lane(&[]);
         let (mut ahead, mut in_flight) = (StateAhead::default(), VecDeque::new());
         let next_run = |ahead: &StateAhead| StateBuffer::new(Arc::clone(&lane), ahead.clone());
@@ -155,7 +155,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Change(key, value) => {
-                    let (key, value) = (key.to_string(), value.map(|it| Bytes::from(vec![0; it])));
+                    let (key, value) = (key.to_string(), value.map(|len| Bytes::from(vec![0; len])));
                     buffer.change(&key, value.clone()).unwrap();
                     match value {
                         Some(value) => call.insert(key, value),
@@ -186,7 +186,7 @@ proptest! {
                         durable = state;
                     }
                 }
-                Step::Refuse => {
+                Step::Reject => {
                     in_flight.clear();
                     ahead = StateAhead::default();
                     (run, call) = (durable.clone(), durable.clone());
@@ -198,7 +198,7 @@ proptest! {
                 prop_assert_eq!(buffer.get(&key), call.get(&key).cloned());
                 prop_assert_eq!(lane.read().get(&key).cloned(), durable.get(&key).cloned());
             }
-            let bytes = |of: &BTreeMap<String, Bytes>| of.iter().map(|(key, value)| cost(key, value)).sum::<usize>();
+            let bytes = |state: &BTreeMap<String, Bytes>| state.iter().map(|(key, value)| cost(key, value)).sum::<usize>();
             let counted = &buffer;
             prop_assert_eq!(lane.read().bytes(), bytes(&durable));
             prop_assert_eq!((counted.run.state_bytes, counted.call.state_bytes), (bytes(&run), bytes(&call)));

@@ -16,28 +16,28 @@ struct Model {
     known: BTreeMap<(u32, u64), u64>,
     logs: BTreeMap<u32, Vec<usize>>,
     frames: VecDeque<Outgoing>,
-    answers: VecDeque<(u64, Result<Ack, Error>)>,
+    responses: VecDeque<(u64, Result<Ack, Error>)>,
     on_the_way_max: BTreeMap<u32, usize>,
 }
 
 impl Model {
-    /// Handles the oldest frame. May refuse it, because of one of its records or as a whole.
-    fn judge(&mut self, refusal: Option<u32>) {
+    /// Handles the oldest frame. May reject it, because of one of its records or as a whole.
+    fn judge(&mut self, rejection: Option<u32>) {
         let Some(frame) = self.frames.pop_front() else { return };
         let part = only(&frame);
         let (partition, first) = (part.partition, part.first_sequence.unwrap());
         let next = self.next.entry(partition).or_default();
         let count = u64::from(part.batch.record_count());
-        let refused = |code| Err(Error::from(Fault::new(code, "refused")));
-        let answer = if let Some(base) = self.known.get(&(partition, first)) {
+        let rejected = |code| Err(Error::from(Fault::new(code, "refused")));
+        let response = if let Some(base) = self.known.get(&(partition, first)) {
             Ok(Ack { is_duplicate: true, ..ack(&frame, *base) })
         } else if first > *next {
-            refused(ErrorCode::SequenceGap)
+            rejected(ErrorCode::SequenceGap)
         } else if first < *next {
             panic!("sequence {first} was sent with a gap or as another batch, expected {next}");
-        } else if let Some(number) = refusal {
+        } else if let Some(number) = rejection {
             let index = number.checked_sub(1).map(|index| index % part.batch.record_count());
-            Err(Error::from(Fault::new(ErrorCode::RouterRefused, "refused").at_record(index)))
+            Err(Error::from(Fault::new(ErrorCode::RouterRejected, "refused").at_record(index)))
         } else {
             let log = self.logs.entry(partition).or_default();
             let base = log.len() as u64;
@@ -46,19 +46,19 @@ impl Model {
             *next += count;
             Ok(ack(&frame, base))
         };
-        self.answers.push_back((frame.request, answer));
+        self.responses.push_back((frame.request, response));
     }
 
     fn lose(&mut self, queue: &mut Queue) {
         self.frames.clear();
-        self.answers.clear();
+        self.responses.clear();
         queue.suspend(true);
     }
 
     /// Delivers the oldest response.
     fn deliver(&mut self, queue: &mut Queue) {
-        let Some((request, answer)) = self.answers.pop_front() else { return };
-        match queue.answer(request, answer) {
+        let Some((request, response)) = self.responses.pop_front() else { return };
+        match queue.handle_response(request, response) {
             Ok(()) => {}
             Err(StreamFailure::Stream(error)) => panic!("{error}"),
             Err(StreamFailure::Identity(error)) => {
@@ -74,7 +74,7 @@ impl Model {
         self.frames.push_back(frame);
         let partition = |frame: &Outgoing| only(frame).partition;
         for at in self.frames.iter().map(partition) {
-            let count = self.frames.iter().filter(|it| partition(it) == at).count();
+            let count = self.frames.iter().filter(|frame| partition(frame) == at).count();
             let max = self.on_the_way_max.entry(at).or_default();
             *max = count.max(*max);
         }
@@ -119,7 +119,7 @@ proptest! {
                     pushed.push((target, push(&mut queue, target, value).0));
                 }
                 Step::Send => _ = broker.send(&mut queue),
-                Step::Judge(refusal) => broker.judge(refusal),
+                Step::Judge(rejection) => broker.judge(rejection),
                 Step::Deliver => broker.deliver(&mut queue),
                 Step::Lose => broker.lose(&mut queue),
             }
@@ -132,10 +132,10 @@ proptest! {
         }
         prop_assert_eq!(released(&queue), pushed.len(), "each record had one permit");
         prop_assert!(broker.on_the_way_max.values().all(|max| *max <= limits::PRODUCER_BATCHES_MAX));
-        let mut places = BTreeMap::new();
+        let mut positions = BTreeMap::new();
         for (partition, log) in &broker.logs {
             for (offset, value) in log.iter().enumerate() {
-                let before = places.insert(*value, (*partition, offset as u64));
+                let before = positions.insert(*value, (*partition, offset as u64));
                 prop_assert_eq!(before, None, "{} is stored twice", value);
             }
             let pushed = &pushed;
@@ -144,10 +144,10 @@ proptest! {
             prop_assert!(group(Target::RoundRobin).is_sorted());
         }
         for (value, (_, handle)) in pushed.iter().enumerate() {
-            let place = places.get(&value).copied();
+            let position = positions.get(&value).copied();
             match outcome(handle).expect("it is settled") {
-                Ok(ack) => prop_assert_eq!(place, Some((ack.partition, ack.offset.0))),
-                Err(Error::Refused { .. }) => prop_assert_eq!(place, None),
+                Ok(ack) => prop_assert_eq!(position, Some((ack.partition, ack.offset.0))),
+                Err(Error::Rejected { .. }) => prop_assert_eq!(position, None),
                 Err(error) => {
                     let is_unregistered = matches!(error, Error::OutcomeUnknown { .. });
                     prop_assert!(is_unregistered, "{}", error);
@@ -162,11 +162,11 @@ fn an_atomic_append_is_sent_with_nothing_else_in_flight() {
     let mut queue = Queue::new(3, &options());
     let (before, _) = push(&mut queue, Target::Partition(1), 0);
     let first = queue.next_batch().unwrap();
-    let batch = |value| RecordBatch::of([&record(value)]).unwrap();
+    let batch = |value| RecordBatch::from_records([&record(value)]).unwrap();
     let (handles, _) = queue.push_atomic(vec![(2, batch(1)), (0, batch(2))], 9).unwrap();
     let (_after, _) = push(&mut queue, Target::Partition(2), 3);
     assert_eq!(queue.next_batch(), None, "one is in flight");
-    queue.answer(first.request, Ok(ack(&first, 0))).unwrap();
+    queue.handle_response(first.request, Ok(ack(&first, 0))).unwrap();
     assert!(outcome(&before).is_some());
     let atomic = queue.next_batch().unwrap();
     assert_eq!(queue.next_batch(), None, "an atomic append is in flight");
@@ -177,10 +177,10 @@ fn an_atomic_append_is_sent_with_nothing_else_in_flight() {
     let partitions: Vec<u32> = again.parts.iter().map(|part| part.partition).collect();
     assert_eq!(partitions, [2, 0]);
     let ack = |partition, base| Ack { request: again.request, partition, ..ack(&first, base) };
-    queue.answer(again.request, Ok(ack(2, 5))).unwrap();
+    queue.handle_response(again.request, Ok(ack(2, 5))).unwrap();
     assert!(handles.iter().all(|handle| outcome(handle).is_none()));
     assert_eq!(released(&queue), 1);
-    queue.answer(again.request, Ok(ack(0, 7))).unwrap();
+    queue.handle_response(again.request, Ok(ack(0, 7))).unwrap();
     assert_eq!(released(&queue), 1 + 9);
     assert!(handles.iter().all(|handle| matches!(outcome(handle), Some(Ok(_)))));
     assert_eq!(only(&queue.next_batch().unwrap()).first_sequence, Some(1));
@@ -189,7 +189,7 @@ fn an_atomic_append_is_sent_with_nothing_else_in_flight() {
 #[test]
 fn a_fenced_or_expired_producer_reports_unknown_outcomes() {
     let mut queue = Queue::new(1, &options());
-    let batch = |value| RecordBatch::of([&record(value)]).unwrap();
+    let batch = |value| RecordBatch::from_records([&record(value)]).unwrap();
     let (sent_twice, _) = queue.push_batch(0, batch(0), None, 1).unwrap();
     queue.next_batch().unwrap();
     queue.suspend(true);
@@ -197,7 +197,7 @@ fn a_fenced_or_expired_producer_reports_unknown_outcomes() {
     let first = queue.next_batch().unwrap();
     queue.next_batch().unwrap();
     let unknown = Error::from(Fault::new(ErrorCode::UnknownProducer, "idle"));
-    let failure = queue.answer(first.request, Err(unknown.clone()));
+    let failure = queue.handle_response(first.request, Err(unknown.clone()));
     assert_eq!(failure, Err(StreamFailure::Identity(unknown.clone())));
     queue.suspend(true);
     queue.renew(&unknown);
@@ -206,7 +206,7 @@ fn a_fenced_or_expired_producer_reports_unknown_outcomes() {
     let again = queue.next_batch().unwrap();
     assert_eq!((values(&again), only(&again).first_sequence), (vec![1], Some(0)));
     let fenced = Error::from(Fault::new(ErrorCode::Fenced, "fenced"));
-    let failure = queue.answer(again.request, Err(fenced.clone()));
+    let failure = queue.handle_response(again.request, Err(fenced.clone()));
     assert_eq!(failure, Err(StreamFailure::Stream(fenced.clone())));
     queue.fail(&fenced);
     let error = outcome(&sent_once).unwrap().unwrap_err();
@@ -214,29 +214,29 @@ fn a_fenced_or_expired_producer_reports_unknown_outcomes() {
 }
 
 #[test]
-fn records_before_a_refused_one_are_sent_again() {
+fn records_before_a_rejected_one_are_resent() {
     let mut queue = Queue::new(1, &options());
     let first = push(&mut queue, Target::RoundRobin, 0).0;
     let alone = queue.next_batch().unwrap();
     let handles: Vec<DeliveryHandle> =
-        (1..=4).map(|it| push(&mut queue, Target::RoundRobin, it).0).collect();
-    queue.answer(alone.request, Ok(ack(&alone, 0))).unwrap();
+        (1..=4).map(|value| push(&mut queue, Target::RoundRobin, value).0).collect();
+    queue.handle_response(alone.request, Ok(ack(&alone, 0))).unwrap();
     let batch = queue.next_batch().unwrap();
     assert_eq!(values(&batch), [1, 2, 3, 4]);
-    let refused = Fault::new(ErrorCode::RouterRefused, "no route").at_record(Some(2));
-    queue.answer(batch.request, Err(refused.into())).unwrap();
+    let rejected = Fault::new(ErrorCode::RouterRejected, "no route").at_record(Some(2));
+    queue.handle_response(batch.request, Err(rejected.into())).unwrap();
     let again = queue.next_batch().unwrap();
     assert_eq!((values(&again), only(&again).first_sequence), (vec![1, 2], Some(1)));
     assert!(handles[..2].iter().all(|handle| outcome(handle).is_none()));
-    queue.answer(again.request, Ok(ack(&again, 1))).unwrap();
+    queue.handle_response(again.request, Ok(ack(&again, 1))).unwrap();
     assert_eq!(released(&queue), 1 + 4);
     let offsets =
-        [&first, &handles[0], &handles[1]].map(|it| outcome(it).unwrap().unwrap().offset.0);
+        [&first, &handles[0], &handles[1]].map(|handle| outcome(handle).unwrap().unwrap().offset.0);
     assert_eq!(offsets, [0, 1, 2]);
-    let [refused_record, later] = [2, 3].map(|at| outcome(&handles[at]).unwrap().unwrap_err());
+    let [rejected_record, later] = [2, 3].map(|at| outcome(&handles[at]).unwrap().unwrap_err());
     assert!(
-        !refused_record.is_retryable() && refused_record.to_string().ends_with("no route"),
-        "{refused_record}"
+        !rejected_record.is_retryable() && rejected_record.to_string().ends_with("no route"),
+        "{rejected_record}"
     );
     assert!(later.is_retryable() && later.has_no_side_effects(), "{later}");
 }
