@@ -29,7 +29,7 @@ const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
 const SUBJECTS: [(&str, &str); 15] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
-    ("broker/engine/src/requests/deploy/ended.rs", "module deploy"),
+    ("broker/engine/src/requests/deploy/cleanup.rs", "module deploy"),
     ("broker/engine/src/requests/deploy/reset.rs", "module reset"),
     ("broker/engine/src/requests/deploy/versions.rs", "module rollback"),
     ("broker/engine/src/requests/tokens.rs", "token create"),

@@ -1,17 +1,17 @@
 //! A shard's log in a database on an object store.
 //!
 //! SlateDB writes, fences and compacts. This module defines the row format (`rows.rs`), row
-//! retention (`upkeep.rs`) and the in-memory index and tail cache (`partitions.rs`).
+//! retention (`maintenance.rs`) and the in-memory index and tail cache (`partitions.rs`).
 
 mod clock;
 mod export;
 mod import;
+mod maintenance;
 mod partitions;
 mod queue;
 mod reader;
 mod rows;
 mod store;
-mod upkeep;
 mod writer;
 
 pub use store::SlateStore;

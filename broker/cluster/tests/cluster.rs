@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod conformance;
 mod harness;
 #[path = "../../log/tests/harness/mod.rs"]
 mod log;
 mod members;
 mod owners;
-mod seam;

@@ -9,7 +9,7 @@ use logmill_model::{BrokerStatus, ClusterDescription};
 use logmill_wire::ops;
 
 use crate::broker::Broker;
-use crate::frame::{Frame, Page, render};
+use crate::layout::{Frame, Page, render};
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/cluster", get(show))

@@ -1,7 +1,7 @@
 //! Dead letters: why records failed, what a redrive would do, and how to fix a record.
 
-mod found;
-mod one;
+mod detail;
+mod search;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 use crate::{History, deployments, form, text};
-use found::{DeadLetters, Entry, Group, mark};
+use search::{DeadLetters, Entry, Group, mark};
 
 const ENTRIES_SHOWN: usize = 50;
 const GROUPS_SHOWN: usize = 100;
@@ -31,7 +31,7 @@ pub(crate) fn routes() -> Router {
         .route("/dead-letters/{name}", get(show))
         .route("/dead-letters/{name}/try", post(dry_run))
         .route("/dead-letters/{name}/{action}", post(change))
-        .merge(one::routes())
+        .merge(detail::routes())
 }
 
 #[derive(Template)]

@@ -16,7 +16,7 @@ use logmill_wire::{ErrorCode, ops};
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 use crate::{History, chart, form, text};
 
 /// Lanes that are shown, those with a problem first.

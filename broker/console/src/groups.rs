@@ -11,7 +11,7 @@ use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::Broker;
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 use crate::{deployments, form, text};
 
 const PARTITIONS_SHOWN: usize = 100;

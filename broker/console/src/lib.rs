@@ -31,9 +31,9 @@ mod dead_letters;
 mod deployments;
 mod events;
 mod form;
-mod frame;
 mod groups;
 mod history;
+mod layout;
 mod overview;
 mod record;
 mod replays;
@@ -47,8 +47,8 @@ use axum::middleware::from_fn;
 pub use assets::assets;
 pub use broker::{Broker, ErrorResponse, ReadRecord, ReadRecords, Visitor};
 pub use events::{Event, Events};
-pub use frame::{Notice, cookie, sign_in_page};
 pub use history::{History, SAMPLE_INTERVAL};
+pub use layout::{Notice, cookie, sign_in_page};
 
 /// All pages. Each request needs an extension `Arc<dyn Broker>`.
 pub fn pages() -> Router {
@@ -61,7 +61,7 @@ pub fn pages() -> Router {
         .merge(replays::routes())
         .merge(groups::routes())
         .merge(cluster::routes())
-        .route_layer(from_fn(frame::show_errors))
+        .route_layer(from_fn(layout::show_errors))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use logmill_model::{AuditQuery, BrokerStatus, Problem, ProblemKind, Timestamp};
 use logmill_wire::ops;
 
 use crate::broker::Broker;
-use crate::frame::{Frame, Page, render};
+use crate::layout::{Frame, Page, render};
 use crate::{Event, History, chart, deployments, text};
 
 /// Problems that are shown; the rest is counted.

@@ -11,7 +11,7 @@ use logmill_model::{Offset, StartPosition, TopicName, Trace, TracedAttempt, Trac
 use logmill_wire::ops;
 
 use crate::broker::{Broker, ErrorResponse, ReadRecord};
-use crate::frame::{Frame, Page, render};
+use crate::layout::{Frame, Page, render};
 use crate::value;
 
 pub(crate) fn routes() -> Router {

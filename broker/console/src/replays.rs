@@ -15,7 +15,7 @@ use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 use crate::{form, value};
 
 const DIFFERENCES_SHOWN: usize = 20;

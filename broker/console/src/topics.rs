@@ -13,7 +13,7 @@ use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::Broker;
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 pub(crate) use list::earlier_of_key;
 use list::{RecordList, RecordQuery};
 

@@ -12,9 +12,9 @@ mod capacity;
 pub(crate) mod fingerprints;
 mod handle;
 mod keys;
-mod place;
 mod proposal;
 mod register;
+mod sequence;
 mod time;
 mod validator;
 

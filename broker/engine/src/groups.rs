@@ -1,7 +1,7 @@
 //! Consumer groups: partition assignment and committed offsets.
 //!
 //! Committed offsets are durable (`_groups`). Membership is not: members rejoin after a broker
-//! restart. A group's members are either Logmill clients (`groups/shares.rs`) or Kafka clients
+//! restart. A group's members are either Logmill clients (`groups/native.rs`) or Kafka clients
 //! (`groups/classic.rs`).
 //!
 //! A member's ownership is checked when its commit is sequenced, and offsets are read only when no
@@ -12,7 +12,7 @@ pub(crate) mod classic;
 mod kafka;
 pub(crate) mod member;
 mod memory;
-mod shares;
+mod native;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::{Engine, Error};
 use classic::Classic;
 use member::MemberError;
 use memory::MemberMemory;
-pub(crate) use shares::{CLUSTER_SESSION, Native, SESSION, Topics};
+pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
 
 /// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);

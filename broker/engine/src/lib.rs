@@ -74,8 +74,8 @@ mod views;
 
 pub use crate::groups::member::{ClassicMember, Join, Joined, MemberError};
 pub use crate::groups::{CommittedOffset, Committer};
-pub use crate::modules::compile_ahead::compile_ahead;
 pub use crate::modules::crash_reports::report_crash;
+pub use crate::modules::precompile::compile_ahead;
 pub use crate::outbox::{HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use crate::queues::QueuedRecord;
 pub use crate::recovery::expected::expected_state;

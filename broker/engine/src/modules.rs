@@ -4,7 +4,6 @@
 //! anymore (`modules/unused.rs`).
 
 pub(crate) mod active_version;
-pub(crate) mod compile_ahead;
 pub(crate) mod crash_reports;
 pub(crate) mod handler;
 pub(crate) mod in_flight;
@@ -13,6 +12,7 @@ pub(crate) mod machine_memory;
 pub(crate) mod oom_kills;
 pub(crate) mod outputs;
 pub(crate) mod pool;
+pub(crate) mod precompile;
 pub(crate) mod unused;
 
 use std::collections::{HashMap, HashSet, VecDeque};

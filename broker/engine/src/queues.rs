@@ -5,11 +5,11 @@
 //! dead letters and redrives behave alike. **A worker gets a record only once its lease is
 //! durable**, so a restart cannot give it to a second worker.
 
-mod answers;
 mod commits;
 mod expired;
 pub(crate) mod lane;
 mod records;
+mod settle;
 mod start;
 
 use std::sync::Arc;

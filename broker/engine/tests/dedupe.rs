@@ -12,7 +12,7 @@ use logmill_model::{
 };
 use tempfile::TempDir;
 
-use crate::harness::hands::MockClock;
+use crate::harness::mock_clock::MockClock;
 use crate::harness::{options, topic};
 
 const WINDOW_MS: u64 = 60_000;

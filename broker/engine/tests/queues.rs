@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use tempfile::TempDir;
 
-use crate::harness::hands::MockClock;
+use crate::harness::mock_clock::MockClock;
 use crate::harness::{options, topic};
 
 const LEASE_MS: u64 = 30_000;

@@ -30,7 +30,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use super::guard::Arrival;
-use super::sending::Sending;
+use super::write_timeout::Sending;
 use super::{Endpoint, Failure};
 use crate::limits;
 use logmill_service::admission::ConnectionPermit;

@@ -3,7 +3,7 @@
 //!
 //! | Concern | File |
 //! |---|---|
-//! | connections and their limits | `connections.rs`, `sending.rs` |
+//! | connections and their limits | `connections.rs`, `write_timeout.rs` |
 //! | health, readiness, metrics | `monitor.rs` |
 //! | producing and reading records | `records.rs` |
 //! | web console | `console.rs` |
@@ -33,10 +33,10 @@ mod guard;
 mod limits;
 mod monitor;
 mod records;
-mod sending;
 mod signature;
 mod sqs;
 mod warnings;
+mod write_timeout;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};

@@ -14,13 +14,13 @@ mod dirty_scan;
 mod job;
 mod key_compaction;
 mod keys;
+mod maintenance;
 mod part;
 mod plan;
 mod rewrite;
 mod segment;
 mod stats;
 mod throttle;
-mod upkeep;
 mod walk;
 
 use std::collections::{HashMap, HashSet};
@@ -45,8 +45,8 @@ use stats::CleanerView;
 
 pub use job::{Cleaned, Job, Report};
 pub use key_compaction::KeyCompaction;
+pub(crate) use maintenance::JournalMaintenance;
 pub use throttle::Throttle;
-pub(crate) use upkeep::JournalMaintenance;
 
 /// Maximum files per job, since its record lists them all.
 const FILES_MAX: usize = 1024;

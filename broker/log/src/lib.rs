@@ -1,7 +1,7 @@
 //! The log of Logmill. Every commit becomes one entry: first durable, then visible, then
 //! acknowledged.
 //!
-//! The engine uses it through the traits in `seam.rs`, `store.rs` and `objects.rs`.
+//! The engine uses it through the traits in `traits.rs`, `store.rs` and `objects.rs`.
 //! [`JournalStore`] opens the log in a data directory, [`MemoryStore`] an in-memory log for tests.
 //! **This crate knows nothing about topic names, modules or the network.** It spawns three threads:
 //! the writer, the preallocator and the scrubber.
@@ -33,12 +33,12 @@ pub mod memory;
 mod objects;
 mod read;
 mod recover;
-mod seam;
 mod settings;
 mod stats;
 pub mod storage;
 mod store;
 mod stored;
+mod traits;
 
 pub use clean::{Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, Report, Throttle};
 pub use cluster::{BrokerAddress, BrokerView, Cluster, Contents};
@@ -56,7 +56,6 @@ pub use objects::{MemoryObjects, ObjectFiles, Objects};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};
 pub use recover::expected::{ExpectedEntry, ExpectedState};
 pub use recover::{Opened, Repairs, has_journal, open, open_expecting, require_journal};
-pub use seam::{EnvelopePage, Log, LogFuture, LogWriter, Loss};
 pub use settings::{OnFatal, Settings};
 pub use stats::Stats;
 pub use storage::faulty;
@@ -65,3 +64,4 @@ pub use store::{
     OpenLog, Recovered, TaskFuture,
 };
 pub use stored::{Completion, Durability, EntryId, NewEntry, OffsetRange, StoredBatch};
+pub use traits::{EnvelopePage, Log, LogFuture, LogWriter, Loss};

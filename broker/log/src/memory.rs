@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::backup::BackupRequest;
 use crate::read::{ByteLimit, TimeCorrections};
-use crate::seam::ready;
+use crate::traits::ready;
 use crate::{
     Completion, Corruption, Durability, EntryId, EnvelopePage, Error, Log, LogFuture, LogWriter,
     Loss, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,

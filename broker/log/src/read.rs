@@ -21,7 +21,7 @@ use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
 
 use crate::backup::BackupRequest;
 use crate::damage::AcceptedLosses;
-use crate::seam::blocking;
+use crate::traits::blocking;
 use crate::{
     Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, OffsetRange, Stats, StoredBatch,
 };

@@ -32,7 +32,7 @@
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
-//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `places/`, in snapshots only |
+//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
 //! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
 //! | 44 | [`AuditRecord`] | `_audit` | none |
 //!
@@ -48,7 +48,7 @@ mod cursor;
 mod dead_letters;
 mod decisions;
 mod groups;
-mod places;
+mod placement;
 mod producers;
 mod replays;
 mod schedules;
@@ -73,7 +73,7 @@ pub use cursor::{
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{AttemptOutcome, Decision, DecisionRange, DecisionsRecord};
 pub use groups::{CommittedRecord, GroupsRecord};
-pub use places::{NameClaim, PlacedName, PlacementRecord, ShardContents};
+pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{
     ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,

@@ -18,6 +18,7 @@ mod dead_letter_status;
 mod deploy;
 mod deployment;
 mod describe;
+mod disk;
 mod duration;
 mod envelope;
 mod error;
@@ -50,7 +51,6 @@ mod reset;
 mod rfc3339;
 mod schedule;
 mod secret;
-mod space;
 mod topic;
 mod trace;
 mod version;
@@ -81,6 +81,7 @@ pub use describe::{
     ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleDescription, ModuleLogLine,
     PartitionDescription, RequestsDescription, SkippedLane, TopicDescription, UnconfirmedClock,
 };
+pub use disk::{CommitClass, DiskLevel, DiskUsage};
 pub use duration::{format_duration, parse_duration};
 pub use envelope::{ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
@@ -125,7 +126,6 @@ pub use schedule::{
     ScheduleRequest, SchedulesPage,
 };
 pub use secret::{SealedSecret, Secret};
-pub use space::{CommitClass, DiskLevel, DiskUsage};
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
 };

@@ -5,7 +5,7 @@ use quinn::Connection;
 use tokio::sync::Semaphore;
 
 use crate::limits;
-use crate::unsent::Unsent;
+use crate::read_ahead::Unsent;
 
 /// An authenticated connection.
 pub(crate) struct Client {

@@ -10,8 +10,8 @@ mod error;
 mod handlers;
 mod hello;
 mod limits;
+mod read_ahead;
 mod stream;
 pub mod transport;
-mod unsent;
 
 pub use endpoint::accept;

@@ -6,7 +6,7 @@ mod compressed;
 mod control;
 mod handshake;
 mod http;
-mod life;
+mod lifecycle;
 mod produce;
 mod sequences;
 mod subscribe;

@@ -4,7 +4,7 @@ use logmill_model::World;
 use logmill_model::limits::MODULE_BYTES_MAX;
 
 use crate::Error;
-use crate::granted::Interface;
+use crate::imports::Interface;
 use crate::inspect::{Surface, inspect};
 
 /// The exports and imports of a component.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use logmill_model::limits::MODULE_BYTES_MAX;
 
-use crate::granted::{EXPORTS, IMPORTS};
+use crate::imports::{EXPORTS, IMPORTS};
 
 /// A rejected module or an unusable runtime. No state was changed.
 #[derive(Debug, thiserror::Error)]

@@ -11,7 +11,7 @@ mod error;
 mod limits;
 
 mod check;
-mod granted;
+mod imports;
 mod inspect;
 
 mod cache;

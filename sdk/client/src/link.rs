@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::tls::{self, Rejected};
-use crate::{ConnectOptions, Error, Trust, silence, stream, transport};
+use crate::{ConnectOptions, Error, Trust, liveness, stream, transport};
 
 /// Timeout for a broker's first response to a reconnect. After that, a new handshake finds the
 /// broker sooner than waiting would, because QUIC doubles its retransmission interval.
@@ -83,7 +83,7 @@ impl Link {
             let welcome = hello(&connection, options).await?;
             let remote = connection.remote_address();
             tracing::debug!(address = %remote, server = %welcome.server, epoch = %welcome.epoch, "connected");
-            let _watch = silence::watch(connection.clone());
+            let _watch = liveness::watch(connection.clone());
             let broker = BrokerName {
                 address: options.address.clone(),
                 fingerprint: options.fingerprint().unwrap_or_default(),

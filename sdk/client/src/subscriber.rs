@@ -4,7 +4,7 @@ mod group;
 mod options;
 mod partition_reader;
 mod record;
-mod turns;
+mod round_robin;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 use group::{GroupReader, Member, Progress};
 use partition_reader::{Event, PartitionReader, Received, ReturnedCredit, bad_batch};
-use turns::RoundRobinReader;
+use round_robin::RoundRobinReader;
 
 pub use options::SubscribeOptions;
 pub use record::{ConsumedBatch, ConsumedRecord};

@@ -76,7 +76,7 @@ macro_rules! __export {
                 }
             }
 
-            $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
+    $crate::guest::$world::$export!(Export with_types_in $crate::guest::$world);
         };
     };
 }

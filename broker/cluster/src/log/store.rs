@@ -20,10 +20,10 @@ use slatedb::{CompactorBuilder, Db, PrefixExtractor, PrefixTarget};
 use tokio::sync::watch;
 
 use super::clock::{DatabaseClock, last_write_time};
+use super::maintenance::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
 use super::partitions::Partitions;
 use super::reader::SlateLog;
 use super::rows::{self, Slice};
-use super::upkeep::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
 use super::writer::{CurrentSlice, WriteTask};
 use super::{Shared, Sizes, failed, import, io_error};
 use crate::bucket::{Bucket, read};

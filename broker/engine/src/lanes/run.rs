@@ -4,7 +4,7 @@
 //! budget, or at a record that blocks the rest. Its result becomes one commit. It does no IO.
 
 mod blocker;
-mod share;
+mod budget;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,10 +33,10 @@ use crate::modules::outputs::{BatchAccumulator, OutputsHash, RecordWrite};
 use crate::outbox::request_key::Origin;
 use crate::seed::key_hash;
 use crate::views::catalog::CatalogCopy;
-use share::Next;
+use budget::Next;
 
 pub(crate) use blocker::Blocker;
-pub(crate) use share::RunBudget;
+pub(crate) use budget::RunBudget;
 
 pub(crate) struct Run {
     pub(crate) lane: LaneId,

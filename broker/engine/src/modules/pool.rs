@@ -1,12 +1,12 @@
 //! The thread pool that runs modules. Calls are synchronous, so they stay off the async runtime.
 //!
 //! One job runs per core. Each is charged to a deployment, and the one that has used the least CPU
-//! time runs first (`pool/turns.rs`). Long-running guests are preempted: [`yield_if_preempted`] is
+//! time runs first (`pool/fair_queue.rs`). Long-running guests are preempted: [`yield_if_preempted`] is
 //! called about once per millisecond on the guest's thread, and parks it if another job is due. An
 //! idle deployment's job starts without waiting for that. A busy deployment thus takes only its
 //! fair share.
 
-mod turns;
+mod fair_queue;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use crate::Error;
 use crate::limits::{SLOW_JOB, WORKERS_MAX};
-use turns::FairQueue;
+use fair_queue::FairQueue;
 
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);

@@ -1,10 +1,10 @@
 //! Deploys, pauses, resumes and deletes deployments.
 
 mod breaker;
+mod cleanup;
 mod commit;
 mod declared;
 mod describe;
-mod ended;
 mod lag;
 pub(crate) mod lost;
 mod previous;

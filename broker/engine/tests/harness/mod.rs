@@ -1,6 +1,6 @@
 //! Options for an engine on a simulated disk.
 
-pub(crate) mod hands;
+pub(crate) mod mock_clock;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use super::{OBJECT_BYTES_MAX, OBJECT_DIRS, Objects};
 use crate::error::IoContext as _;
-use crate::seam::blocking;
 use crate::storage::{Storage, SyncSite};
+use crate::traits::blocking;
 use crate::{Error, LogFuture};
 
 /// The suffix of a file that is being written.

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::Objects;
 use crate::LogFuture;
-use crate::seam::ready;
+use crate::traits::ready;
 
 /// In-memory objects. Clones share the same state.
 #[derive(Debug, Clone, Default)]

@@ -8,8 +8,8 @@ use logmill_model::DiskUsage;
 use crate::clean::JournalMaintenance;
 use crate::error::IoContext as _;
 use crate::format::{FOLDER, SEGMENT_FOLDER};
-use crate::seam::blocking;
 use crate::storage::Storage;
+use crate::traits::blocking;
 use crate::{
     ExpectedState, LogFuture, LogStore, ObjectFiles, Objects, OnFatal, OpenLog, Opened, Settings,
     open_expecting,

@@ -7,7 +7,7 @@ use logmill_model::{ClusterId, DiskUsage, Epoch, ShardId};
 use tokio::sync::watch;
 
 use crate::memory::MemoryLog;
-use crate::seam::ready;
+use crate::traits::ready;
 use crate::{
     CleanerStats, ExpectedState, LogFuture, LogHost, LogMaintenance, LogStore, MemoryObjects,
     Objects, OnFatal, OpenLog, Recovered, TaskFuture,

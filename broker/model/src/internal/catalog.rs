@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::places::PLACE;
+use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
     Csn, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Error, ModuleDigest,

@@ -10,8 +10,8 @@ use tracing::debug;
 
 use crate::client::Client;
 use crate::error::StreamError;
+use crate::read_ahead::ReadAhead;
 use crate::stream::{FrameReader, FrameWriter};
-use crate::unsent::ReadAhead;
 use logmill_service::Subscription;
 
 pub(crate) async fn subscribe(

@@ -7,10 +7,10 @@
 //! nothing waits for a timer.
 //!
 //! A batch gets its sequence when it is first sent (`in_flight.rs`) and keeps it until its outcome
-//! is known (`answers.rs`), over any number of streams and attempts.
+//! is known (`responses.rs`), over any number of streams and attempts.
 
-mod answers;
 mod in_flight;
+mod responses;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use tokio::sync::Semaphore;
 use super::ProducerOptions;
 use super::delivery::{AckCell, DeliveryHandle};
 use crate::Error;
-pub(super) use answers::StreamFailure;
 pub(super) use in_flight::Outgoing;
 use in_flight::{InFlightBatch, Part, PartitionQueue};
+pub(super) use responses::StreamFailure;
 
 /// The destination of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use logmill_wire::{ErrorCode, Fault, Frame};
 
 use super::*;
 
-mod again;
+mod reconnect;
 use crate::fake_broker::{FakeBroker, IDENTITY, Peer, Served, keyed, record, soon};
 
 async fn open_with(

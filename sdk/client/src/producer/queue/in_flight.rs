@@ -7,7 +7,7 @@ use logmill_model::{Compression, Offset, RecordBatch};
 use logmill_wire::{Ack, Append, AppendBatch, Frame};
 
 use super::super::delivery::{AckCell, DeliveryHandle, Failed};
-use super::answers::resolve;
+use super::responses::resolve;
 use crate::Error;
 
 /// Batches with a common outcome: a single one, or one for each of several partitions.

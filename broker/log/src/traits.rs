@@ -2,7 +2,7 @@
 //!
 //! **It exposes no paths, file positions or syncs**, except in the text of errors and reports.
 //! [`open`](crate::open) returns a file-backed log, and [`MemoryLog`](crate::memory::MemoryLog) is
-//! an in-memory one; `tests/seam.rs` checks both against the same reference model.
+//! an in-memory one; `tests/conformance.rs` checks both against the same reference model.
 
 use std::fmt;
 use std::ops::Range;

@@ -16,9 +16,9 @@ use logmill_wire::ops;
 use serde::Deserialize;
 
 use super::describe;
-use super::found::{Entry, mark};
+use super::search::{Entry, mark};
 use crate::broker::{Broker, ErrorResponse, ReadRecord};
-use crate::frame::{Frame, Page, done, render};
+use crate::layout::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
 use crate::{text, value};

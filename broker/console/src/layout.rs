@@ -112,7 +112,7 @@ impl IntoResponse for ErrorResponse {
 }
 
 #[derive(Template)]
-#[template(path = "refusal.html")]
+#[template(path = "error.html")]
 struct ErrorPage {
     frame: Frame,
     text: String,
