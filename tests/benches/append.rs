@@ -99,7 +99,8 @@ impl Ratios {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let mut disk = RawDisk::new(dir.path());
         let [mut took, mut by_batches, mut by_syncs] = [Duration::ZERO; 3];
-        let (before, mut left) = (door.stats(), BATCHES);
+        let before = door.stats();
+        let mut left = BATCHES;
         while left > 0 {
             let turn = left.min(turn(door.in_flight()));
             took += door.append(turn);

@@ -45,7 +45,8 @@ fn main() {
     let batch = measure::batch(64, 1024);
     let batches = bytes / batch.bytes().len() as u64;
     let mut out = std::io::stdout().lock();
-    let (mut of_batches, mut of_syncs) = (Vec::new(), Vec::new());
+    let mut of_batches = Vec::new();
+    let mut of_syncs = Vec::new();
     for _ in 0..turns {
         let turn = turn(&batch, batches);
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
@@ -102,7 +103,8 @@ fn turn(batch: &RecordBatch, batches: u64) -> Turn {
         all_appended.store(true, Ordering::Release);
         answer_all(&mut log, &proposals);
         let (cleaned, backlog_bytes_max) = cleaning.join().unwrap();
-        let (took, stats) = (started.elapsed(), log.log.stats());
+        let took = started.elapsed();
+        let stats = log.log.stats();
         let sync_bytes = usize::try_from(stats.bytes / stats.syncs).unwrap();
         Turn { took, cleaned, backlog_bytes_max, sync_bytes }
     })
@@ -136,7 +138,8 @@ fn clean(
         is_compacted: &|partition| partition == PartitionId::SEGMENTS,
         state_since: Timestamp(1),
     };
-    let (mut total, mut backlog_bytes_max) = (Report::default(), 0);
+    let mut total = Report::default();
+    let mut backlog_bytes_max = 0;
     let throttle = Throttle::new(u64::MAX);
     loop {
         let is_last = all_appended.load(Ordering::Acquire);

@@ -62,7 +62,8 @@ impl Commits {
             assert_eq!(durability, Durability::Durable);
             durable.send(begin.elapsed()).unwrap();
         });
-        let (csn, time) = (self.csn, Timestamp(self.csn.0));
+        let csn = self.csn;
+        let time = Timestamp(self.csn.0);
         self.writer.append(NewEntry { csn, time, appends }, done).unwrap();
         receiver
     }
@@ -100,7 +101,9 @@ fn latency(runtime: &Runtime, commits: &mut Commits) -> (Duration, Duration) {
 fn bytes_per_second(commits: &mut Commits) -> f64 {
     const RECORDS: usize = 64;
     let batches_max = IN_FLIGHT / (RECORDS * RECORD_BYTES);
-    let (begin, mut waiting, mut done) = (Instant::now(), std::collections::VecDeque::new(), 0);
+    let begin = Instant::now();
+    let mut waiting = std::collections::VecDeque::new();
+    let mut done = 0;
     while begin.elapsed() < Duration::from_secs(SECONDS) {
         waiting.push_back(commits.append(RECORDS));
         if waiting.len() == batches_max {

@@ -26,7 +26,8 @@ async fn main() {
     for _ in 0..MEMBERS {
         clients.push(broker.client().await);
     }
-    let (started, mut members) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut members = Vec::new();
     for client in &clients {
         let options = SubscribeOptions::new("orders".parse().unwrap());
         let options = options.group("mailers".parse().unwrap());
@@ -46,7 +47,8 @@ async fn main() {
     drop((members, clients));
 
     let broker = Broker::start(PROGRAM).await;
-    let (before, mut idle) = (logmill_tests::memory_of(broker.id()).0, Vec::new());
+    let before = logmill_tests::memory_of(broker.id()).0;
+    let mut idle = Vec::new();
     for _ in 0..CONNECTIONS {
         let address = broker.connection().kafka.clone().unwrap();
         let mut stream = TcpStream::connect(address).await.unwrap();

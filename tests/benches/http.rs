@@ -31,7 +31,8 @@ async fn quic(broker: &Broker, (connections, records): (usize, usize)) -> f64 {
 
 async fn http(broker: &Broker, (connections, records): (usize, usize)) -> f64 {
     let address = broker.connection().http.clone().unwrap();
-    let (token, value) = (broker.token(), "x".repeat(SIZE));
+    let token = broker.token();
+    let value = "x".repeat(SIZE);
     let request = format!(
         "POST /topics/t/records HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {token}\r\ncontent-length: {SIZE}\r\n\r\n{value}"
     );
@@ -70,7 +71,8 @@ async fn main() {
     for case in CASES {
         let broker = Broker::start_on(PROGRAM, &DataDir::new()).await;
         broker.create_topic("t", 1).await;
-        let (mut over_quic, mut over_http) = (Vec::new(), Vec::new());
+        let mut over_quic = Vec::new();
+        let mut over_http = Vec::new();
         for _ in 0..runs {
             over_quic.push(quic(&broker, case).await);
             over_http.push(http(&broker, case).await);

@@ -95,12 +95,14 @@ async fn main() {
     let runs = measure::setting("LOGMILL_BENCH_RUNS", 3);
     let component = std::fs::read(guest("scripted").await).unwrap();
     let mut out = std::io::stdout().lock();
-    let (mut ratios, healthy) = (Vec::new(), records - records / FAILING);
+    let mut ratios = Vec::new();
+    let healthy = records - records / FAILING;
     for _ in 0..runs {
         let (without, _) = run(&component, records, false).await;
         let (with, parked) = run(&component, records, true).await;
         let rate = |count: u64, took: Duration| count as f64 / took.as_secs_f64();
-        let (plain, healthy) = (rate(records, without), rate(healthy, with));
+        let plain = rate(records, without);
+        let healthy = rate(healthy, with);
         ratios.push(healthy / plain);
         writeln!(
             out,

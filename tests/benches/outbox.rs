@@ -40,7 +40,8 @@ async fn main() {
     for rate in RATES {
         let waits = waits(&client, &receiver, rate).await;
         let part = |part: f64| waits[(waits.len() as f64 * part) as usize];
-        let (p50, p99) = (part(0.5), part(0.99));
+        let p50 = part(0.5);
+        let p99 = part(0.99);
         writeln!(out, "at {rate}/s, from ack to arrival: p50 {p50:?}, p99 {p99:?}").unwrap();
     }
 }

@@ -159,7 +159,8 @@ async fn pipe(case: Case, dir: &Path) -> Rate {
             let slots = Arc::new(Semaphore::new(case.in_flight));
             let (sent, mut acks) = tokio::sync::mpsc::channel(case.in_flight);
             let receiving = tokio::spawn(async move {
-                let (mut latencies, mut ack) = (Vec::new(), [0; ACK]);
+                let mut latencies = Vec::new();
+                let mut ack = [0; ACK];
                 while let Some((since, _slot)) = acks.recv().await {
                     receive.read_exact(&mut ack).await.unwrap();
                     let since: Instant = since;
@@ -178,7 +179,8 @@ async fn pipe(case: Case, dir: &Path) -> Rate {
             (latencies, connection)
         });
     }
-    let (mut latencies, mut closing) = (Vec::<Duration>::new(), JoinSet::new());
+    let mut latencies = Vec::<Duration>::new();
+    let mut closing = JoinSet::new();
     let mut elapsed = Duration::ZERO;
     while let Some(done) = clients.join_next().await {
         let (of_client, connection) = done.unwrap();
@@ -226,7 +228,8 @@ async fn main() {
     let mut out = std::io::stdout().lock();
     writeln!(out, "connections  in flight  batch  size   pipe records/s  p50 µs   broker records/s  p50 µs   ratio").unwrap();
     for case in CASES.into_iter().take(cases) {
-        let (mut pipes, mut brokers) = (Vec::new(), Vec::new());
+        let mut pipes = Vec::new();
+        let mut brokers = Vec::new();
         for _ in 0..runs {
             let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
             pipes.push(pipe(case, dir.path()).await);

@@ -39,8 +39,8 @@ async fn main() {
         let produced = produce_single(&broker, &format!("produced-{round}")).await;
         let started = Instant::now();
         let done = work(&broker, &name, (SINGLE, 1), SINGLE_TIME).await;
-        let (produced, rate) =
-            (produced / SINGLE_TIME.as_secs_f64(), done as f64 / started.elapsed().as_secs_f64());
+        let produced = produced / SINGLE_TIME.as_secs_f64();
+        let rate = done as f64 / started.elapsed().as_secs_f64();
         let ratio = rate / produced;
         writeln!(out, "round {round}: {SINGLE} one by one: produced {produced:.0}/s, leased and acked {rate:.0}/s, ratio {ratio:.2}").unwrap();
     }
@@ -65,7 +65,8 @@ async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
     let status = client.admin().status().await.unwrap();
     let after = (logmill_tests::memory_of(broker.id()).0, status.journal_bytes);
     let each = |bytes: u64| bytes as f64 / f64::from(LEASED);
-    let (memory, log) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
+    let memory = after.0.saturating_sub(before.0);
+    let log = after.1.saturating_sub(before.1);
     writeln!(
         out,
         "leased in tens: {:.0} bytes of memory, {:.0} bytes of log a record",
@@ -100,7 +101,8 @@ async fn work(
         let client = broker.client().await;
         let queue: logmill_client::DeploymentName = queue.parse().unwrap();
         working.spawn(async move {
-            let (mut done, mut answers) = (0, Vec::new());
+            let mut done = 0;
+            let mut answers = Vec::new();
             while Instant::now() < until {
                 let poll = QueuePoll { answers, max: records, ..QueuePoll::new(queue.clone()) };
                 let reply = client.admin().poll_queue(poll).await.unwrap();

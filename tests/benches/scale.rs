@@ -50,9 +50,11 @@ async fn produce(
     partitions: u32,
     batches: u64,
 ) -> (f64, Duration) {
-    let (started, mut producers) = (Instant::now(), JoinSet::new());
+    let started = Instant::now();
+    let mut producers = JoinSet::new();
     for first in 0..IN_FLIGHT {
-        let (engine, batch) = (engine.clone(), batch.clone());
+        let engine = engine.clone();
+        let batch = batch.clone();
         producers.spawn(async move {
             let mut latencies = Vec::new();
             for number in (first..batches).step_by(usize::try_from(IN_FLIGHT).unwrap()) {
@@ -91,7 +93,8 @@ async fn log_length() {
     let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
     let engine = measure::engine(dir.path()).await;
     measure::create_topic(&engine, 10).await;
-    let (batch, filler) = (measure::batch(100, 128), measure::batch(256, 4096));
+    let batch = measure::batch(100, 128);
+    let filler = measure::batch(256, 4096);
     let mut gigabytes = 0;
     for wanted in [0, 1, 4, 8] {
         let batches = (wanted - gigabytes) * (1 << 30) / filler.bytes().len() as u64;

@@ -19,7 +19,8 @@ const DEPLOYMENTS: [(&str, &str); 2] = [("declared", "--idempotency header:id"),
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_key_has_its_effect_once_although_it_is_sent_up_to_three_times() {
     let component = guest("stateful").await;
-    let (mut rng, data) = (Rng::new(), DataDir::new());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));
@@ -113,8 +114,10 @@ type Effects = BTreeMap<String, (u64, u64)>;
 
 async fn check(broker: &Broker, name: &str, counts: Counts) {
     let client = broker.client().await;
-    let (mut expected, mut found) = (Effects::new(), Effects::new());
-    let (mut sent, mut keys) = (0, 0);
+    let mut expected = Effects::new();
+    let mut found = Effects::new();
+    let mut sent = 0;
+    let mut keys = 0;
     for input in read_all(&client, "in").await {
         let words: Vec<&str> = text(&input.record).split(' ').collect();
         let (outputs, dead_letters) = expected.entry(words[0].to_owned()).or_default();

@@ -53,9 +53,11 @@ struct Sending {
 impl Large {
     /// Checks the topic's records against the acknowledged ones, and continues after them.
     async fn check(&mut self, broker: &Broker, holds: impl Fn(u64, &[ConsumedRecord])) {
-        let (client, topic) = (broker.client().await, self.topic.parse().unwrap());
+        let client = broker.client().await;
+        let topic = self.topic.parse().unwrap();
         let end = client.admin().topic(topic).await.unwrap().partitions[0].end.0;
-        let (topic, acked) = (self.topic, self.acked);
+        let topic = self.topic;
+        let acked = self.acked;
         assert!((acked..=acked + 1).contains(&end), "{topic} ends at {end}, {acked} were acked");
         let read = read_all(&client, topic).await;
         for it in &read {
@@ -73,7 +75,8 @@ impl Large {
     async fn send(&self, broker: &Broker) -> Sending {
         let client = broker.client().await;
         let producer = client.producer(self.topic.parse().unwrap()).await.unwrap();
-        let (begin, acked) = (self.acked, Arc::new(AtomicU64::new(self.acked)));
+        let begin = self.acked;
+        let acked = Arc::new(AtomicU64::new(self.acked));
         let counted = Arc::clone(&acked);
         let task = tokio::spawn(async move {
             for nth in begin.. {
@@ -117,9 +120,11 @@ fn has_last_values(end: u64, read: &[ConsumedRecord]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acked_batches_survive_kills_while_files_are_rolled_over_dropped_and_cleaned() {
     let mut rng = Rng::new();
-    let (data, mut ledger) = (DataDir::new(), Ledger::default());
+    let data = DataDir::new();
+    let mut ledger = Ledger::default();
     let [mut short, mut compacted] = [SHORT, COMPACTED].map(|topic| Large { topic, acked: 0 });
-    let (mut kills, mut files) = (0, BTreeSet::new());
+    let mut kills = 0;
+    let mut files = BTreeSet::new();
     for round in rounds(5) {
         if rng.once_in(2) {
             let moment = rng.time_up_to(Duration::from_millis(80));
@@ -149,7 +154,8 @@ async fn acked_batches_survive_kills_while_files_are_rolled_over_dropped_and_cle
     short.check(&broker, is_dense).await;
     compacted.check(&broker, has_last_values).await;
     let (acked, unknown) = ledger.counts();
-    let (short, compacted) = (short.acked, compacted.acked);
+    let short = short.acked;
+    let compacted = compacted.acked;
     eprintln!(
         "{kills} kills; {acked} batches acked, {unknown} cut off; {short} and {compacted} large"
     );
@@ -169,13 +175,15 @@ struct Load {
 
 impl Load {
     async fn start(broker: &Broker, round: u64, rng: &mut Rng) -> Self {
-        let (mut clients, mut producers) = (Vec::new(), JoinSet::new());
+        let mut clients = Vec::new();
+        let mut producers = JoinSet::new();
         let acked = Arc::new(AtomicU64::new(0));
         for id in 0..PRODUCERS {
             let client = broker.client().await;
             let producer = client.producer(TOPIC.parse().unwrap()).await.unwrap();
             clients.push(client);
-            let (rng, count) = (rng.fork(), Arc::clone(&acked));
+            let rng = rng.fork();
+            let count = Arc::clone(&acked);
             producers.spawn(ledger::produce(producer, id, round * ROUND.., rng, move || {
                 count.fetch_add(1, Ordering::Relaxed);
             }));

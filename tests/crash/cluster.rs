@@ -30,7 +30,8 @@ async fn every_input_has_one_outcome_although_brokers_and_their_store_fail() {
 
 async fn every_input_has_one_outcome(store: ObjectStore) {
     let total = INPUTS.max(soak().as_secs() * INPUTS_PER_SECOND);
-    let (mut rng, inputs) = (Rng::new(), Inputs::default());
+    let mut rng = Rng::new();
+    let inputs = Inputs::default();
     let component = guest("scripted").await;
     let mut cluster = Cluster::start(PROGRAM, store, 3).await;
     let broker = &cluster.brokers[&0];

@@ -28,7 +28,9 @@ const VERBS: [Verb; 8] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_input_has_one_outcome_and_its_attempts_in_order_through_kills() {
     let component = guest(SCRIPTED).await;
-    let (mut rng, data, inputs) = (Rng::new(), DataDir::new(), Inputs::default());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
+    let inputs = Inputs::default();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));

@@ -32,7 +32,8 @@ const VERBS: [Verb; 14] = [
 
 /// A data directory with a paused deployment and its pending inputs.
 async fn prepared(order: &str) -> (DataDir, Inputs) {
-    let (component, data) = (guest("scripted").await, DataDir::new());
+    let component = guest("scripted").await;
+    let data = DataDir::new();
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.create_topic("in", PARTITIONS).await;
     let flags = format!(
@@ -90,7 +91,8 @@ async fn finish(data: &DataDir, inputs: &Inputs) {
 async fn kill_at_any_step(order: &str, every: u64) {
     let (data, inputs) = prepared(order).await;
     let every = if soaks() { 1 } else { every };
-    let (path, from) = ("journal/", CountFrom::Armed);
+    let path = "journal/";
+    let from = CountFrom::Armed;
     let sweep = Sweep { data: &data, config: None, path, from, every };
     let act = async |broker: &Broker| {
         broker.arm();

@@ -89,7 +89,8 @@ impl RetryingProducer {
     async fn work(&mut self, broker: &Broker, answers: u64) -> bool {
         let connection = connect(broker).await;
         let mut stream = produce_stream(&connection, self.identity).await;
-        let (mut request, mut waiting) = (0, BTreeMap::new());
+        let mut request = 0;
+        let mut waiting = BTreeMap::new();
         let open: Vec<(u32, u64)> =
             self.open.iter().flat_map(|(to, all)| all.iter().map(|it| (*to, it.number))).collect();
         for (partition, number) in open {
@@ -142,7 +143,8 @@ impl RetryingProducer {
         self.number += 1;
         let batch = ledger::batch((self.id, self.number));
         let next = self.next.entry(partition).or_default();
-        let (number, first_sequence) = (self.number, *next);
+        let number = self.number;
+        let first_sequence = *next;
         *next += u64::from(batch.record_count());
         let open = Open { number, place, first_sequence, batch, dropped_ack: None };
         self.open.entry(partition).or_default().push(open);
@@ -200,7 +202,8 @@ impl RetryingProducer {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_batch_is_stored_once_although_acks_are_dropped_and_the_broker_is_killed() {
     let mut rng = Rng::new();
-    let (data, mut ledger) = (DataDir::new(), Ledger::default());
+    let data = DataDir::new();
+    let mut ledger = Ledger::default();
     let mut producers = Vec::new();
     for round in rounds(6) {
         let broker = Broker::start_on(PROGRAM, &data).await;

@@ -45,7 +45,8 @@ async fn settles(broker: &Broker) -> bool {
 }
 
 async fn run(order: &str) {
-    let (component, data) = (guest("scripted").await, DataDir::new());
+    let component = guest("scripted").await;
+    let data = DataDir::new();
     let start = || start(&data, lethal::VARIABLE, "lethal");
     let broker = start().await.unwrap();
     broker.create_topic("in", 1).await;
@@ -125,7 +126,8 @@ async fn only_records_that_end_the_process_are_dead_lettered_in_key_order() {
 
 #[tokio::test]
 async fn a_slow_record_is_not_dead_lettered_because_the_process_is_killed() {
-    let (component, data) = (guest("scripted").await, DataDir::new());
+    let component = guest("scripted").await;
+    let data = DataDir::new();
     for kills in 0..4 {
         let broker = start(&data, lethal::STUCK, "slow").await.unwrap();
         if kills == 0 {

@@ -34,9 +34,12 @@ async fn receiver(address: SocketAddr, ledger: &Ledger) -> Receiver {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_sent_with_one_key_through_kills_of_both_sides() {
     let component = guest("stateful").await;
-    let (mut rng, data, ledger) = (Rng::new(), DataDir::new(), Ledger::default());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
+    let ledger = Ledger::default();
     let mut to = receiver(SocketAddr::from(([127, 0, 0, 1], 0)), &ledger).await;
-    let (address, mut sent) = (to.address, BTreeSet::new());
+    let address = to.address;
+    let mut sent = BTreeSet::new();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(200));

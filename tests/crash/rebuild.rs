@@ -24,8 +24,8 @@ pub(crate) async fn assert_same_state([one, other]: &[Broker; 2], deployments: &
         assert_eq!(state(one, name).await, state(other, name).await, "the state of {name}");
     }
     let dead_letters = ["dlq", "ls", "-o", "json"];
-    let (ours, theirs) =
-        (one.logmill(&dead_letters).await.ok(), other.logmill(&dead_letters).await.ok());
+    let ours = one.logmill(&dead_letters).await.ok();
+    let theirs = other.logmill(&dead_letters).await.ok();
     assert_eq!(ours.stdout, theirs.stdout);
 }
 

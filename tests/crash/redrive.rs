@@ -69,7 +69,8 @@ async fn produce(broker: &Broker, round: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_redriven_dead_letter_has_one_more_outcome_in_key_order() {
-    let (mut rng, data) = (Rng::new(), DataDir::new());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
     let broker = Broker::start_on(PROGRAM, &data).await;
     prepare(&broker).await;
     broker.kill().await;
@@ -106,7 +107,8 @@ async fn each_redriven_dead_letter_has_one_more_outcome_in_key_order() {
 
 async fn compare(broker: &Broker) {
     let client = broker.client().await;
-    let (mut outputs, mut by_key) = (HashMap::new(), BTreeMap::<_, Vec<u64>>::new());
+    let mut outputs = HashMap::new();
+    let mut by_key = BTreeMap::<_, Vec<u64>>::new();
     for output in read_all(&client, "out").await {
         let (number, _) = text(&output.record).split_once(' ').unwrap();
         let number: u64 = number.parse().unwrap();

@@ -14,7 +14,8 @@ const SCRIPTED: &str = "scripted";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_routed_record_is_stored_in_both_topics_or_in_neither() {
     let component = guest(SCRIPTED).await;
-    let (mut rng, data) = (Rng::new(), DataDir::new());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
     for round in rounds(4) {
         let broker = Broker::start_on(PROGRAM, &data).await;
         if round == 0 {

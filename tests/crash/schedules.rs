@@ -48,8 +48,10 @@ async fn delay(broker: &Broker, ids: Vec<u64>, mut rng: Rng) -> BTreeMap<u64, bo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twice() {
-    let (mut rng, data) = (Rng::new(), DataDir::new());
-    let (mut sent, mut again) = (BTreeMap::<u64, bool>::new(), Vec::new());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
+    let mut sent = BTreeMap::<u64, bool>::new();
+    let mut again = Vec::new();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));

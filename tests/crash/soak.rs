@@ -42,14 +42,17 @@ impl SoakPlan {
         let inputs = INPUTS.max(soak().as_secs() * INPUTS_PER_SECOND);
         let is_short = inputs == INPUTS;
         let settled_max = if is_short { inputs / 5 } else { inputs };
-        let (life, ahead) = (Duration::from_secs(2), AHEAD_MIN.max(inputs / 10));
+        let life = Duration::from_secs(2);
+        let ahead = AHEAD_MIN.max(inputs / 10);
         Self { inputs, life, ahead, settled_max }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_input_has_one_outcome_although_the_broker_is_killed_every_two_seconds() {
-    let (plan, mut rng, data) = (SoakPlan::new(), Rng::new(), DataDir::new());
+    let plan = SoakPlan::new();
+    let mut rng = Rng::new();
+    let data = DataDir::new();
     let inputs = Inputs::default();
     let component = guest("scripted").await;
     let mut broker = Broker::start_on(PROGRAM, &data).await;
@@ -59,14 +62,16 @@ async fn every_input_has_one_outcome_although_the_broker_is_killed_every_two_sec
         "--on in --out out --from earliest --order key --max-attempts 3 --backoff fixed:20ms";
     broker.deploy("c", World::Consumer, &component, flags).await;
     let (settled, watched) = watch::channel(0);
-    let (mut clients, mut producing) = (Vec::new(), JoinSet::new());
+    let mut clients = Vec::new();
+    let mut producing = JoinSet::new();
     for nth in 0..PRODUCERS {
         let (client, sender) = producer(&broker, &inputs).await;
         clients.push(client);
         let ids = (nth..plan.inputs).step_by(usize::try_from(PRODUCERS).unwrap());
         producing.spawn(produce(sender, ids, rng.fork(), (watched.clone(), plan.ahead)));
     }
-    let (began, mut kills) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut kills = 0;
     while !live(&broker, plan, &settled, &mut rng).await {
         broker.kill().await;
         kills += 1;

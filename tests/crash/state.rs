@@ -19,7 +19,8 @@ type Counted = BTreeMap<(u32, String), u64>;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_count_is_written_once_and_the_state_matches_the_outputs() {
     let component = guest("stateful").await;
-    let (mut rng, data) = (Rng::new(), DataDir::new());
+    let mut rng = Rng::new();
+    let data = DataDir::new();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));
@@ -46,7 +47,8 @@ async fn each_count_is_written_once_and_the_state_matches_the_outputs() {
     }
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.settled("r").await;
-    let (counted, wanted) = (counted(&broker).await, wanted(&broker).await);
+    let counted = counted(&broker).await;
+    let wanted = wanted(&broker).await;
     assert_eq!(counted, wanted);
     assert_eq!(remembered(&broker).await, counted);
     let total: u64 = counted.values().sum();

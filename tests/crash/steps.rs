@@ -26,7 +26,8 @@ async fn prepared(
     other: &str,
     prepare: impl AsyncFnOnce(&Broker, &mut Ledger),
 ) -> (DataDir, Ledger) {
-    let (data, mut ledger) = (DataDir::new(), Ledger::default());
+    let data = DataDir::new();
+    let mut ledger = Ledger::default();
     let config = Some(SMALL_FILES.to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::on(&data) }).await;
     broker.create_topic(TOPIC, 2).await;
@@ -43,12 +44,15 @@ fn on<'a>(data: &'a DataDir, path: &'static str) -> Sweep<'a> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_killed_at_any_step_loses_nothing() {
-    let (data, mut ledger) = (DataDir::new(), Ledger::default());
+    let data = DataDir::new();
+    let mut ledger = Ledger::default();
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.create_topic(TOPIC, 2).await;
     broker.kill().await;
     // Killed during a write, so there is something to recover.
-    let (path, nth, from) = ("journal/".to_owned(), 60, CountFrom::Start);
+    let path = "journal/".to_owned();
+    let nth = 60;
+    let from = CountFrom::Start;
     let kill_at = Some(KillAt { step: Step::AnyTorn, path, nth, from });
     let broker = Broker::start_with(PROGRAM, Setup { kill_at, ..Setup::on(&data) }).await;
     load(&broker, 1, 1000, &mut ledger).await;

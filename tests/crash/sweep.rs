@@ -43,7 +43,8 @@ impl Sweep<'_> {
         mut act: impl AsyncFnMut(&Broker),
         mut check: impl AsyncFnMut(DataDir, Killed),
     ) -> u64 {
-        let (mut rng, mut steps) = (Rng::new(), 0);
+        let mut rng = Rng::new();
+        let mut steps = 0;
         // Each sweep starts at a random step.
         for _ in rounds(1) {
             steps = self.once(&mut rng, &mut act, &mut check).await;

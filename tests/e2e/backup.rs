@@ -54,10 +54,12 @@ async fn a_backup_into_the_brokers_own_directory_is_rejected() {
 async fn a_backup_under_load_has_a_prefix_of_the_records_and_can_be_started() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic(TOPIC, 1).await;
-    let (client, stop) = (broker.client().await, Arc::new(AtomicBool::new(false)));
+    let client = broker.client().await;
+    let stop = Arc::new(AtomicBool::new(false));
     let before = produce(&client, 0, BEFORE, &stop).await;
     let load = {
-        let (client, stop) = (client.clone(), Arc::clone(&stop));
+        let client = client.clone();
+        let stop = Arc::clone(&stop);
         tokio::spawn(async move { produce(&client, before, u64::MAX / 2, &stop).await })
     };
     let to = DataDir::new();
@@ -77,7 +79,8 @@ async fn a_backup_under_load_has_a_prefix_of_the_records_and_can_be_started() {
     assert!((before..=sent).contains(&(kept.len() as u64)), "{} of {sent}", kept.len());
     assert!(kept.iter().copied().eq(0..kept.len() as u64), "a gap, or records out of order");
     // It works like any other broker.
-    let (client, stop) = (restored.client().await, AtomicBool::new(false));
+    let client = restored.client().await;
+    let stop = AtomicBool::new(false);
     let more = produce(&client, kept.len() as u64, 10, &stop).await;
     assert_eq!(numbers(&restored).await.len() as u64, more);
     // It is no longer a backup.
@@ -97,7 +100,8 @@ async fn an_incomplete_copy_of_a_backup_is_rejected() {
     files.sort();
     let last = std::fs::File::options().write(true).open(files.pop().unwrap()).unwrap();
     last.set_len(last.metadata().unwrap().len() / 2).unwrap();
-    let (dir, names) = (to.path().to_str().unwrap(), journal().count());
+    let dir = to.path().to_str().unwrap();
+    let names = journal().count();
     let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, "restore from a backup");
     assert!(found.stdout.contains("according to backup.json"), "{found:?}");
     assert_eq!(journal().count(), names, "who looks changes nothing");

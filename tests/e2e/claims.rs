@@ -18,7 +18,8 @@ async fn produce(broker: &Broker, topic: &str, partition: u32, values: &[String]
         let id = value.split(' ').next().unwrap();
         format!("{}\n", serde_json::json!({"value": value, "headers": [["id", id]]}))
     };
-    let (lines, partition) = (values.iter().map(line).collect::<String>(), partition.to_string());
+    let lines = values.iter().map(line).collect::<String>();
+    let partition = partition.to_string();
     let args = ["produce", topic, "--partition", &partition, "--file", "-", "--format", "record"];
     broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
 }

@@ -63,9 +63,11 @@ async fn producers_and_modules_continue_at_another_broker_when_the_owner_is_kill
 async fn a_frozen_owner_that_wakes_up_shows_nothing_old() {
     let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
     let owner = cluster.owner().await;
-    let (old, new) = (&cluster.brokers[&owner], cluster.other(owner));
+    let old = &cluster.brokers[&owner];
+    let new = cluster.other(owner);
     old.create_topic("t", 1).await;
-    let (before, after) = (old.client().await, new.client().await);
+    let before = old.client().await;
+    let after = new.client().await;
     produce(&before, (0..10).map(|it| it.to_string())).await;
     for round in 0..3 {
         old.freeze();
@@ -140,7 +142,8 @@ async fn a_backup_of_a_broker_on_its_own_becomes_a_cluster_and_back() {
     let again = Broker::start_on(PROGRAM, &back).await;
     let alone = again.client().await;
     for topic in ["t", "counts"] {
-        let (before, after) = (read_all(&client, topic).await, read_all(&alone, topic).await);
+        let before = read_all(&client, topic).await;
+        let after = read_all(&alone, topic).await;
         assert_eq!(keys(after), keys(before), "{topic}, on its own again");
     }
     produce(&alone, (0..100).map(|it| it.to_string())).await;

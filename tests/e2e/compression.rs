@@ -104,7 +104,8 @@ async fn modules_get_compressed_records_like_any_others() {
         broker.running(name).await;
     }
     let client = broker.client().await;
-    let (t, routed) = (producer(&client, "t").await, producer(&client, "routed").await);
+    let t = producer(&client, "t").await;
+    let routed = producer(&client, "routed").await;
     let values = |words: &[&str]| -> Vec<String> {
         (0..90).map(|n| format!("{n} {}", words[n % words.len()])).collect()
     };

@@ -71,7 +71,8 @@ async fn a_dead_letter_has_its_provenance_and_the_unchanged_record() {
     ] {
         assert_eq!(dlq[name], expected, "{name}: {dlq}");
     }
-    let (first, last) = (dlq["first_failed_ts"].as_u64(), dlq["last_failed_ts"].as_u64());
+    let first = dlq["first_failed_ts"].as_u64();
+    let last = dlq["last_failed_ts"].as_u64();
     assert!(first.unwrap() + 40 <= last.unwrap(), "two waits of 20 ms lie between: {dlq}");
     let listed: Value = broker.json("dlq ls").await;
     assert_eq!((&listed["deployment"], &listed["open"]), (&"c".into(), &1.into()));
@@ -203,8 +204,8 @@ async fn records_with_the_same_key_are_handled_in_order_while_one_of_them_fails(
     let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut lines = String::new();
     for number in 0..200 {
-        let (key, verb) =
-            (format!("k{}", number % 7), if number % 9 == 0 { "flaky 2" } else { "done" });
+        let key = format!("k{}", number % 7);
+        let verb = if number % 9 == 0 { "flaky 2" } else { "done" };
         let value = format!("{number} {verb}");
         let line = serde_json::json!({"key": key, "value": value});
         lines.push_str(&format!("{line}\n"));

@@ -53,7 +53,8 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
     let read = broker.run("consume t --from 2").await.ok();
     assert!(read.stdout.contains("last"), "{}", read.stdout);
     broker.run("produce t more").await.ok();
-    let (backup, says) = (DataDir::new(), format!("{file} is corrupt at byte "));
+    let backup = DataDir::new();
+    let says = format!("{file} is corrupt at byte ");
     let to = backup.path().to_str().unwrap();
     let rejected = broker.logmill(&["backup", to]).await.rejected(1, &says);
     assert!(rejected.stderr.contains("inspect repair --accept-loss"), "{}", rejected.stderr);

@@ -206,7 +206,8 @@ async fn an_edited_dead_letter_replaces_the_original() {
     assert_eq!(redrive(&broker, "--offset 2").await["redriven"], 1);
     broker.described("c", |it| it.counts.done == 1).await;
     let outputs = read(&broker, "out").await;
-    let (input, output) = (&read(&broker, "in").await[0].record, &outputs[0].record);
+    let input = &read(&broker, "in").await[0].record;
+    let output = &outputs[0].record;
     assert_eq!((&output.key, text(output)), (&input.key, value.as_str()));
 
     let large = "x".repeat(1 << 20);

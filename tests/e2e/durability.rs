@@ -95,7 +95,8 @@ async fn two_hundred_producers_get_at_least_ten_acks_per_sync() {
     for _ in 0..PRODUCERS {
         producers.push(broker.client().await.producer("t".parse().unwrap()).await.unwrap());
     }
-    let (before, started) = (counter(&broker, SYNCS).await, Instant::now());
+    let before = counter(&broker, SYNCS).await;
+    let started = Instant::now();
     let mut tasks = Vec::new();
     for (number, producer) in producers.into_iter().enumerate() {
         tasks.push(tokio::spawn(async move {

@@ -17,7 +17,8 @@ async fn dead_letters(broker: &Broker, deployment: &str) -> BTreeMap<String, (St
     let show = ["dlq", "show", deployment, "-o", "json"];
     let dead_letters: Vec<Value> = broker.logmill(&show).await.ok().json();
     let of = |dead_letter: &Value| {
-        let (value, dlq) = (dead_letter["value"].as_str().unwrap(), &dead_letter["dlq"]);
+        let value = dead_letter["value"].as_str().unwrap();
+        let dlq = &dead_letter["dlq"];
         let reason = dlq["reason"].as_str().unwrap().to_owned();
         (value.to_owned(), (reason, dlq["attempts"].as_u64().unwrap()))
     };
@@ -64,7 +65,8 @@ async fn each_violation_is_stopped_with_its_reason() {
 
 #[tokio::test]
 async fn an_endless_loop_is_dead_lettered_while_another_deployment_keeps_working() {
-    let (hostile, scripted) = (guest(HOSTILE).await, guest(SCRIPTED).await);
+    let hostile = guest(HOSTILE).await;
+    let scripted = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("bad", 4).await;
     broker.create_topic("good", 1).await;

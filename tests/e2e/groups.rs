@@ -53,8 +53,10 @@ async fn members_share_the_partitions_and_continue_where_others_were() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 8).await;
     produce(&broker, 0..100).await;
-    let (first, second) = (broker.client().await, broker.client().await);
-    let (mut a, mut seen) = (join(&first).await, Vec::new());
+    let first = broker.client().await;
+    let second = broker.client().await;
+    let mut a = join(&first).await;
+    let mut seen = Vec::new();
     read(&mut a, &mut seen).await;
     assert_eq!(seen.len(), 100);
     let mut b = join(&second).await;
@@ -83,7 +85,8 @@ async fn members_share_the_partitions_and_continue_where_others_were() {
 async fn nothing_is_lost_when_members_and_the_broker_are_killed() {
     let mut broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 8).await;
-    let (mut seen, mut produced) = (BTreeSet::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut produced = 0;
     for round in 0..3 {
         produce(&broker, produced..produced + 200).await;
         produced += 200;

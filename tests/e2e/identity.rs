@@ -156,7 +156,8 @@ async fn receipt_handles_and_producer_ids_do_not_recur_after_a_restore() {
         let producer = kafka.call(Api::InitProducerId, 0, &fields().i16(-1).i32(0)).await;
         (received[0]["Messages"][0]["ReceiptHandle"].clone(), producer)
     };
-    let (first, second) = (ids().await, ids().await);
+    let first = ids().await;
+    let second = ids().await;
     assert_ne!(first.0, second.0);
     assert_ne!(first.1, second.1);
 }

@@ -91,7 +91,8 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
     until("both have partitions", async || members.iter().all(|it| it.seen() > 0).then_some(()))
         .await;
     members[0].process.kill().await.unwrap();
-    let (killed, before) = (Instant::now(), members[1].seen());
+    let killed = Instant::now();
+    let before = members[1].seen();
     members.push(Member::start(&python, &address));
     produce(&python, &address, RECORDS / 2, RECORDS).await;
     let all =

@@ -72,7 +72,8 @@ async fn a_trace_has_what_produced_a_record_and_continues_through_modules() {
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
     broker.create_topic("in", 1).await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out --from earliest").await;
-    let (trace, mut requests) = ("4bf92f3577b34da6a3ce929d0e0e4736", 1);
+    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    let mut requests = 1;
     let parent = format!("traceparent=00-{trace}-00f067aa0ba902b7-01");
     broker.logmill(&["produce", "in", "0 done", "--header", &parent]).await.ok();
     let mut spans = Vec::new();
@@ -88,7 +89,8 @@ async fn a_trace_has_what_produced_a_record_and_continues_through_modules() {
         assert_eq!(span["parentSpanId"], "00f067aa0ba902b7");
     }
     let named = |name| spans.iter().find(|it| it["name"] == name).unwrap();
-    let (span, _) = (named("m process in"), named("produce in"));
+    let span = named("m process in");
+    let _ = named("produce in");
     broker.settled("m").await;
     let output: serde_json::Value = broker.json("consume out").await;
     let id = span["spanId"].as_str().unwrap();
@@ -133,7 +135,8 @@ async fn sigterm_stops_a_broker_under_load_cleanly_within_ten_seconds() {
 /// The fastest stop counts, because the machine may be busy with other tests.
 #[tokio::test]
 async fn an_idle_broker_stops_at_once_regardless_of_open_connections() {
-    let (mut broker, mut stops) = (Broker::start(PROGRAM).await, Vec::new());
+    let mut broker = Broker::start(PROGRAM).await;
+    let mut stops = Vec::new();
     broker.create_topic("t", 1).await;
     for _ in 0..3 {
         let client = broker.client().await;
@@ -169,7 +172,8 @@ async fn only_the_owner_can_read_the_connection_file_and_the_keys() {
     let mut files = 0;
     for entry in std::fs::read_dir(broker.data().path()).unwrap() {
         let entry = entry.unwrap();
-        let (name, meta) = (entry.file_name(), entry.metadata().unwrap());
+        let name = entry.file_name();
+        let meta = entry.metadata().unwrap();
         if meta.is_file() && meta.len() > 0 {
             assert_eq!(meta.permissions().mode() & 0o077, 0, "{name:?} is for its owner");
             files += 1;

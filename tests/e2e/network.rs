@@ -91,7 +91,8 @@ async fn reload(broker: &Broker, says: &str, times: usize) {
 async fn clients_continue_after_a_certificate_is_renewed() {
     let operator = Operator::new();
     let broker = operator.start().await;
-    let (ca, copy) = (operator.path("ca.pem"), operator.path("copy.json"));
+    let ca = operator.path("ca.pem");
+    let copy = operator.path("copy.json");
     let original = broker.connection().path.clone();
     fs::copy(&original, &copy).unwrap();
     let named = named(&broker);
@@ -116,10 +117,12 @@ async fn clients_continue_after_a_certificate_is_renewed() {
 
 #[tokio::test]
 async fn a_certificate_of_another_authority_or_name_is_rejected_with_a_suggestion() {
-    let (operator, other) = (Operator::new(), Operator::new());
+    let operator = Operator::new();
+    let other = Operator::new();
     let broker = operator.start().await;
     let (ca, other) = (operator.path("ca.pem"), other.path("ca.pem"));
-    let (named, copy) = (named(&broker), operator.path("copy.json"));
+    let named = named(&broker);
+    let copy = operator.path("copy.json");
     fs::copy(&broker.connection().path, &copy).unwrap();
     let way_out = "with --ca FILE or LOGMILL_CA";
     for connect in [&named, &copy, &broker.connection().path] {

@@ -51,7 +51,8 @@ async fn sh(root: &Path, script: &str, broker: Option<&Broker>) -> CommandResult
 async fn the_operators_guide_sets_up_a_broker_on_the_network() {
     require("openssl");
     require("curl");
-    let (dir, data) = (tempfile::tempdir().unwrap(), DataDir::new());
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::new();
     let root = dir.path();
     for dir in ["bin", "etc/systemd/system", "usr/local/bin"] {
         fs::create_dir_all(root.join(dir)).unwrap();
@@ -62,7 +63,8 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     }
     let page = fs::read_to_string(repository().join("broker/docs/operate.md")).unwrap();
-    let (data_path, root_path) = (data.path().to_str().unwrap(), root.to_str().unwrap());
+    let data_path = data.path().to_str().unwrap();
+    let root_path = root.to_str().unwrap();
     let page = page
         .replace("/var/lib/logmill-backup", &format!("{root_path}/backup"))
         .replace("/var/lib/logmill", data_path)

@@ -90,7 +90,8 @@ async fn an_order_ends_as_paid_or_canceled_though_the_service_fails() {
     let port = listening.rsplit(' ').next().unwrap();
     let broker = Broker::start(PROGRAM).await;
     let project = example("patterns/payment-saga").display().to_string();
-    let (url, host) = (format!("url=http://127.0.0.1:{port}/charge"), format!("127.0.0.1:{port}"));
+    let url = format!("url=http://127.0.0.1:{port}/charge");
+    let host = format!("127.0.0.1:{port}");
     let pay = ["module", "deploy", "pay", &project, "--config", &url, "--allow-http", &host];
     broker.logmill(&pay).await.ok();
     broker.logmill(&["module", "deploy", "settle", &project]).await.ok();

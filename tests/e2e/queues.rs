@@ -75,7 +75,8 @@ async fn workers_share_the_records_and_a_panic_is_a_failed_attempt() {
     let (done, mut seen) = mpsc::channel(1000);
     let mut workers = Vec::new();
     for _ in 0..4 {
-        let (client, done) = (broker.client().await, done.clone());
+        let client = broker.client().await;
+        let done = done.clone();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let run = async move {
             let handle = |job: logmill_client::LeasedRecord| {

@@ -77,7 +77,8 @@ async fn subscriptions_resume_without_a_gap_or_a_repeat_when_the_broker_is_kille
         }
         within("all is acked", producer.flush()).await.unwrap();
     }
-    let (mut every, mut fizz) = (BTreeMap::new(), BTreeMap::new());
+    let mut every = BTreeMap::new();
+    let mut fizz = BTreeMap::new();
     for it in read_all(&broker.client().await, "t").await {
         let is_fizz = text(&it.record).ends_with("fizz");
         every.entry(it.partition).or_insert_with(Vec::new).push(it.offset.0);
@@ -107,7 +108,8 @@ async fn followers_of_a_topic_or_a_log_continue_after_a_kill_and_a_stop() {
         let line = format!("logmill {what} -f --connect {}", broker.connection().path);
         Terminal::start(broker.data().path(), &line)
     };
-    let (mut records, mut lines) = (follow("consume t"), follow("module logs m"));
+    let mut records = follow("consume t");
+    let mut lines = follow("module logs m");
     for outage in ["none", "kill", "stop"] {
         // The next broker uses another port, which is in its connection file.
         broker = match outage {

@@ -34,7 +34,8 @@ async fn a_policy_can_be_created_altered_and_shown() {
         "topic create t --partitions 2 --retention-time 7d --retention-bytes 1GiB --on-full reject",
     )
     .await;
-    let (week, gib) = (Some(604_800_000), Some(1 << 30));
+    let week = Some(604_800_000);
+    let gib = Some(1 << 30);
     assert_eq!(made["policy"], policy(week, gib, false, "reject"));
     for (flags, expected) in [
         ("--retention-time unlimited", policy(None, gib, false, "reject")),

@@ -78,7 +78,8 @@ async fn what_can_not_be_delayed_is_rejected() {
     cron("0 3 * * *", &[]).await.ok();
     cron("0 3 * * *", &[]).await.rejected(1, "delete it first");
     let record = Record { value: Some(vec![0; 300 << 10].into()), ..Record::default() };
-    let (topic, deliver) = ("t".parse().unwrap(), DeliverAt::Delay(5));
+    let topic = "t".parse().unwrap();
+    let deliver = DeliverAt::Delay(5);
     let large = ScheduleRequest { topic, partition: None, record, deliver };
     let error = broker.admin().await.schedule(large).await.unwrap_err();
     assert!(error.to_string().contains("bytes"), "{error}");

@@ -205,7 +205,8 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     let options = SubscribeOptions::new("moving".parse().unwrap());
     let group = options.clone().group("g".parse().unwrap());
     let mut following = client.subscribe(options.from(StartPosition::Earliest)).await.unwrap();
-    let (mut followed, mut of_group) = (Vec::new(), Vec::new());
+    let mut followed = Vec::new();
+    let mut of_group = Vec::new();
     for shard in [1, 2, 0] {
         let mut member = client.subscribe(group.clone().until_end()).await.unwrap();
         while let Some(next) = within("a record", member.next()).await {

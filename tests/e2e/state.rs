@@ -26,7 +26,8 @@ fn entry(topic: &str, partition: u32, key: &str, value: impl Into<Value>) -> Str
 }
 
 async fn produce(broker: &Broker, topic: &str, partition: u32, values: &[&str]) {
-    let (lines, partition) = (values.join("\n"), partition.to_string());
+    let lines = values.join("\n");
+    let partition = partition.to_string();
     let args = ["produce", topic, "--partition", &partition, "--file", "-"];
     broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
 }

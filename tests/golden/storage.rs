@@ -352,7 +352,8 @@ impl Life {
 }
 
 fn record(key: &str, value: impl Into<String>) -> Record {
-    let (key, value) = (Some(key.to_owned().into()), Some(value.into().into()));
+    let key = Some(key.to_owned().into());
+    let value = Some(value.into().into());
     Record { key, value, create_ts: Timestamp(1_700_000_000_000), ..Record::default() }
 }
 
@@ -400,7 +401,8 @@ fn tear_last_entry(data: &Path) {
     let files = files(&data.join("journal")).into_iter().filter(|it| ends_with(it, ".journal"));
     let path = files.max_by_key(|it| (epoch(it), it.clone())).unwrap();
     let mut file = std::fs::read(&path).unwrap();
-    let (mut at, mut last) = (4096, None);
+    let mut at = 4096;
+    let mut last = None;
     while file.len() >= at + 64 && &file[at..at + 4] == b"LMEN" {
         let bytes = u32::from_le_bytes(file[at + 16..at + 20].try_into().unwrap());
         last = Some(at);

@@ -138,7 +138,8 @@ impl Attack {
         let (first, mut begun) = mpsc::channel::<()>(1);
         let mut tasks = JoinSet::new();
         for number in 0..self.attackers() {
-            let (broker, first) = (broker.clone(), first.clone());
+            let broker = broker.clone();
+            let first = first.clone();
             match self {
                 Self::Unfinished(bytes) => {
                     tasks.spawn(repeat(broker, first, move |raw| unfinished(raw, bytes)))
@@ -229,7 +230,8 @@ async fn stay_idle(broker: Connector) {
 }
 
 async fn deploy_endless(broker: Connector, number: usize) {
-    let (name, component) = (format!("init-{number}"), guest("hostile").await);
+    let name = format!("init-{number}");
+    let component = guest("hostile").await;
     loop {
         let flags = "--on orders --config init=loop";
         let _ = broker.try_deploy(&name, World::Consumer, &component, flags).await;
@@ -278,7 +280,9 @@ async fn unfinished(raw: Arc<RawConnection>, bytes: usize) -> JoinSet<()> {
     let frame = encoded(&Frame::Produce(Produce { request: 1, partition: 0, crc: 0, batch }));
     let mut streams = JoinSet::new();
     for _ in 0..8 {
-        let (raw, open, frame) = (Arc::clone(&raw), open.clone(), frame.slice(..bytes));
+        let raw = Arc::clone(&raw);
+        let open = open.clone();
+        let frame = frame.slice(..bytes);
         streams.spawn(async move {
             loop {
                 let mut stream = raw.open(&open).await;

@@ -69,7 +69,8 @@ impl Connector {
         name: &str,
         holds: impl Fn(&DeploymentDescription) -> bool,
     ) -> DeploymentDescription {
-        let (admin, deployment) = (self.admin().await, name.parse().unwrap());
+        let admin = self.admin().await;
+        let deployment = name.parse().unwrap();
         let what = format!("{name} reaches the expected state");
         until(&what, async || {
             let found = admin.deployment(Clone::clone(&deployment)).await.unwrap();

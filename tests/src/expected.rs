@@ -41,7 +41,8 @@ impl Expected {
     /// Reads the file of an example.
     #[must_use]
     pub fn read(path: &Path) -> Self {
-        let (mut expected, mut last) = (Self::default(), 0);
+        let mut expected = Self::default();
+        let mut last = 0;
         for text in std::fs::read_to_string(path).unwrap().lines() {
             let Line { line, attempts, outputs } = serde_json::from_str(text).unwrap();
             assert!(line > last, "lines are in order");
@@ -66,7 +67,8 @@ impl Expected {
 
 /// All records in the output topics of a deployment.
 pub async fn outputs(broker: &Broker, deployment: &str) -> HashMap<Output, usize> {
-    let (client, described) = (broker.client().await, broker.describe(deployment).await);
+    let client = broker.client().await;
+    let described = broker.describe(deployment).await;
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let mut found = HashMap::new();
     for grant in described.settings.out {

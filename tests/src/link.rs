@@ -102,7 +102,8 @@ impl Network {
         if self.is_cut.load(Ordering::Relaxed) || rng.between(1, 100) <= loss {
             return;
         }
-        let (late, packet) = (delay + rng.time_up_to(jitter), packet.to_vec());
+        let late = delay + rng.time_up_to(jitter);
+        let packet = packet.to_vec();
         let from = Arc::clone(from);
         tokio::spawn(async move {
             pause(late).await;
@@ -114,7 +115,8 @@ impl Network {
 
 /// Forwards packets both ways, with a socket towards the broker for each client socket.
 async fn forward(front: Arc<UdpSocket>, broker: SocketAddr, network: Arc<Network>) {
-    let (mut clients, mut back) = (HashMap::new(), JoinSet::new());
+    let mut clients = HashMap::new();
+    let mut back = JoinSet::new();
     let mut packet = vec![0; PACKET_BYTES_MAX];
     loop {
         let Ok((length, client)) = front.recv_from(&mut packet).await else { continue };
@@ -125,7 +127,8 @@ async fn forward(front: Arc<UdpSocket>, broker: SocketAddr, network: Arc<Network
         if clients.get(&client).is_none_or(|(_, at)| *at != moves) {
             let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
             clients.insert(client, (Arc::clone(&socket), moves));
-            let (front, network) = (Arc::clone(&front), Arc::clone(&network));
+            let front = Arc::clone(&front);
+            let network = Arc::clone(&network);
             back.spawn(async move {
                 let mut packet = vec![0; PACKET_BYTES_MAX];
                 loop {

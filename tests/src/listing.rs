@@ -20,7 +20,8 @@ const VALUE_BYTES_MAX: usize = 100;
 
 /// Lists the broker's content once its modules are compiled.
 pub async fn listing(client: &Client) -> String {
-    let (admin, mut text) = (client.admin(), String::new());
+    let admin = client.admin();
+    let mut text = String::new();
     for topic in admin.topics().await.unwrap() {
         write_topic(client, &topic, &mut text).await;
     }
@@ -34,7 +35,8 @@ pub async fn listing(client: &Client) -> String {
     }
     for place in admin.status().await.unwrap().corrupt {
         for lost in place.lost {
-            let (topic, partition) = (lost.topic, lost.partition);
+            let topic = lost.topic;
+            let partition = lost.partition;
             let _ = writeln!(text, "corrupt: {topic}/{partition} {} to {}", lost.from, lost.to);
         }
     }
@@ -44,12 +46,16 @@ pub async fn listing(client: &Client) -> String {
 async fn write_topic(client: &Client, topic: &TopicDescription, text: &mut String) {
     let policy = topic.policy;
     let _ = writeln!(text, "topic {} created {}", topic.name, topic.created_ts);
-    let (time, bytes) = (policy.retention_time_ms, policy.retention_bytes);
+    let time = policy.retention_time_ms;
+    let bytes = policy.retention_bytes;
     let _ = writeln!(text, "  retention time {time:?}, bytes {bytes:?}");
-    let (compact, on_full) = (policy.compact, policy.on_full.as_str());
+    let compact = policy.compact;
+    let on_full = policy.on_full.as_str();
     let _ = writeln!(text, "  compact {compact}, on full {on_full}");
     for partition in &topic.partitions {
-        let (index, start, end) = (partition.partition, partition.start, partition.end);
+        let index = partition.partition;
+        let start = partition.start;
+        let end = partition.end;
         let _ = writeln!(text, "  partition {index} from {start} to {end}");
         let read = read(client, topic, index, start, end);
         let mut read = within("a partition is read", read).await;
@@ -157,7 +163,9 @@ fn shown(bytes: Option<&Bytes>) -> String {
 }
 
 fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
-    let (name, world, version) = (&deployment.name, deployment.world, deployment.active_version);
+    let name = &deployment.name;
+    let world = deployment.world;
+    let version = deployment.active_version;
     let _ = writeln!(text, "deployment {name}, {world}, version {version}");
     let reason = deployment.reason.as_deref().unwrap_or("none");
     let _ = writeln!(text, "  {}, reason {reason}", deployment.state.as_str());
@@ -165,10 +173,12 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
     let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
     let outputs =
         deployment.settings.out.iter().map(|grant| format!("{}={}", grant.name(), grant.topic));
-    let (sources, outputs) = (sources.join(" "), outputs.collect::<Vec<_>>().join(" "));
+    let sources = sources.join(" ");
+    let outputs = outputs.collect::<Vec<_>>().join(" ");
     let _ = writeln!(text, "  from {sources}; to {outputs}");
     let _ = writeln!(text, "  config {:?}", deployment.settings.config);
-    let (attempts, backoff) = (deployment.settings.max_attempts, &deployment.settings.backoff);
+    let attempts = deployment.settings.max_attempts;
+    let backoff = &deployment.settings.backoff;
     let _ =
         writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {}", deployment.settings.dlq);
     let _ = writeln!(
@@ -202,7 +212,10 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
 }
 
 fn write_lane(lane: &LaneDescription, text: &mut String) {
-    let (topic, partition, cursor, lag) = (&lane.topic, lane.partition, lane.cursor, lane.lag);
+    let topic = &lane.topic;
+    let partition = lane.partition;
+    let cursor = lane.cursor;
+    let lag = lane.lag;
     let state = lane.state.as_str();
     let _ = write!(text, "  lane {topic}/{partition} at {cursor}, lag {lag}, {state}");
     if let Some(lost) = lane.lost {

@@ -40,7 +40,8 @@ impl Neighbor {
 
     /// Pauses and resumes the consumer. Returns how long each took, in order.
     pub async fn pause_consumer(&self, times: usize) -> Vec<Duration> {
-        let (admin, name) = (self.client.admin(), || "honest".parse().unwrap());
+        let admin = self.client.admin();
+        let name = || "honest".parse().unwrap();
         let mut took = Vec::new();
         for _ in 0..times {
             let started = Instant::now();

@@ -55,7 +55,8 @@ impl Verb {
 
     fn expected(self, max_attempts: u32) -> Expected {
         let done = |outputs: u8, failures: u8| {
-            let (outputs, errors) = (outputs.into(), failures.into());
+            let outputs = outputs.into();
+            let errors = failures.into();
             let counts = Counts { done: 1, outputs, retried: errors, errors, ..Counts::default() };
             Expected { dead_letter: None, counts }
         };
@@ -163,7 +164,8 @@ impl Inputs {
 
     /// Checks the outcomes of a settled deployment with one source.
     pub async fn check(&self, broker: &Broker, deployment: &str) -> Summary {
-        let (client, described) = (broker.client().await, broker.describe(deployment).await);
+        let client = broker.client().await;
+        let described = broker.describe(deployment).await;
         let settings = &described.settings;
         let mut outcomes = Outcomes {
             deployment: deployment.to_owned(),
@@ -237,7 +239,9 @@ struct Outcomes {
 
 impl Input {
     fn new(key: &str, verb: Verb) -> Self {
-        let (acked, found, csn) = (None, None, None);
+        let acked = None;
+        let found = None;
+        let csn = None;
         Self { verb, key: key.to_owned(), acked, found, outputs: 0, dead_letters: 0, csn }
     }
 
@@ -265,7 +269,8 @@ impl Outcomes {
     }
 
     fn add_dead_letter(&mut self, found: &Found) {
-        let (deployment, source) = (self.deployment.clone(), self.source.clone());
+        let deployment = self.deployment.clone();
+        let source = self.source.clone();
         let max_attempts = self.max_attempts;
         let Some(input) = self.outcome_of(found) else { return };
         input.dead_letters += 1;

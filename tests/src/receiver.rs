@@ -98,7 +98,8 @@ impl Receiver {
 
     /// Starts one on this listener.
     pub fn start_on(listener: TcpListener, ledger: Ledger, decide: Arc<Decide>) -> Self {
-        let (address, to) = (listener.local_addr().unwrap(), Arc::clone(&ledger));
+        let address = listener.local_addr().unwrap();
+        let to = Arc::clone(&ledger);
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             let mut connections = JoinSet::new();

@@ -94,7 +94,8 @@ impl Program {
 
     /// Splits a text into the command at its beginning and the rest; or returns the invalid word.
     fn find<'a>(&mut self, text: &'a str) -> Result<(String, &'a str), &'a str> {
-        let (mut command, mut rest) = (String::new(), text.trim_start());
+        let mut command = String::new();
+        let mut rest = text.trim_start();
         loop {
             let names = self.subcommands(&command);
             if self.help(&command).contains("> <COMMAND>") {

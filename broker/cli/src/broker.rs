@@ -120,7 +120,8 @@ fn options(
 
 /// Prints the `ready` line with the broker's listen addresses.
 pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> Result<()> {
-    let (quic, http) = (server.address(), server.http_address());
+    let quic = server.address();
+    let http = server.http_address();
     let kafka = server.connection().kafka;
     let ready = serde_json::json!({"quic": quic, "http": http, "kafka": kafka, "data": data});
     let kafka_field = kafka.map_or_else(String::new, |address| format!(" kafka={address}"));
@@ -138,7 +139,8 @@ impl Stop {
     /// Installs handlers for both signals.
     pub(crate) fn on_signals() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot handle signals");
-        let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
+        let terminate = SignalKind::terminate();
+        let interrupt = SignalKind::interrupt();
         Ok(Self { terminate: listen(terminate)?, interrupt: listen(interrupt)? })
     }
 

@@ -234,7 +234,8 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     }
     let begins = |word: &OsString| word.to_str().is_some_and(|word| word.starts_with(&flag));
     let at = args.iter().position(begins)?;
-    let (before, value) = (args[at.checked_sub(1)?].to_str()?, args[at].to_str()?);
+    let before = args[at.checked_sub(1)?].to_str()?;
+    let value = args[at].to_str()?;
     let works = |args: Vec<OsString>| command().try_get_matches_from(args).is_ok();
     let joined = format!("{before}={value}");
     let as_option_value = [&args[..at - 1], &[OsString::from(&joined)], &args[at + 1..]].concat();

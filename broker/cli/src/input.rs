@@ -155,7 +155,8 @@ impl<R: Read> Reader<R> {
     fn check_pointers(mut self) -> Result<(), Stop> {
         loop {
             let is_end = matches!(self.line()?, Piece::End) || self.number == CHECKED_LINES_MAX;
-            let (lines, pointers) = (self.misses.lines(), self.misses.never_found());
+            let lines = self.misses.lines();
+            let pointers = self.misses.never_found();
             match (lines, pointers.is_empty()) {
                 (1.., true) => return Ok(()),
                 (1.., false) if is_end => {
@@ -174,7 +175,8 @@ impl<R: Read> Reader<R> {
         mut self,
         to: &mpsc::Sender<Result<Vec<Line>, Stop>>,
     ) -> Result<PointerMisses, Stop> {
-        let (mut group, mut group_bytes) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut group_bytes = 0;
         loop {
             let end = match self.line() {
                 Ok(Piece::Blank) => continue,

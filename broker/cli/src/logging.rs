@@ -39,7 +39,8 @@ impl<S: Subscriber> Layer<S> for Warnings {
         if *event.metadata().level() > Level::WARN {
             return;
         }
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => message = format!("{value:?}"),
             name => fields.push_str(&format!(" {name}={value:?}")),

@@ -114,7 +114,8 @@ impl<'a> OutputJson<'a> {
     ) -> Self {
         let headers =
             headers.iter().map(|header| (header.name.as_str(), BytesJson(header.value.clone())));
-        let (key, value) = (key.cloned().map(BytesJson), value.cloned().map(BytesJson));
+        let key = key.cloned().map(BytesJson);
+        let value = value.cloned().map(BytesJson);
         Self { topic, key, value, headers: headers.collect() }
     }
 }
@@ -131,7 +132,9 @@ pub(crate) struct DelayedJson<'a> {
 
 impl<'a> From<&'a DelayedRecord> for DelayedJson<'a> {
     fn from(DelayedRecord { schedule, record }: &'a DelayedRecord) -> Self {
-        let (id, deliver_ts, create_ts) = (schedule.id, schedule.deliver_ts, record.create_ts);
+        let id = schedule.id;
+        let deliver_ts = schedule.deliver_ts;
+        let create_ts = record.create_ts;
         Self { id, deliver_ts, record: OutputJson::new(&schedule.topic, record), create_ts }
     }
 }
@@ -172,7 +175,8 @@ impl<'a> From<&'a ReplayOutcome> for OutcomeJson<'a> {
 impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
     fn from(difference: &'a ReplayDifference) -> Self {
         let ReplayDifference { topic, partition, offset, before, after } = difference;
-        let (partition, offset) = (*partition, *offset);
+        let partition = *partition;
+        let offset = *offset;
         Self { topic, partition, offset, before: before.into(), after: after.into() }
     }
 }
@@ -200,7 +204,9 @@ mod tests {
         let source = RecordSource { topic: "orders".into(), partition: 1, offset: Offset(4) };
         let digest = ModuleDigest([0; 32]);
         let dead_letter = DeadLetter::new(FailureReason::Trap, "why", source, "triage", 2, digest);
-        let (partition, offset, record) = (3, Offset(77), Record::default());
+        let partition = 3;
+        let offset = Offset(77);
+        let record = Record::default();
         let consumed = ConsumedRecord { partition, offset, append_ts: Timestamp(9), record };
         let printed = serde_json::to_value(
             PositionedRecord::new("orders", &consumed)

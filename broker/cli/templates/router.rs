@@ -18,7 +18,9 @@ impl Router for ByKind {
             Some("payment") => "payments",
             _ => return Ok(vec![]), // the record stays only in its source topic
         };
-        let (key, value, headers) = (message.key, message.value, message.headers);
+        let key = message.key;
+        let value = message.value;
+        let headers = message.headers;
         Ok(vec![Output { key, value, headers, ..Output::to(topic) }])
     }
 }

@@ -81,7 +81,8 @@ pub async fn join(
         Err(error) => return Err(failed(error)),
     };
     if known.cluster != cluster {
-        let (path, url) = (data.display().to_string(), url.to_owned());
+        let path = data.display().to_string();
+        let url = url.to_owned();
         return Err(Error::OtherCluster { path, url, known: known.cluster, found: cluster });
     }
     if let Some(from) = restore_from {

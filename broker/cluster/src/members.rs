@@ -156,7 +156,8 @@ impl Members {
 
     /// Sends heartbeats until `members` is dropped.
     async fn run(members: Weak<Self>) {
-        let (mut beat, mut written) = (0, None);
+        let mut beat = 0;
+        let mut written = None;
         if let Some(members) = members.upgrade() {
             // The object of an earlier process.
             written = members.lock().revision.checked_sub(1);
@@ -253,7 +254,8 @@ impl Members {
 
     /// Updates the plan after a round that started at `begin` and published `revision`.
     fn decide(&self, begin: Duration, published: &Member, revision: u64, found: Found) {
-        let (state, now) = (&mut *self.lock(), now());
+        let state = &mut *self.lock();
+        let now = now();
         state.last_heartbeat = begin;
         let has_changes = found.values().any(|(_, member)| member.is_some());
         state.see(found, now);
@@ -294,7 +296,8 @@ impl Members {
 
     /// Whether a shard handoff is in progress.
     fn is_handoff_pending(&self) -> bool {
-        let (state, now) = (self.lock(), now());
+        let state = self.lock();
+        let now = now();
         state.others.values().any(|peer| peer.member.is_leaving && !peer.is_dead(now))
     }
 

@@ -45,7 +45,8 @@ impl Objects for BucketObjects {
     }
 
     fn get(&self, name: &str) -> LogFuture<'_, Option<Bytes>> {
-        let (path, name) = (self.path(name), name.to_owned());
+        let path = self.path(name);
+        let name = name.to_owned();
         Box::pin(async move {
             let read = async |path: Path| {
                 read(&*self.bucket.store(), &path).await.map_err(failed("read", &path))

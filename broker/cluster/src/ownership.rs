@@ -16,7 +16,8 @@ use tokio::sync::{Notify, watch};
 /// Milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
-    let (seconds, nanos) = (now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs());
+    let seconds = now.tv_sec.unsigned_abs();
+    let nanos = now.tv_nsec.unsigned_abs();
     seconds * 1000 + nanos / 1_000_000
 }
 
@@ -56,9 +57,11 @@ impl Ownership {
     }
 
     fn with(place: &str, lease: Lease) -> Self {
-        let (place, lease) = (place.to_owned(), Mutex::new(lease));
+        let place = place.to_owned();
+        let lease = Mutex::new(lease);
         let newest = AtomicU64::new(0);
-        let (changes, leaving) = (watch::Sender::default(), Notify::new());
+        let changes = watch::Sender::default();
+        let leaving = Notify::new();
         Self { place, lease, changes, newest, leaving }
     }
 

@@ -39,7 +39,8 @@ pub(crate) async fn restore(
     );
     let copy = scratch.join("restoring");
     let copied = async {
-        let (source, target) = (from.to_owned(), copy.clone());
+        let source = from.to_owned();
+        let target = copy.clone();
         let copying = tokio::task::spawn_blocking(move || copy_directory(&source, &target));
         copying.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         let copied = DiskStorage::open(&copy).map_err(failed)?;

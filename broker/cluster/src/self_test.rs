@@ -61,7 +61,8 @@ async fn check_exclusive_create(
     path: Path,
 ) -> Result<Option<&'static str>, object_store::Error> {
     let create = |rival: usize| {
-        let (store, path) = (Arc::clone(store), path.clone());
+        let store = Arc::clone(store);
+        let path = path.clone();
         async move {
             let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
             store.put_opts(&path, PutPayload::from(format!("rival {rival}")), options).await

@@ -36,7 +36,8 @@ impl Owner {
         let store = SlateStore::new(bucket, ShardId(0), alone).with_sizes(small);
         let opened = wait(store.open(ExpectedState::default(), Arc::new(|_| {})))?;
         let OpenLog { log, writer, recovered, .. } = opened;
-        let (csn, end) = (recovered.last_csn, log.end_offset(partition(0)));
+        let csn = recovered.last_csn;
+        let end = log.end_offset(partition(0));
         Ok(Self { log, writer, csn, end, sent: Vec::new() })
     }
 
@@ -66,7 +67,8 @@ impl Owner {
     }
 
     fn read(&self) -> Vec<u64> {
-        let (mut next, mut values) = (Offset::ZERO, Vec::new());
+        let mut next = Offset::ZERO;
+        let mut values = Vec::new();
         while next < self.log.end_offset(partition(0)) {
             for stored in wait(self.log.read(partition(0), next, 1 << 20)).unwrap() {
                 next = stored.envelope.end_offset();
@@ -131,7 +133,8 @@ fn emptied_partition_keeps_its_end_offset_and_later_records() {
             owner.append_to(partition(1), Offset(round), 0);
         }
         assert_eq!(owner.settle().len(), 1);
-        let (next, end) = (open(), owner.end);
+        let next = open();
+        let end = owner.end;
         assert_eq!(next.log.end_offset(partition(0)), end, "round {round}");
         let last = wait(next.log.read(partition(0), Offset(end.0 - 1), 1)).unwrap_or_default();
         assert_eq!(last.len(), usize::from(round % 2 == 0), "round {round}");

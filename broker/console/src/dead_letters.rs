@@ -151,7 +151,8 @@ async fn dry_run(
     let from = oldest.map_or(StartPosition::Earliest, StartPosition::Time);
     let request = ReplayRequest { failed: true, ..ReplayRequest::new(deployment.name, from) };
     let replay = broker.call(ops::ReplayStart(request)).await?.replay;
-    let (reason, detail) = (text::encoded(reason), text::encoded(detail));
+    let reason = text::encoded(reason);
+    let detail = text::encoded(detail);
     let to = format!("/dead-letters/{name}?replay={replay}&reason={reason}&detail={detail}");
     done(&to, "Dry run started. Nothing is changed.")
 }

@@ -105,7 +105,9 @@ async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<St
     let name: DeploymentName = name.parse()?;
     let mut deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
-    let (after, max, wait_ms) = (None, LOG_LINES, 0);
+    let after = None;
+    let max = LOG_LINES;
+    let wait_ms = 0;
     // A deployment that never ran has no log.
     let log = broker
         .call(ops::ModuleLogs { name: name.clone(), after, max, wait_ms })

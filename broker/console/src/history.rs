@@ -103,7 +103,8 @@ fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
         })
         .collect();
     let wanted = counts.last().map_or(0.0, |(_, all)| all * 0.99);
-    let (mut from, mut below) = (0.0, 0.0);
+    let mut from = 0.0;
+    let mut below = 0.0;
     for (limit, count) in counts {
         if count >= wanted && count > below {
             // Interpolate linearly within the bucket.

@@ -67,7 +67,8 @@ struct Disk {
 
 impl Disk {
     fn new(status: &BrokerStatus, history: &History) -> Self {
-        let (used, free) = (status.disk.used_bytes, status.disk_free_bytes);
+        let used = status.disk.used_bytes;
+        let free = status.disk_free_bytes;
         if used + free == 0 {
             let value = text::bytes(&status.journal_bytes);
             return Self { title: "Log, in the cluster's store".into(), value, width: 0.0 };
@@ -95,7 +96,8 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
         }
         Err(rejection) => return Err(rejection),
     };
-    let (now, history) = (broker.now(), broker.history());
+    let now = broker.now();
+    let history = broker.history();
     let mut problems = dedup_problems(status.problems());
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
         // A button links to the dead letters, so omit the suggested command.

@@ -34,7 +34,8 @@ impl Consumer {
         let mut before = self.attempts.iter().rev().skip(1);
         let dead = before.find(|attempt| attempt.verdict == TracedVerdict::DeadLetter)?;
         let dead_letter = dead.outputs.first()?;
-        let (partition, offset) = (dead_letter.partition, dead_letter.offset?);
+        let partition = dead_letter.partition;
+        let offset = dead_letter.offset?;
         Some(format!("/dead-letters/{}/{partition}/{offset}", self.name))
     }
 }

@@ -200,8 +200,9 @@ struct Difference {
 impl From<&ReplayDifference> for Difference {
     fn from(difference: &ReplayDifference) -> Self {
         let lines = value::difference(&outcome(&difference.before), &outcome(&difference.after));
-        let (topic, partition, offset) =
-            (difference.topic.clone(), difference.partition, difference.offset);
+        let topic = difference.topic.clone();
+        let partition = difference.partition;
+        let offset = difference.offset;
         Self { topic, partition, offset, lines }
     }
 }

@@ -157,7 +157,8 @@ impl Broker for FakeBroker {
         };
         if topic.as_str() == "triage.dlq" {
             let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(2) };
-            let (reason, digest) = (FailureReason::Rejected, ModuleDigest([0; 32]));
+            let reason = FailureReason::Rejected;
+            let digest = ModuleDigest([0; 32]);
             record =
                 DeadLetter::new(reason, HOSTILE, source, "triage", 2, digest).attach_to(&record);
         }
@@ -208,7 +209,8 @@ impl Broker for FakeBroker {
 }
 
 fn console(is_read_only: bool) -> (Router, Arc<FakeBroker>) {
-    let (name, notice) = (HOSTILE.to_owned(), Some(HOSTILE.to_owned()));
+    let name = HOSTILE.to_owned();
+    let notice = Some(HOSTILE.to_owned());
     let visitor = Visitor { name, is_read_only, has_session: true, is_administrator: true, notice };
     let broker = Arc::new(FakeBroker { visitor, requests: Mutex::default() });
     (pages().layer(Extension(Arc::clone(&broker) as Arc<dyn Broker>)), broker)

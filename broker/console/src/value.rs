@@ -74,7 +74,9 @@ fn indented(text: &str) -> Option<String> {
 /// once the output exceeds the display limit.
 fn reformat(json: &str, is_indented: bool) -> String {
     let mut out = String::with_capacity(json.len().min(SHOWN_BYTES_MAX));
-    let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut is_escaped = false;
     let mut chars = json.chars().peekable();
     let new_line = |out: &mut String, depth: usize| {
         if is_indented {

@@ -422,7 +422,8 @@ mod tests {
 
     #[test]
     fn a_restart_in_the_same_boot_continues_with_the_saved_time() {
-        let (entry, now) = (100 * HOUR, 150 * HOUR);
+        let entry = 100 * HOUR;
+        let now = 150 * HOUR;
         assert_eq!(resumed(now, Some(now), entry), (now, true, true));
         assert_eq!(resumed(now + 72 * HOUR, Some(now), entry), (now, false, true));
         assert_eq!(resumed(now - 72 * HOUR, Some(now), entry), (now, false, true));
@@ -440,7 +441,8 @@ mod tests {
 
     #[test]
     fn wall_clock_is_confirmed_after_ten_minutes_without_a_jump() {
-        let (entry, start) = (Timestamp(100 * HOUR), 200 * HOUR);
+        let entry = Timestamp(100 * HOUR);
+        let start = 200 * HOUR;
         let at = |wall: u64, boot_ms: u64| Reading { wall: Timestamp(wall + boot_ms), boot_ms };
         let confirmed = |wall: u64, boot_ms: u64| {
             let mut guarded = Guarded::resumed(at(start, 0), None, entry);

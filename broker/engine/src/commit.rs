@@ -292,7 +292,8 @@ impl CommitOrder {
             .iter()
             .map(|stored| (stored.partition, stored.envelope.end_offset()))
             .collect();
-        let (views, held) = (Arc::clone(&self.views), Arc::clone(&self.held));
+        let views = Arc::clone(&self.views);
+        let held = Arc::clone(&self.held);
         let load = self.capacity.load(self.validator.catalog(), &entry);
         let completion = Box::new(move |durability| {
             let outcome = match durability {

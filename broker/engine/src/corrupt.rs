@@ -33,7 +33,8 @@ impl CorruptRange {
         let logmill_log::Error::CorruptRange { partition, from, to, path, position } = error else {
             return Err(error);
         };
-        let (topic, partition) = (name(partition.topic), partition.index);
+        let topic = name(partition.topic);
+        let partition = partition.index;
         Ok(Self { topic, partition, from, to, path, position })
     }
 }

@@ -114,8 +114,10 @@ impl Delivery {
     /// Resumes from the state in `_cursors`. A failure time after `now`, caused by a wrong clock,
     /// is clamped to `now`.
     pub(crate) fn load(policy: DeliveryPolicy, durable: &LaneCursor, now: Timestamp) -> Self {
-        let (parked, leases) = (ParkedQueue::new(policy.order), Leases::new(&durable.leases));
-        let (cursor, committed) = (durable.record.clone(), durable.record.clone());
+        let parked = ParkedQueue::new(policy.order);
+        let leases = Leases::new(&durable.leases);
+        let cursor = durable.record.clone();
+        let committed = durable.record.clone();
         let (granted, changed) = Default::default();
         let mut loaded = Self { policy, cursor, committed, parked, leases, granted, changed };
         for leased in durable.leased() {

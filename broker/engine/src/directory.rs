@@ -64,7 +64,8 @@ impl Claimed<'_> {
 
 impl Directory {
     pub(crate) fn new(shard: ShardId, epoch: Epoch, cluster: Option<Arc<dyn Cluster>>) -> Self {
-        let (claims, claimed) = (watch::Sender::default(), AtomicU64::new(0));
+        let claims = watch::Sender::default();
+        let claimed = AtomicU64::new(0);
         Self { shard, epoch, cluster, claims, claimed, missing: watch::Sender::default() }
     }
 
@@ -243,7 +244,8 @@ impl Engine {
         topic: &TopicName,
         requested: Option<ShardId>,
     ) -> Result<(), Error> {
-        let (directory, catalog) = (&self.services().directory, self.services().views.catalog());
+        let directory = &self.services().directory;
+        let catalog = self.services().views.catalog();
         let name = PlacedName::Topic(topic.clone());
         let shard = match directory.place(&name, &catalog) {
             _ if catalog.topic(topic).is_some() => return Ok(()),
@@ -263,7 +265,8 @@ impl Engine {
         name: &DeploymentName,
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
-        let (directory, catalog) = (&self.services().directory, self.services().views.catalog());
+        let directory = &self.services().directory;
+        let catalog = self.services().views.catalog();
         let placed = PlacedName::Deployment(name.clone());
         let shard = match directory.place(&placed, &catalog) {
             _ if catalog.deployment(name).is_some() => return Ok(()),

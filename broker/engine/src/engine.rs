@@ -178,11 +178,12 @@ impl Engine {
     ) -> Result<Self, Error> {
         let read_bytes = recovered_state.read_bytes;
         options.clock.resume(&options.data_dir, opened.recovered.last_time);
-        let (clock, history) = (options.clock.clone(), options.state_history);
+        let clock = options.clock.clone();
+        let history = options.state_history;
         let started_parts =
             Services::start(opened, recovered_state, clock, history, options.cluster.clone())
                 .map_err(spawn_error)?;
-        let Started { services, recovered, upkeep } = started_parts;
+        let Started { services, recovered, maintenance } = started_parts;
         let (alarm, alarms) = mpsc::channel(ALARMS_MAX);
         // The open log holds the lock of the data directory.
         let in_flight =
@@ -195,12 +196,13 @@ impl Engine {
         let interval = options.retention_interval;
         let retention = retention::run(Arc::clone(&services), interval, stopped.clone());
         let sweep = expired::run(Arc::clone(&services), interval, stopped.clone());
-        let (cleaner, host) = (upkeep.watch(), Arc::clone(&services));
+        let cleaner = maintenance.watch();
+        let host = Arc::clone(&services);
         let background = vec![
             snapshot_task.start(read_bytes, stopped.clone()),
             tokio::spawn(retention),
             tokio::spawn(sweep),
-            tokio::spawn(upkeep.run(host, stopped.clone())),
+            tokio::spawn(maintenance.run(host, stopped.clone())),
             tokio::spawn(directory::follow::run(Arc::clone(&services), stopped.clone())),
         ];
         let engine = Self(Arc::new(Inner {

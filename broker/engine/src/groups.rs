@@ -203,7 +203,8 @@ impl Engine {
         };
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
-        let (catalog, views) = (self.services().views.catalog(), &self.services().views);
+        let catalog = self.services().views.catalog();
+        let views = &self.services().views;
         if let Some(why) = self.services().quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
@@ -266,7 +267,8 @@ impl Engine {
             return Err(Error::Quarantined(why.to_owned()));
         }
         let committed_ts = services.clock.now();
-        let (mut records, mut partitions) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut partitions = Vec::new();
         for CommittedOffset { partition, offset, metadata } in offsets {
             let id = services.group_partition(&partition)?;
             let before =

@@ -60,7 +60,8 @@ impl Engine {
     pub async fn upload_module(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
         self.services().check_space(CommitClass::Produce)?;
         let modules = self.shared_modules();
-        let (compiler, component) = (Arc::clone(&modules), bytes.clone());
+        let compiler = Arc::clone(&modules);
+        let component = bytes.clone();
         let compile = move || compiler.compile(&component);
         let module =
             tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)??;
@@ -79,7 +80,8 @@ impl Modules {
         let until = Instant::now() + FOUND_KEPT;
         let unnamed = list(&*objects).await?.into_iter().filter(|digest| !named.contains(digest));
         let undeployed = unnamed.map(|digest| (digest, until)).collect();
-        let (compiled, undeployed) = (Mutex::default(), tokio::sync::Mutex::new(undeployed));
+        let compiled = Mutex::default();
+        let undeployed = tokio::sync::Mutex::new(undeployed);
         Ok(Self { objects, runtime, compiled, undeployed })
     }
 

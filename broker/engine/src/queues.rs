@@ -125,7 +125,8 @@ impl Queue {
     pub(crate) fn new(key: [u64; 2], available: Arc<watch::Sender<()>>, now: Timestamp) -> Self {
         let key = key.map(u64::to_be_bytes).concat();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
-        let (first, last_polled) = (AtomicUsize::new(0), AtomicU64::new(now.0));
+        let first = AtomicUsize::new(0);
+        let last_polled = AtomicU64::new(now.0);
         Self { lanes: Vec::new(), available, first, last_polled, key }
     }
 

@@ -109,7 +109,8 @@ async fn recover_producers(
     if log.end_offset(PartitionId::PRODUCERS) == Offset::ZERO {
         return Ok(());
     }
-    let (mut next, mut is_complete) = (producers.checkpoint(), true);
+    let mut next = producers.checkpoint();
+    let mut is_complete = true;
     while next < log.durable_csn() {
         let page = log.envelopes_after(next).await?;
         page.envelopes
@@ -158,7 +159,8 @@ fn keys_of(
     window_ms: u64,
     now: Timestamp,
 ) -> Vec<(Timestamp, PartitionId, u128, Offset)> {
-    let (time, base) = (stored.envelope.append_ts, stored.envelope.base_offset);
+    let time = stored.envelope.append_ts;
+    let base = stored.envelope.base_offset;
     let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
     if time.ms_until(now) >= window_ms {
         return Vec::new();

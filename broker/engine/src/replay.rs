@@ -96,7 +96,8 @@ impl Replays {
         store: Arc<DeploymentStore>,
     ) {
         let stop = CancelFlag::default();
-        let (services, modules) = (Arc::clone(&self.services), Arc::clone(&self.modules));
+        let services = Arc::clone(&self.services);
+        let modules = Arc::clone(&self.modules);
         let canceled = stop.clone();
         let task = tokio::spawn(async move {
             let result = match compile(&modules, &record).await {
@@ -207,7 +208,9 @@ async fn run(job: Arc<Job>) -> Result<(), End> {
     let next = Arc::new(AtomicUsize::new(0));
     let mut ended = Vec::new();
     for _ in 0..cores.min(job.record.ranges.len()) {
-        let (job, next, (done, end)) = (Arc::clone(&job), Arc::clone(&next), oneshot::channel());
+        let job = Arc::clone(&job);
+        let next = Arc::clone(&next);
+        let (done, end) = oneshot::channel();
         let work = move || {
             // On failure, the replay merely competes with lanes for CPU.
             let _ = rustix::process::nice(NICENESS);
@@ -300,8 +303,11 @@ impl Job {
     fn consumer(&self, version: &ReplayedVersion, source: &Source) -> Result<Consumer, Error> {
         let ReplayedVersion { number, limits, version, .. } = version;
         let module = self.modules.get(number).ok_or(Error::UnknownModule(version.digest))?.clone();
-        let (config, cancel) = (version.settings.config.clone().into(), self.stop.clone());
-        let (world, limits, log) = (World::Consumer, *limits, Arc::default());
+        let config = version.settings.config.clone().into();
+        let cancel = self.stop.clone();
+        let world = World::Consumer;
+        let limits = *limits;
+        let log = Arc::default();
         let seed_key = self.services.views.catalog().existing(&self.record.name)?.as_ref().into();
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
         let partition = source.partition.index;
@@ -316,7 +322,8 @@ impl Job {
         let window_ms = active.map_or(window_ms, |version| version.settings.idempotency_window_ms);
         let claims = self.store.claims(window_ms);
         self.wait(claims.recover(&self.services))?;
-        let (services, runtime) = (Arc::clone(&self.services), self.runtime.clone());
+        let services = Arc::clone(&self.services);
+        let runtime = self.runtime.clone();
         let partition = PartitionId::claims_of(self.record.deployment);
         let mut last: Option<StoredBatch> = None;
         let find = move |position: Offset| {

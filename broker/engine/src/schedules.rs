@@ -180,7 +180,8 @@ impl Deliverer {
     }
 
     fn on_failed(&mut self, group: &Group, error: &Error, now: Timestamp) {
-        let (topic, records) = (group.name(), group.places.len());
+        let topic = group.name();
+        let records = group.places.len();
         let is_record_error = matches!(error, Error::Invalid(_) | Error::RouterRejected { .. });
         if is_record_error && let [place] = group.places[..] {
             let id = place.id;

@@ -84,7 +84,8 @@ impl SecretsKey {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| SecretsKeyError::NoRandom)?;
         let mut text = secret.expose().to_vec();
-        let (aad, unique) = (Aad::from(purpose), Nonce::assume_unique_for_key(nonce));
+        let aad = Aad::from(purpose);
+        let unique = Nonce::assume_unique_for_key(nonce);
         let sealed = self.key.seal_in_place_append_tag(unique, aad, &mut text);
         sealed.map_err(|_| SecretsKeyError::Damaged)?;
         let sealed = [&[VERSION][..], &nonce, &text].concat().into();
@@ -97,7 +98,8 @@ impl SecretsKey {
     /// [`SecretsKeyError::Other`], [`SecretsKeyError::Damaged`].
     pub fn open(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
         if secret.key_id != self.id {
-            let (sealed, own) = (secret.key_id.clone(), self.id.clone());
+            let sealed = secret.key_id.clone();
+            let own = self.id.clone();
             return Err(SecretsKeyError::Other { sealed, own });
         }
         let Some((&[VERSION], rest)) = secret.sealed.split_first_chunk() else {
@@ -147,7 +149,8 @@ mod tests {
 
     #[test]
     fn a_sealed_secret_is_opened_only_with_its_key_and_for_its_purpose() {
-        let (key, other) = (SecretsKey::new(&[7; 32]), SecretsKey::new(&[8; 32]));
+        let key = SecretsKey::new(&[7; 32]);
+        let other = SecretsKey::new(&[8; 32]);
         let secret = Secret::new("whsec");
         let sealed = key.seal("webhook/orders", &secret).unwrap();
         assert_eq!(key.open("webhook/orders", &sealed).unwrap(), secret);
@@ -165,7 +168,8 @@ mod tests {
         for at in 0..sealed.sealed.len() {
             let mut bytes = sealed.sealed.to_vec();
             bytes[at] ^= 1;
-            let (key_id, cut) = (sealed.key_id.clone(), sealed.sealed.slice(..at));
+            let key_id = sealed.key_id.clone();
+            let cut = sealed.sealed.slice(..at);
             for sealed in [bytes.into(), cut] {
                 let changed = SealedSecret { key_id: key_id.clone(), sealed };
                 assert_eq!(key.open("p", &changed), Err(SecretsKeyError::Damaged), "{at}");
@@ -177,7 +181,8 @@ mod tests {
     fn the_same_secret_is_never_sealed_to_the_same_bytes() {
         let key = SecretsKey::new(&[7; 32]);
         let seal = || key.seal("p", &Secret::new("secret")).unwrap().sealed;
-        let (one, two) = (seal(), seal());
+        let one = seal();
+        let two = seal();
         assert_ne!(one, two);
         assert!(!one.windows(6).any(|window| window == b"secret"));
     }

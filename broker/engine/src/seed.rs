@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn every_attempt_at_every_record_has_its_own_seed() {
-        let (name, topic) = ("d".parse().unwrap(), "t".parse().unwrap());
+        let name = "d".parse().unwrap();
+        let topic = "t".parse().unwrap();
         let mut seeds = HashSet::new();
         for partition in 0..3 {
             let lane = seed(&name, &topic, partition);

@@ -86,7 +86,7 @@ enum Changed<T> {
 pub(crate) struct Started {
     pub(crate) services: Arc<Services>,
     pub(crate) recovered: Recovered,
-    pub(crate) upkeep: Box<dyn LogMaintenance>,
+    pub(crate) maintenance: Box<dyn LogMaintenance>,
 }
 
 impl Services {
@@ -98,7 +98,7 @@ impl Services {
         state_history: Duration,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> std::io::Result<Started> {
-        let OpenLog { log, writer, upkeep, recovered } = opened;
+        let OpenLog { log, writer, maintenance, recovered } = opened;
         let RecoveredState { validator, views, deleted, quarantine, .. } = recovered_state;
         for partition in deleted {
             log.forget(partition);
@@ -108,7 +108,8 @@ impl Services {
         writer.watch_disk_level(Box::new(move |now| {
             level.send_replace(now);
         }));
-        let (epoch, shared_views) = (recovered.epoch, Arc::clone(&views));
+        let epoch = recovered.epoch;
+        let shared_views = Arc::clone(&views);
         let validator = validator.in_shard(recovered.shard);
         let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -131,7 +132,7 @@ impl Services {
             directory: Directory::new(recovered.shard, epoch, cluster),
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),
         });
-        Ok(Started { services, recovered, upkeep })
+        Ok(Started { services, recovered, maintenance })
     }
 
     /// How full the disk is.

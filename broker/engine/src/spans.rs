@@ -70,8 +70,10 @@ impl TraceParent {
     pub(crate) fn parse(header: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(header).ok()?;
         let mut parts = text.split('-');
-        let (version, trace, span, flags) =
-            (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+        let version = parts.next()?;
+        let trace = parts.next()?;
+        let span = parts.next()?;
+        let flags = parts.next()?;
         if version.len() != 2 || version == "ff" || (trace.len(), span.len()) != (32, 16) {
             return None;
         }

@@ -73,7 +73,9 @@ async fn read(engine: &Engine) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
         Subscribe { topic: topic(), partition: 0, from: StartPosition::Earliest, filter: None };
     let mut subscription = engine.subscribe(wanted).await.unwrap();
     let end = engine.topic(&topic()).unwrap().partitions[0].end;
-    let (mut state, mut records, mut next) = (BTreeMap::new(), 0, Offset(0));
+    let mut state = BTreeMap::new();
+    let mut records = 0;
+    let mut next = Offset(0);
     while next < end {
         for stored in subscription.next(1 << 20).await.unwrap().batches {
             for (_, record) in stored.batch.plain().unwrap().to_records() {
@@ -108,7 +110,8 @@ async fn shrinks_below(storage: &FaultyStorage, bytes: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_topic_shrinks_by_itself_and_keeps_its_last_values() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, &topic(), true).await;
     produce(&engine, &topic(), 0..400).await;
@@ -128,7 +131,8 @@ async fn a_compacted_topic_shrinks_by_itself_and_keeps_its_last_values() {
 /// Nothing is produced after the change, and no file is sealed: only the policy has changed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_is_compacted_as_soon_as_its_policy_requires_it() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, &topic(), false).await;
     produce(&engine, &topic(), 0..400).await;
@@ -145,7 +149,8 @@ async fn a_topic_is_compacted_as_soon_as_its_policy_requires_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_space_of_a_deleted_topic_is_reclaimed() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     let other: TopicName = "other".parse().unwrap();
     create(&engine, &topic(), false).await;
@@ -167,7 +172,8 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_space_of_records_removed_by_retention_is_reclaimed() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     let policy = TopicPolicy { retention_bytes: Some(20_000), ..TopicPolicy::default() };
     create_with(&engine, &topic(), policy).await;
@@ -186,13 +192,15 @@ async fn the_space_of_records_removed_by_retention_is_reclaimed() {
 /// Repeatedly produces and cleans concurrently, ending each run with a power cut.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_value_is_lost_in_a_power_cut_during_cleaning() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, &topic(), true).await;
     engine.shutdown().await.unwrap();
     drop(engine);
     storage.restart();
-    let (mut acked, mut jobs) = (0, 0);
+    let mut acked = 0;
+    let mut jobs = 0;
     for life in 0..24_u64 {
         storage.stop_at_operation(60 + life * 97 % 1200, life);
         if let Ok(engine) = try_open(&storage, &modules).await {

@@ -56,7 +56,8 @@ async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<Strin
         Subscribe { topic: topic.clone(), partition, from: StartPosition::Earliest, filter: None };
     let mut subscription = engine.subscribe(wanted).await.unwrap();
     let end = engine.topic(topic).unwrap().partitions[partition as usize].end;
-    let (mut values, mut next) = (Vec::new(), Offset(0));
+    let mut values = Vec::new();
+    let mut next = Offset(0);
     while next < end {
         for stored in subscription.next(1 << 20).await.unwrap().batches {
             let records = stored.batch.decompressed(1 << 21).unwrap();
@@ -73,8 +74,9 @@ async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_stored_once_per_window_in_all_partitions_and_across_power_cuts() {
-    let (storage, modules, mock_clock) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
     let mut engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let first = send(&engine, 0, &["a", "", "b"]).await;
@@ -116,8 +118,9 @@ async fn a_key_is_stored_once_per_window_in_all_partitions_and_across_power_cuts
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
-    let (storage, modules, mock_clock) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
     let mut engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let producer = engine.register_producer(None).await.unwrap();
@@ -151,8 +154,9 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
 /// Copies from two batches share one batch, which keeps only the copies of stored records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_duplicates_are_left_out() {
-    let (storage, modules, mock_clock) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
     let engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let copies: TopicName = "copies".parse().unwrap();
@@ -182,8 +186,9 @@ async fn copies_of_duplicates_are_left_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
-    let (storage, modules, mock_clock) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
     let engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let with_key = |key: &str| Record {
@@ -210,8 +215,9 @@ async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_without_a_dedupe_window_stores_duplicates() {
-    let (storage, modules, mock_clock) =
-        (FaultyStorage::new(), tempfile::tempdir().unwrap(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
     let engine = open(&storage, &modules, &mock_clock).await;
     engine.create_topic(&topic(), 2, TopicPolicy::default()).await.unwrap();
     for _ in 0..2 {

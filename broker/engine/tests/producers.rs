@@ -60,7 +60,8 @@ async fn create(engine: &Engine, partitions: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_cut() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, 1).await;
     let name = Some("billing".parse().unwrap());
@@ -100,8 +101,10 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_ids_are_unique_and_each_start_detects_earlier_duplicates() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
-    let (mut known, mut ids) = (Vec::new(), std::collections::BTreeSet::new());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mut known = Vec::new();
+    let mut ids = std::collections::BTreeSet::new();
     for start in 0..6 {
         let engine = open(&storage, &modules).await;
         if start == 0 {
@@ -126,7 +129,8 @@ async fn producer_ids_are_unique_and_each_start_detects_earlier_duplicates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, 3).await;
     let producer = engine.register_producer(None).await.unwrap();
@@ -169,7 +173,8 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
 
 #[tokio::test]
 async fn a_full_topic_still_acknowledges_duplicates() {
-    let (storage, modules) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     let policy = TopicPolicy { retention_bytes: Some(1), ..TopicPolicy::default() };
     let policy = TopicPolicy { on_full: OnFull::Reject, ..policy };

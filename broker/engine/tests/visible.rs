@@ -156,10 +156,12 @@ async fn check(storage: &FaultyStorage, modules: &TempDir, shown: &Shown) -> Res
 /// numbers of power cuts and of batches that were read.
 async fn cut_everywhere(prepare: impl Fn(&FaultyStorage)) -> Result<(u64, usize), String> {
     let modules = tempfile::tempdir().unwrap();
-    let (mut cuts, mut read) = (0, 0);
+    let mut cuts = 0;
+    let mut read = 0;
     for seed in 0..SEEDS {
         for nth in 1.. {
-            let (storage, shown) = (FaultyStorage::new(), SharedShown::default());
+            let storage = FaultyStorage::new();
+            let shown = SharedShown::default();
             prepare(&storage);
             let cut = run(&storage, &modules, nth, &shown).await;
             storage.power_cut(seed << 32 | nth);

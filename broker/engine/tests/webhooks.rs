@@ -36,7 +36,8 @@ struct Receiver {
 impl HttpClient for Receiver {
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>> {
         let header = |name| request.headers.get(name).unwrap().to_str().unwrap().to_owned();
-        let (key, signatures) = (header("idempotency-key"), header("webhook-signature"));
+        let key = header("idempotency-key");
+        let signatures = header("webhook-signature");
         assert_eq!(key, header("webhook-id"));
         let body = String::from_utf8(request.body.to_vec()).unwrap();
         let before = self.sent.borrow().iter().filter(|request| request.body == body).count();
@@ -108,7 +109,8 @@ impl Bench {
     }
 
     async fn with(request: CreateWebhook, respond: fn(&str, usize) -> Option<u16>) -> Self {
-        let (storage, modules) = (FaultyStorage::default(), tempfile::tempdir().unwrap());
+        let storage = FaultyStorage::default();
+        let modules = tempfile::tempdir().unwrap();
         let (engine, sent) = open(&storage, &modules, respond).await;
         engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
         engine.create_webhook(&Principal::Operator, request).await.unwrap();
@@ -259,7 +261,8 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
         bench.engine.create_webhook(&Principal::Operator, request()).await.is_err(),
         "the name is in use"
     );
-    let (name, url) = ("other".parse().unwrap(), "https://user:pw@example.com/".to_owned());
+    let name = "other".parse().unwrap();
+    let url = "https://user:pw@example.com/".to_owned();
     let rejected = bench
         .engine
         .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })

@@ -60,7 +60,8 @@ async fn collect(
     max: usize,
     permit: &mut MemoryPermit,
 ) -> Result<Bytes, Failure> {
-    let (mut first, mut all) = (Bytes::new(), BytesMut::new());
+    let mut first = Bytes::new();
+    let mut all = BytesMut::new();
     loop {
         let frame = tokio::select! {
             frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame,

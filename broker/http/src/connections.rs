@@ -80,7 +80,8 @@ pub(super) async fn accept(
     mut stopped: watch::Receiver<bool>,
 ) {
     let mut visitors = Visitors::new(limits::HTTP_VISITORS_MAX, limits::HTTP_VISIT_MAX);
-    let (mut connections, stop) = (JoinSet::new(), stopped.clone());
+    let mut connections = JoinSet::new();
+    let stop = stopped.clone();
     loop {
         tokio::select! {
             biased;
@@ -88,7 +89,9 @@ pub(super) async fn accept(
             _ = stopped.wait_for(|stopped| *stopped) => break,
             Some(_) = connections.join_next() => {}
             (stream, address) = Listener::accept(&mut listener) => {
-                let (endpoint, routes, stop) = (Arc::clone(&endpoint), routes.clone(), stop.clone());
+                let endpoint = Arc::clone(&endpoint);
+                let routes = routes.clone();
+                let stop = stop.clone();
                 let slot = Slot::default();
                 let visit = visitors.admit(Arc::clone(&slot));
                 connections.spawn(async move {
@@ -172,7 +175,8 @@ async fn serve_requests(
     routes: Router,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (address, routes) = (peer.address, TowerToHyperService::new(routes));
+    let address = peer.address;
+    let routes = TowerToHyperService::new(routes);
     let service = service_fn(move |mut request| {
         Request::extensions_mut(&mut request).insert(Arc::clone(&peer));
         routes.call(request.map(Body::new))

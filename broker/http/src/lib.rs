@@ -65,7 +65,7 @@ pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
     serving: JoinHandle<()>,
-    upkeep: JoinHandle<((), ())>,
+    maintenance: JoinHandle<((), ())>,
     stop: watch::Sender<bool>,
 }
 
@@ -138,8 +138,8 @@ impl HttpServer {
         let serving =
             tokio::spawn(connections::accept(listener, Arc::clone(&endpoint), routes, stopped));
         let history = Arc::clone(&endpoint).sample_metrics();
-        let upkeep = tokio::spawn(async { tokio::join!(metrics::run_maintenance(), history) });
-        Ok(Self { address, endpoint, serving, upkeep, stop })
+        let maintenance = tokio::spawn(async { tokio::join!(metrics::run_maintenance(), history) });
+        Ok(Self { address, endpoint, serving, maintenance, stop })
     }
 
     /// Enables the guarded routes. Call once.
@@ -150,7 +150,7 @@ impl HttpServer {
 
     /// Shuts down, waiting briefly for in-flight responses.
     pub async fn close(self) {
-        self.upkeep.abort();
+        self.maintenance.abort();
         self.stop.send_replace(true);
         let mut serving = self.serving;
         // Don't wait for slow clients.

@@ -72,7 +72,8 @@ fn standard(
     body: &[u8],
     now: Timestamp,
 ) -> Result<Delivery, String> {
-    let (id, time) = (text(headers, STANDARD_ID)?, text(headers, STANDARD_TIME)?);
+    let id = text(headers, STANDARD_ID)?;
+    let time = text(headers, STANDARD_TIME)?;
     let seconds: u64 = time.parse().map_err(|_| "webhook-timestamp must be in seconds")?;
     let signed = [id.as_bytes(), b".", time.as_bytes(), b".", body].concat();
     let signatures = text(headers, STANDARD_SIGNATURE)?.split(' ').take(SIGNATURES_MAX);

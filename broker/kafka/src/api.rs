@@ -129,7 +129,8 @@ pub(crate) async fn handle(
         return Ok(ready(Frame { bytes, memory: None }));
     }
     let mut reader = Reader { bytes: request, elements: 0, version: 0, is_flexible: false };
-    let (key, version) = (i16::read(&mut reader)?, i16::read(&mut reader)?);
+    let key = i16::read(&mut reader)?;
+    let version = i16::read(&mut reader)?;
     let header = RequestHeader { key, version, correlation: i32::read(&mut reader)? };
     session.client = Option::<String>::read(&mut reader)?.unwrap_or_default();
     session.client.truncate(session.client.floor_char_boundary(CLIENT_ID_BYTES_MAX));

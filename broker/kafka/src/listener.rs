@@ -55,7 +55,8 @@ pub async fn serve(
             (stream, peer) = next_connection(&listener) => {
                 let visitor = Visitor::new(&handshakes, peer);
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
-                let (service, advertised) = (Arc::clone(&service), advertised.clone());
+                let service = Arc::clone(&service);
+                let advertised = advertised.clone();
                 let served = async move {
                     if let Err(reason) = accept(&service, stream, visitor, acceptor, advertised).await {
                         info!(%peer, reason, "Kafka connection closed");
@@ -290,7 +291,8 @@ async fn read_frame(
     length: usize,
     memory: &MemoryBudget,
 ) -> Result<Option<Frame>, String> {
-    let (mut permit, mut bytes) = (memory.permit(), BytesMut::new());
+    let mut permit = memory.permit();
+    let mut bytes = BytesMut::new();
     while bytes.len() < length {
         let next = (bytes.len() + CHUNK_BYTES).min(length);
         permit.grow(next, length - next).await;

@@ -87,7 +87,9 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     head.advance(4);
     let base_time = head.get_i64();
     head.advance(8);
-    let (id, epoch, first) = (head.get_i64(), head.get_i16(), head.get_i32());
+    let id = head.get_i64();
+    let epoch = head.get_i16();
+    let first = head.get_i32();
     let producer = match (u64::try_from(id), u32::try_from(epoch), u64::try_from(first)) {
         (Ok(id), Ok(epoch), Ok(first_sequence)) => {
             Some(ProducerStamp { id, epoch, first_sequence })
@@ -99,7 +101,8 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     let count = usize::try_from(head.get_i32()).map_err(|_| BadBatch::Corrupt("negative count"))?;
     let body = decompress(attributes & COMPRESSION, bytes.slice(HEADER_BYTES..), COMMIT_BYTES_MAX)?;
     let mut records = Records { bytes: body, base_time, now };
-    let (mut batches, mut batch) = (Vec::new(), BatchBuilder::default());
+    let mut batches = Vec::new();
+    let mut batch = BatchBuilder::default();
     for _ in 0..count {
         let record = records.read()?;
         let bytes = batch.encoded_len() + BatchBuilder::encoded_bytes(&record);
@@ -144,7 +147,8 @@ struct Records {
 
 impl Records {
     fn varint(&mut self) -> Result<i64, BadBatch> {
-        let (mut value, mut shift) = (0_u64, 0);
+        let mut value = 0_u64;
+        let mut shift = 0;
         loop {
             let byte = self.bytes.try_get_u8().map_err(|_| TRUNCATED)?;
             value |= u64::from(byte & 0x7f) << shift;
@@ -173,7 +177,8 @@ impl Records {
         self.bytes.try_get_i8().map_err(|_| TRUNCATED)?;
         let time = self.base_time.saturating_add(self.varint()?);
         self.varint()?;
-        let (key, value) = (self.optional()?, self.optional()?);
+        let key = self.optional()?;
+        let value = self.optional()?;
         let mut headers = Vec::new();
         for _ in 0..self.varint()? {
             if headers.len() == HEADERS_MAX {
@@ -208,7 +213,8 @@ pub(crate) fn write_batch(to: &mut BytesMut, envelope: &Envelope, records: &Plai
     to.put_i16(0);
     to.put_u32(envelope.last_delta);
     let times = || records.iter().map(|record| record.create_ts.0);
-    let (first, last) = (times().next().unwrap_or_default(), times().max().unwrap_or_default());
+    let first = times().next().unwrap_or_default();
+    let last = times().max().unwrap_or_default();
     to.put_i64(signed(first));
     to.put_i64(signed(last));
     to.put_i64(-1);

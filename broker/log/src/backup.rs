@@ -83,7 +83,8 @@ impl JournalLog {
     /// # Errors
     /// Same as the trait method.
     pub fn back_up(&self, request: &BackupRequest) -> Result<BackupReport, Error> {
-        let (started, storage) = (Instant::now(), self.visible.files.storage());
+        let started = Instant::now();
+        let storage = self.visible.files.storage();
         let BackupRequest { to, objects, created, on_progress, .. } = request;
         let directory = directory::open(to, Path::new(&storage.place()))?;
         let log = self.pin().ok_or_else(|| {
@@ -182,7 +183,8 @@ impl PinnedLog {
     /// Copies the index, which saves a scan when the copy is first opened; a corrupt index is
     /// rebuilt then. It is renamed with its file, since a lone index implies a missing file.
     fn copy_index(&self, file: &Arc<LogFile>, target: &Target) -> Result<(), Error> {
-        let (files, path) = (&self.visible.files, index_path(&file.path));
+        let files = &self.visible.files;
+        let path = index_path(&file.path);
         let opened = files.open(file)?;
         index_file::remove(target.storage(), &file.path);
         if index_file::first_bad(files.storage(), &file.path, &file.header, &*opened).is_none() {

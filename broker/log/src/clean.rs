@@ -226,12 +226,14 @@ impl Cleaner {
     ) -> Option<Rewriting> {
         let ids = files.iter().map(|file| file.id).collect();
         let parts = self.parts(&ids, inputs.is_compacted);
-        let (first, last) = (files.first()?, files.last()?.seal()?);
+        let first = files.first()?;
+        let last = files.last()?.seal()?;
         // Files that died since the plan are dropped by the next job.
         parts.first()?;
         let prev_crc = first.seal()?.prev_crc;
         self.segments += 1;
-        let (epoch, number) = (self.identity.epoch, self.segments);
+        let epoch = self.identity.epoch;
+        let number = self.segments;
         let name = SegmentName { first: first.header.first, epoch, number };
         let range = CsnRange { first: first.header.first, last: last.newest.csn };
         let origin = Origin { identity: self.identity, name, prev_crc, newest: last.newest };

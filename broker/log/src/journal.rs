@@ -32,7 +32,8 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(crate) fn start(writer: Writer, last_csn: Csn) -> Result<Self, Error> {
-        let (queue, pool) = (writer.queue(), writer.pool());
+        let queue = writer.queue();
+        let pool = writer.pool();
         let thread = std::thread::Builder::new()
             .name("logmill-journal".to_owned())
             .spawn(move || writer.run())

@@ -164,13 +164,14 @@ impl Partition {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        let (start, end) = (self.start(), self.end);
+        let start = self.start();
+        let end = self.end;
         if from < start {
             return Err(Error::OutOfRange { partition: id, asked: from, start, end });
         }
         if let Some(loss) = self.losses.iter().find(|loss| loss.offsets.contains(&from)) {
-            let (Range { start: from, end: to }, path) =
-                (loss.offsets.clone(), "memory".to_owned());
+            let Range { start: from, end: to } = loss.offsets.clone();
+            let path = "memory".to_owned();
             return Err(Error::CorruptRange { partition: id, from, to, path, position: 0 });
         }
         let next_loss =

@@ -290,6 +290,7 @@ impl Log for JournalLog {
 
 fn corrupt_range(partition: PartitionId, lost: &CorruptRange) -> Error {
     let CorruptRange { from, to, path, position } = lost;
-    let (path, position) = (path.to_string(), *position);
+    let path = path.to_string();
+    let position = *position;
     Error::CorruptRange { partition, from: *from, to: *to, path, position }
 }

@@ -230,7 +230,8 @@ impl FoundLog {
         visible.sealed.set_headerless(unreadable.chain(gaps.headerless_segments()).collect());
         let history = History::read(live, headerless, &gaps, &visible)?;
         let dead = dead.into_iter().filter(|path| !gaps.is_of_missing(path)).chain(replaced);
-        let (visible, dead) = (Arc::new(visible), dead.collect());
+        let visible = Arc::new(visible);
+        let dead = dead.collect();
         Ok(Self { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch })
     }
 }

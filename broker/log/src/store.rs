@@ -49,7 +49,7 @@ pub trait LogStore: fmt::Debug + Send + Sync {
 pub struct OpenLog {
     pub log: Arc<dyn Log>,
     pub writer: Box<dyn LogWriter>,
-    pub upkeep: Box<dyn LogMaintenance>,
+    pub maintenance: Box<dyn LogMaintenance>,
     pub recovered: Recovered,
 }
 

@@ -240,7 +240,8 @@ fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
     let mut lost: Vec<_> =
         losses.iter().map(|loss| (loss.offsets.start, loss.offsets.end)).collect();
     lost.sort_unstable();
-    let (mut next, mut outside) = (range.start, Vec::new());
+    let mut next = range.start;
+    let mut outside = Vec::new();
     for (from, to) in lost.into_iter().chain([(range.end, range.end)]) {
         let end = from.min(range.end);
         if next < end {

@@ -238,7 +238,8 @@ fn an_acceptance_record_applies_although_another_batch_of_its_entry_is_corrupt()
         SegmentsRecord::Accepted(corruption.path, corruption.position, Some(record)).encode();
     let value = Some(vec![b'v'; 100].into());
     let other = (harness::partition(0), Record { value, ..Record::default() });
-    let (segments, next) = (PartitionId::SEGMENTS, running.next);
+    let segments = PartitionId::SEGMENTS;
+    let next = running.next;
     append_one(&mut running, &[(segments, record), other]);
     append_one(&mut running, &[(PartitionId::CURSORS, Record::default())]);
     running.close().unwrap();

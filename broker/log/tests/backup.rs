@@ -139,7 +139,8 @@ fn corruption_is_reported_and_not_copied() {
 
 /// All batches of all partitions, and the losses reported on the way.
 fn read_all(running: &Running) -> (Vec<StoredBatch>, Vec<Error>) {
-    let (mut batches, mut losses) = (Vec::new(), Vec::new());
+    let mut batches = Vec::new();
+    let mut losses = Vec::new();
     for partition in harness::partitions() {
         let mut next = Offset(0);
         loop {
@@ -170,7 +171,9 @@ fn accepted_corruption_is_copied_unchanged_and_everything_else_is_verified() {
     let paths: Vec<String> = files.keys().filter(|path| is_journal(path)).cloned().collect();
     let entry = |nth: usize, entry: usize| entries_of(&good[&paths[nth]]).0[entry].0;
     // A batch, an entry, the end of a file, and a whole file.
-    let (batch, head, end) = (entry(0, 1) + 200, entry(1, 1) + 10, entries_of(&good[&paths[2]]).1);
+    let batch = entry(0, 1) + 200;
+    let head = entry(1, 1) + 10;
+    let end = entries_of(&good[&paths[2]]).1;
     flip(&mut files, &paths[0], batch);
     flip(&mut files, &paths[1], head);
     flip(&mut files, &paths[2], end - 64);

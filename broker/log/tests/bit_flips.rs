@@ -71,7 +71,8 @@ fn directory(seed: u64) -> Directory {
 fn tear(storage: &FaultyStorage) {
     let files = snapshot(storage);
     let path = newest_file(&files);
-    let (mut bytes, end) = (files[&path].clone(), entries_of(&files[&path]).1);
+    let mut bytes = files[&path].clone();
+    let end = entries_of(&files[&path]).1;
     bytes.resize(bytes.len().max(end + 500), 0);
     bytes[end..end + 500].copy_from_slice(&noise(1, 500)[..500]);
     storage.set_contents(&path, &bytes);
@@ -97,7 +98,8 @@ fn found(log: &JournalLog) -> Found {
 
 /// Everything readable, and the losses reported on the way.
 fn read(log: &JournalLog) -> (Found, Vec<Error>) {
-    let (mut found, mut losses) = (Found::new(), Vec::new());
+    let mut found = Found::new();
+    let mut losses = Vec::new();
     for id in partitions() {
         let mut next = log.start_offset(id);
         loop {
@@ -144,7 +146,8 @@ fn hit(file: &[u8], at: usize) -> Vec<(PartitionId, Range<Offset>)> {
     let rows = (0..u32_at(begin + 20) as usize).map(|row| begin + 64 + row * 80);
     let range = |row: usize| {
         let id = PartitionId::new(TopicId(u64_at(row)), u32_at(row + 8));
-        let (base, last_delta) = (u64_at(row + 16), u32_at(row + 16 + 44));
+        let base = u64_at(row + 16);
+        let last_delta = u32_at(row + 16 + 44);
         (id, Offset(base)..Offset(base + u64::from(last_delta) + 1))
     };
     rows.map(range).collect()
@@ -226,7 +229,8 @@ impl Flip {
         broker: &mut Broker,
     ) -> Result<(), String> {
         for id in (0..PARTITIONS).map(partition) {
-            let (end, before) = (broker.log.end_offset(id), directory.ends[&id]);
+            let end = broker.log.end_offset(id);
+            let before = directory.ends[&id];
             // Only what could be torn may be truncated, and it is kept.
             let is_cut = storage.paths().iter().any(|path| path.ends_with(".torn"));
             if end < before && !is_cut {

@@ -91,7 +91,8 @@ fn files_that_are_more_than_half_dead_become_a_segment() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     mixed(&mut broker, 400);
-    let (bytes, files) = (bytes_on(&storage), journals(&storage));
+    let bytes = bytes_on(&storage);
+    let files = journals(&storage);
     assert_eq!(broker.clean().unwrap(), 0, "nothing is dead");
     broker.trim_all(partition(0));
     broker.clean().unwrap();
@@ -139,7 +140,8 @@ fn neither_verify_nor_the_scrubber_finds_anything_in_a_segment() {
     assert_eq!(found, std::slice::from_ref(&newest));
     storage.set_contents(&newest, &good);
     reopened(&storage, broker);
-    let (mut reports, storage) = (Vec::new(), Arc::new(storage) as Arc<dyn Storage>);
+    let mut reports = Vec::new();
+    let storage = Arc::new(storage) as Arc<dyn Storage>;
     assert_eq!(
         verify(&storage, &ExpectedState::default(), &mut |report| reports.push(report)).unwrap(),
         0,
@@ -160,7 +162,8 @@ fn a_long_run_leaves_only_a_few_files() {
         broker.clean().unwrap();
         broker.check().unwrap();
     }
-    let (journals, segments) = (journals(&storage), segments(&storage));
+    let journals = journals(&storage);
+    let segments = segments(&storage);
     assert!(journals <= 8 && segments <= 8, "{journals} and {segments}");
     let history = reopened(&storage, broker);
     Broker::open(&storage, settings(), history).unwrap().check().unwrap();
@@ -189,7 +192,8 @@ fn readers_continue_while_their_files_are_replaced() {
     let mut broker = opened(&storage);
     mixed(&mut broker, 400);
     let done = AtomicBool::new(false);
-    let (log, last) = (broker.log.clone(), broker.end(partition(1)));
+    let log = broker.log.clone();
+    let last = broker.end(partition(1));
     std::thread::scope(|scope| {
         let read = || {
             let mut rounds = 0;

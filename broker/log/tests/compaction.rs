@@ -26,7 +26,8 @@ fn opened(storage: &FaultyStorage) -> Broker {
 /// Replays need the past state of a module.
 #[test]
 fn values_of_module_state_stay_until_they_are_old() {
-    let (storage, state) = (FaultyStorage::new(), PartitionId::new(TopicId::STATE, 3));
+    let storage = FaultyStorage::new();
+    let state = PartitionId::new(TopicId::STATE, 3);
     let mut history = History::default();
     history.now = 10 * HOUR;
     history.compacted.insert(state);
@@ -101,7 +102,8 @@ fn a_compacted_batch_keeps_its_envelope_and_is_marked_rewritten() {
     let storage = FaultyStorage::new();
     let mut broker = opened(&storage);
     let producer = Some(ProducerStamp { id: 5, epoch: 6, first_sequence: 7 });
-    let (kept, gone) = (record(Some("kept"), Some(b"1")), record(Some("gone"), Some(b"2")));
+    let kept = record(Some("kept"), Some(b"1"));
+    let gone = record(Some("gone"), Some(b"2"));
     let whole = record(Some("whole"), Some(b"3"));
     broker.append_as(producer, &[(partition(0), vec![kept, gone.clone()])]).unwrap();
     broker.append_as(producer, &[(partition(0), vec![whole])]).unwrap();
@@ -114,7 +116,8 @@ fn a_compacted_batch_keeps_its_envelope_and_is_marked_rewritten() {
     broker.check().unwrap();
     let after = read(&broker);
     assert_eq!(after[1], before[1], "it lost nothing");
-    let (old, new) = (before[0].envelope, after[0].envelope);
+    let old = before[0].envelope;
+    let new = after[0].envelope;
     assert!(new.rewritten && new.records == 1 && !old.rewritten);
     assert_eq!(
         (new.base_offset, new.last_delta, new.append_ts, new.csn, new.producer),

@@ -13,7 +13,8 @@ use crate::harness::{batch, partition, stored};
 
 fn in_memory() -> Subject {
     let log = MemoryLog::default();
-    let (writer, held) = (log.writer(), log.clone());
+    let writer = log.writer();
+    let held = log.clone();
     let hold = move |hold: bool| if hold { held.hold() } else { held.release() };
     Subject::new(Arc::new(log), writer, Box::new(hold))
 }
@@ -39,7 +40,8 @@ fn a_log_on_files_behaves_as_the_reference() {
 
 #[test]
 fn a_lost_range_in_memory_behaves_like_a_corrupt_file() {
-    let (log, id) = (MemoryLog::default(), partition(1));
+    let log = MemoryLog::default();
+    let id = partition(1);
     let mut writer = log.writer();
     let entry = |csn: u64, base| {
         let appends = vec![stored(id, Offset(base), Csn(csn), batch(&[vec![1]]))];

@@ -33,7 +33,8 @@ fn two_or_three_flipped_bits_lose_only_the_entries_they_hit() {
         let good =
             if seed.is_multiple_of(2) { with_indexes } else { without_indexes(&with_indexes) };
         let journals: Vec<&String> = good.keys().filter(|path| is_journal(path)).collect();
-        let (mut bad, mut hit) = (good.clone(), Vec::new());
+        let mut bad = good.clone();
+        let mut hit = Vec::new();
         for n in 0..2 + seed % 2 {
             let path = journals[usize::try_from(mix(seed, n)).unwrap() % journals.len()];
             let span = proven_end(&good, path) - 4096;
@@ -146,7 +147,8 @@ fn a_last_file_shorter_than_its_index_says_has_lost_the_rest() {
 fn the_index_of_a_missing_last_file_reports_it_and_its_loss_can_be_accepted() {
     let storage = restored(&history(|running| running.close().unwrap()));
     let mut running = Running::open(&storage, settings()).unwrap();
-    let (begin, mut survivors) = (running.next, Survivors::up_to(COMMITS));
+    let begin = running.next;
+    let mut survivors = Survivors::up_to(COMMITS);
     survivors.append(&mut running, 3);
     running.close().unwrap();
     let mut bad = snapshot(&storage);

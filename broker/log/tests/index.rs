@@ -123,7 +123,8 @@ fn an_index_of_another_file_is_ignored() {
         assert_eq!(open_and_check(&foreign, &clean), 1, "{path}");
     }
     // Of the same file, before it was truncated.
-    let (last, path) = (paths.last().unwrap(), harness::newest_file(&clean));
+    let last = paths.last().unwrap();
+    let path = harness::newest_file(&clean);
     let mut cut = clean.clone();
     let file = cut.get_mut(&path).unwrap();
     let seal = file.len() - 64;

@@ -201,7 +201,8 @@ fn appends_to_a_closed_or_dropped_journal_are_unknown() {
     let dropping = std::thread::spawn(move || drop(journal));
     storage.release_syncs();
     dropping.join().unwrap();
-    let (first, second) = (running.next_outcome(), running.next_outcome());
+    let first = running.next_outcome();
+    let second = running.next_outcome();
     assert_eq!(first.0, Csn(1));
     assert_eq!(second.0, Csn(2));
 }

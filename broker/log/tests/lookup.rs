@@ -59,7 +59,8 @@ fn entries_later_than_a_corrected_time_count_as_written_at_the_correction() {
         running.append_entry(ahead);
         assert_eq!(running.next_outcome().1, Durability::Durable);
     }
-    let (csn, time) = (running.next, Timestamp(1000 + running.next.0));
+    let csn = running.next;
+    let time = Timestamp(1000 + running.next.0);
     let record = SegmentsRecord::Time(csn, Some(TimeRecord { time })).encode();
     let batch = RecordBatch::from_records([&record]).unwrap();
     let appends = vec![stored(PartitionId::SEGMENTS, Offset(0), csn, batch)];
@@ -118,7 +119,8 @@ fn offsets_before_the_start_are_not_served_and_the_rest_are() {
             let before = batches(running, partition);
             let end = running.log.end_offset(partition);
             let start = Offset(mix(seed, 1) % end.0);
-            let (all, time) = (running.log.partition_bytes(partition), Timestamp(0));
+            let all = running.log.partition_bytes(partition);
+            let time = Timestamp(0);
             running.log.trim(partition, start);
             running.log.trim(partition, Offset(start.0 / 2));
             assert_eq!(running.log.start_offset(partition), start);

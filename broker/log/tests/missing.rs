@@ -38,7 +38,8 @@ fn histories() -> [(Snapshot, Survivors); 2] {
 /// The last entry of an intact directory.
 fn known(good: &Snapshot) -> ExpectedState {
     let running = Running::open(&restored(good), settings()).unwrap();
-    let (cluster, csn) = (running.recovered.cluster, running.recovered.last_csn);
+    let cluster = running.recovered.cluster;
+    let csn = running.recovered.last_csn;
     let evidence = "a snapshot records it".to_owned();
     ExpectedState {
         entry: Some(ExpectedEntry { cluster, csn, evidence }),
@@ -157,7 +158,8 @@ fn a_truncated_file_is_reported_by_its_index_or_the_next_file() {
 #[test]
 fn missing_last_files_are_reported_by_an_expected_entry() {
     for (good, survivors) in histories() {
-        let (known, path) = (known(&good), newest_file(&good));
+        let known = known(&good);
+        let path = newest_file(&good);
         for at in cuts(&good[&path]).into_iter().map(Some).chain([None]) {
             let mut bad = good.clone();
             bad.retain(|path, _| !is_index(path));
@@ -181,7 +183,8 @@ fn an_expected_entry_of_another_cluster_is_ignored() {
     let [(good, _), _] = histories();
     let mut running = Running::open(&FaultyStorage::new(), settings()).unwrap();
     running.run(10 * COMMITS, 10);
-    let (cluster, csn) = (running.recovered.cluster, Csn(10 * COMMITS));
+    let cluster = running.recovered.cluster;
+    let csn = Csn(10 * COMMITS);
     let entry = Some(ExpectedEntry { cluster, csn, evidence: String::new() });
     let known = ExpectedState { entry, ..ExpectedState::default() };
     let storage = Arc::new(restored(&good));

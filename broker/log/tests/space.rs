@@ -22,7 +22,8 @@ struct Reported {
 
 /// Opens a log, and records what it reports.
 fn open(storage: &FaultyStorage, reported: &Arc<Reported>) -> Running {
-    let (space, fatal) = (Arc::clone(reported), Arc::clone(reported));
+    let space = Arc::clone(reported);
+    let fatal = Arc::clone(reported);
     let settings = Settings {
         on_fatal: Arc::new(move |error| fatal.fatal.lock().push(error.clone())),
         ..settings()
@@ -65,7 +66,8 @@ const CAPACITY: u64 = 150_000;
 
 #[test]
 fn disk_levels_rise_one_by_one_and_recover_automatically() {
-    let (storage, reported) = (FaultyStorage::new(), Arc::<Reported>::default());
+    let storage = FaultyStorage::new();
+    let reported = Arc::<Reported>::default();
     let mut running = open(&storage, &reported);
     let acked = fill(&storage, &mut running, CAPACITY);
     assert!(!acked.is_empty());
@@ -83,7 +85,8 @@ fn disk_levels_rise_one_by_one_and_recover_automatically() {
 
 #[test]
 fn each_level_leaves_a_file_for_permitted_commits() {
-    let (storage, reported) = (FaultyStorage::new(), Arc::<Reported>::default());
+    let storage = FaultyStorage::new();
+    let reported = Arc::<Reported>::default();
     let mut running = open(&storage, &reported);
     storage.set_capacity(Some(CAPACITY));
     while level(&running) == Normal {
@@ -115,7 +118,8 @@ fn newest(storage: &FaultyStorage) -> String {
 
 #[test]
 fn a_journal_closed_on_a_full_disk_reports_unknown_and_is_sealed() {
-    let (storage, reported) = (FaultyStorage::new(), Arc::<Reported>::default());
+    let storage = FaultyStorage::new();
+    let reported = Arc::<Reported>::default();
     let mut running = open(&storage, &reported);
     let acked = fill(&storage, &mut running, CAPACITY);
     let waits = last(&running);
@@ -222,7 +226,8 @@ fn startup_succeeds_on_a_disk_without_space_for_a_whole_file() {
 
 #[test]
 fn the_journal_waits_for_a_directory_without_space_for_a_name() {
-    let (storage, reported) = (FaultyStorage::new(), Arc::<Reported>::default());
+    let storage = FaultyStorage::new();
+    let reported = Arc::<Reported>::default();
     let mut running = open(&storage, &reported);
     storage.reject_renames(true);
     while level(&running) == Normal {

@@ -48,7 +48,10 @@ pub struct Append {
 impl Append {
     /// An append without producer, hops or keys.
     pub fn new(partition: PartitionId, batch: RecordBatch) -> Self {
-        let (producer, keys, sources, copied_from) = (None, None, None, None);
+        let producer = None;
+        let keys = None;
+        let sources = None;
+        let copied_from = None;
         Self { partition, batch, producer, hops: 0, keys, sources, copied_from }
     }
 }

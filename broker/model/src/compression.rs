@@ -174,7 +174,8 @@ mod tests {
             assert_eq!(compression.decompress(&bomb, 2 << 20), None);
         }
         // With a large enough limit they decompress.
-        let (lz4, zstd) = (lz4_bomb(), zstd_bomb());
+        let lz4 = lz4_bomb();
+        let zstd = zstd_bomb();
         let length = 255 * ((1 << 16) - 4) + 1 + 4 + 15 + 5;
         assert!(Compression::Lz4.decompress(&lz4, length).is_some());
         let small = &zstd[..6 + 4 * 10];

@@ -79,7 +79,8 @@ mod tests {
             CorruptOffsets { topic, partition: 0, from: Offset(1), to: Offset(3) }.to_string()
         };
         assert_eq!(lost("t"), "lost: t/0 from offset 1 to 3 (exclusive)");
-        let (from, to) = (Offset(7), Offset(1 << 40));
+        let from = Offset(7);
+        let to = Offset(1 << 40);
         let unknown = CorruptOffsets { topic: "t".to_owned(), partition: 0, from, to }.to_string();
         assert!(
             unknown.starts_with("lost: t/0 from offset 7 on; the number is unknown"),

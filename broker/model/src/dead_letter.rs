@@ -286,7 +286,8 @@ mod tests {
     fn latest_has_the_last_cause_and_keeps_the_first_time_of_an_unchanged_one() {
         let first = dead_letter(FailureReason::Trap);
         let again = |reason, version, at| {
-            let (last_failed_ts, attempts) = (Timestamp(at), 1);
+            let last_failed_ts = Timestamp(at);
+            let attempts = 1;
             let later = DeadLetter { version, last_failed_ts, attempts, ..dead_letter(reason) };
             DeadLetter::from_record(&later.attach_to(&first.attach_to(&Record::default())))
                 .unwrap()
@@ -307,7 +308,8 @@ mod tests {
             partition: u32::MAX,
             offset: Offset(u64::MAX),
         };
-        let (detail, name) = (long("d", 5000), long("n", limits::DEPLOYMENT_NAME_BYTES_MAX));
+        let detail = long("d", 5000);
+        let name = long("n", limits::DEPLOYMENT_NAME_BYTES_MAX);
         let digest = ModuleDigest([0xff; 32]);
         let dead_letter = DeadLetter {
             version: u32::MAX,

@@ -290,7 +290,8 @@ impl FromStr for Backoff {
             ("fixed", wait) => Ok(Self::Fixed(ms(wait)?)),
             ("exp", range) => {
                 let (first, max) = range.split_once("..").ok_or_else(bad)?;
-                let (first_ms, max_ms) = (ms(first)?, ms(max)?);
+                let first_ms = ms(first)?;
+                let max_ms = ms(max)?;
                 if first_ms == 0 || first_ms > max_ms {
                     return Err(bad());
                 }

@@ -125,7 +125,8 @@ impl<'de> Visitor<'de> for Child<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
         let index = index(self.0);
-        let (mut at, mut found) = (0, None);
+        let mut at = 0;
+        let mut found = None;
         while let Some(item) = items.next_element()? {
             if index == Some(at) {
                 found = Some(item);

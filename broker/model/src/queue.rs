@@ -48,7 +48,8 @@ impl QueuePoll {
 
     /// Creates a request for one record, without waiting.
     pub fn new(queue: DeploymentName) -> Self {
-        let (answers, bytes_max) = (Vec::new(), Self::BYTES_MAX);
+        let answers = Vec::new();
+        let bytes_max = Self::BYTES_MAX;
         Self { queue, answers, max: 1, bytes_max, wait_ms: 0, lease_ms: None }
     }
 }
@@ -200,7 +201,8 @@ impl FromStr for LeaseId {
         let mut bytes = &decoded[..];
         let deployment = DeploymentId(bytes.get_u64());
         let source = PartitionId::new(TopicId(bytes.get_u64()), bytes.get_u32());
-        let (offset, lease) = (Offset(bytes.get_u64()), bytes.get_u64());
+        let offset = Offset(bytes.get_u64());
+        let lease = bytes.get_u64();
         let attempt = bytes.get_u32();
         let mut tag = [0; Self::TAG_BYTES];
         bytes.copy_to_slice(&mut tag);

@@ -23,13 +23,15 @@ pub(crate) fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result
         .into_iter()
         .map(|header| (header.stored_name(), ByteString(header.value)))
         .collect();
-    let (key, value) = (key.map(ByteString), value.map(ByteString));
+    let key = key.map(ByteString);
+    let value = value.map(ByteString);
     Fields { key, value, headers, create_ts }.serialize(serializer)
 }
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Record, D::Error> {
     let Fields { key, value, headers, create_ts } = Fields::deserialize(source)?;
     let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
-    let (key, value) = (key.map(|bytes| bytes.0), value.map(|bytes| bytes.0));
+    let key = key.map(|bytes| bytes.0);
+    let value = value.map(|bytes| bytes.0);
     Ok(Record { key, value, headers: headers.collect(), create_ts })
 }

@@ -338,7 +338,8 @@ impl ReplayCounts {
         self.skipped += other.skipped;
         self.not_compared += other.not_compared;
         self.differences += other.differences;
-        let (verdicts, others) = (&mut self.verdicts, &other.verdicts);
+        let verdicts = &mut self.verdicts;
+        let others = &other.verdicts;
         verdicts.done += others.done;
         verdicts.retry += others.retry;
         verdicts.dead_letter += others.dead_letter;

@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn past_times_are_clamped_and_delays_are_limited_to_a_year() {
-        let (now, year) = (Timestamp(5_000), 365 * 24 * 3_600_000);
+        let now = Timestamp(5_000);
+        let year = 365 * 24 * 3_600_000;
         for (deliver, time) in [
             (DeliverAt::Time(Timestamp(4_000)), 5_000),
             (DeliverAt::Time(Timestamp(6_000)), 6_000),

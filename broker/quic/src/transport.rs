@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn windows_shrink_with_more_clients_and_stay_within_the_budget() {
-        let (bytes, clients) = (64 << 20, 100);
+        let bytes = 64 << 20;
+        let clients = 100;
         let budget = WindowBudget::new(bytes, clients);
         let windows: Vec<_> = (0..clients).map(|_| budget.take()).collect();
         let total: usize = windows.iter().map(|(window, _)| WINDOWS * *window as usize).sum();

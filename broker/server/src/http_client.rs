@@ -151,7 +151,8 @@ impl Resolve for Resolver {
         let allow_private = self.allow_private;
         Box::pin(async move {
             let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let (mut allowed, mut denied) = (Vec::new(), None);
+            let mut allowed = Vec::new();
+            let mut denied = None;
             for address in found {
                 match address::check(address.ip()) {
                     Err(reason) if !allow_private => denied = Some(reason),

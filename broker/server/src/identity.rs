@@ -152,7 +152,8 @@ mod tests {
         };
         let pem = self_signed().unwrap();
         let at = pem.find("-----BEGIN PRIVATE").unwrap();
-        let (chain, key) = (write("chain.pem", &pem[..at]), write("key.pem", &pem[at..]));
+        let chain = write("chain.pem", &pem[..at]);
+        let key = write("key.pem", &pem[at..]);
         let identity = TlsIdentity::load(&chain, &key).unwrap();
         identity.to_tls(Some(b"x")).unwrap();
         let empty = write("empty.pem", "");

@@ -36,7 +36,8 @@ impl RawEndpoint {
         let socket = UdpSocket::bind(wanted).map_err(listen_error)?;
         let address = socket.local_addr().map_err(listen_error)?;
         let identity = TlsIdentity::temporary()?;
-        let (fingerprint, secret) = (identity.fingerprint(), identity.derive_secret(b"raw"));
+        let fingerprint = identity.fingerprint();
+        let secret = identity.derive_secret(b"raw");
         let tls = identity.to_tls(Some(logmill_wire::ALPN))?;
         Ok(Self {
             endpoint: transport::endpoint(tls, &secret, socket, address).map_err(listen_error)?,

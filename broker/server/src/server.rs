@@ -223,7 +223,8 @@ impl Bound {
             connection,
             tls,
         });
-        let (engine, shards) = (None, None);
+        let engine = None;
+        let shards = None;
         let server = Server {
             address,
             reloader,

@@ -77,7 +77,8 @@ impl Shards {
 
     /// Compiles the modules of shards that other brokers own.
     async fn compile_ahead(self: Arc<Self>) {
-        let (mut assigned, mut contents) = (self.cluster.assigned(), self.cluster.contents());
+        let mut assigned = self.cluster.assigned();
+        let mut contents = self.cluster.contents();
         let mut compiling: BTreeMap<ShardId, JoinSet<()>> = BTreeMap::new();
         loop {
             let local = assigned.borrow_and_update().clone();
@@ -90,7 +91,8 @@ impl Shards {
             compiling.retain(|shard, _| others.contains(shard));
             for shard in others {
                 compiling.entry(shard).or_insert_with(|| {
-                    let (options, mut task) = (self.shard_options(shard), JoinSet::new());
+                    let options = self.shard_options(shard);
+                    let mut task = JoinSet::new();
                     task.spawn(async move {
                         if let Err(error) = logmill_engine::compile_ahead(&options).await {
                             warn!(%error, "failed to precompile modules");

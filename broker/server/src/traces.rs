@@ -49,7 +49,8 @@ async fn send_all(mut spans: mpsc::Receiver<Span>, url: String) {
         Ok(client) => client,
         Err(error) => return warn!(%error, "cannot export traces"),
     };
-    let (mut batch, mut is_reported) = (Vec::new(), false);
+    let mut batch = Vec::new();
+    let mut is_reported = false;
     while spans.recv_many(&mut batch, SPANS_SENT_MAX).await > 0 {
         // A timeout ends the batch.
         let _ = timeout(BATCH_DELAY, async {

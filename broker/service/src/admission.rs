@@ -140,7 +140,8 @@ impl Handshake {
                 oldest.end.notify_one();
             }
         }
-        let (is_silent, end) = (AtomicBool::new(false), Notify::new());
+        let is_silent = AtomicBool::new(false);
+        let end = Notify::new();
         let pending = Arc::new(Pending { address, is_silent, end });
         queue.push_back(Arc::clone(&pending));
         Self { all: Arc::clone(all), pending }

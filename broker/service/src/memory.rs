@@ -242,7 +242,8 @@ impl Ledger {
     }
 
     fn track(&mut self, frame: u64, more: usize, missing: usize, waits: bool, evict: &Arc<Notify>) {
-        let (since, evict) = (Instant::now(), Arc::clone(evict));
+        let since = Instant::now();
+        let evict = Arc::clone(evict);
         let new = || Incoming { missing, waits, since, arrived: 0, evict };
         let incoming = self.frames.entry(frame).or_insert_with(new);
         if incoming.waits && !waits {
@@ -308,7 +309,8 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_holds_all_it_can_leaves_some_for_each_of_the_others() {
         let memory = Memory::new(1000 * KIB, 600 * KIB);
-        let (mut permits, mut shares) = (Vec::new(), Vec::new());
+        let mut permits = Vec::new();
+        let mut shares = Vec::new();
         for number in 0..4 {
             let budget = memory.new_budget(address(number));
             let mut share = 0;
@@ -352,7 +354,9 @@ mod tests {
     async fn the_slowest_sender_is_evicted_when_others_wait() {
         let memory = Memory::new(100 * KIB, 100 * KIB);
         let permit = |last| memory.new_budget(address(last)).permit();
-        let (mut fast, mut slow, mut late) = (permit(1), permit(2), permit(3));
+        let mut fast = permit(1);
+        let mut slow = permit(2);
+        let mut late = permit(3);
         assert!(fast.try_grow(50 * KIB, KIB) && slow.try_grow(25 * KIB, KIB));
         assert!(late.try_grow(12 * KIB, KIB));
         let mut reserve = permit(4);

@@ -94,7 +94,8 @@ impl NewMessage {
 
     /// Returns the group ID and the idempotency key.
     fn ids(&self, queue: &Queue) -> Result<(Option<String>, Option<String>), Error> {
-        let (group, id) = (self.message_group_id.clone(), self.message_deduplication_id.clone());
+        let group = self.message_group_id.clone();
+        let id = self.message_deduplication_id.clone();
         for (name, id) in [("MessageGroupId", &group), ("MessageDeduplicationId", &id)] {
             let is_id = |id: &String| {
                 (1..=ID_BYTES_MAX).contains(&id.len())

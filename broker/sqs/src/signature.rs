@@ -136,7 +136,9 @@ impl Signature {
             .map(|name| format!("{name}:{}\n", values(&head.headers, name)))
             .collect();
         let body = hex::encode(sha256(body).as_ref());
-        let (method, query, names) = (&head.method, query.join("&"), self.headers.join(";"));
+        let method = &head.method;
+        let query = query.join("&");
+        let names = self.headers.join(";");
         format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}")
     }
 }
@@ -156,8 +158,12 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     if !text.is_ascii() || day.len() != 8 || time.len() != 7 {
         return None;
     }
-    let (year, month, day) = (&day[..4], &day[4..6], &day[6..]);
-    let (hour, minute, second) = (&time[..2], &time[2..4], &time[4..]);
+    let year = &day[..4];
+    let month = &day[4..6];
+    let day = &day[6..];
+    let hour = &time[..2];
+    let minute = &time[2..4];
+    let second = &time[4..];
     Timestamp::from_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}"))
 }
 
@@ -186,7 +192,8 @@ mod tests {
     }
 
     fn request(method: &str, uri: &str, headers: &[(&str, &str)], signature: &str) -> Parts {
-        let (mut scope, mut names) = ("us-east-1/service", vec!["host", TIME]);
+        let mut scope = "us-east-1/service";
+        let mut names = vec!["host", TIME];
         let mut request =
             Request::builder().method(method).uri(uri).header(TIME, "20150830T123600Z");
         for (name, value) in headers {

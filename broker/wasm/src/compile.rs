@@ -62,7 +62,8 @@ impl Compiler {
             }
         };
         let pre = link(shared, &component, &exports)?;
-        let (bytes, Exports { worlds, imports }) = (bytes.len() as u64, exports);
+        let bytes = bytes.len() as u64;
+        let Exports { worlds, imports } = exports;
         let description = ModuleDescription { digest, bytes, worlds, imports, compile_ms };
         Ok(Code { description, pre })
     }

@@ -144,7 +144,8 @@ impl Lines {
             log(level, &text);
         }
         if self.dropped > 0 {
-            let (dropped, max) = (self.dropped, self.bytes_max);
+            let dropped = self.dropped;
+            let max = self.bytes_max;
             log(
                 LogLevel::Warn,
                 &format!("{dropped} lines were truncated or dropped: a call may log {max} bytes"),

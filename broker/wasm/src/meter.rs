@@ -43,7 +43,8 @@ impl Meter {
     pub(crate) fn wait(&mut self, time: Duration) -> Result<(), Failure> {
         self.waited = self.waited.saturating_add(time);
         if self.waited > self.deadline {
-            let (wait_ms, deadline_ms) = (self.waited.as_millis(), self.deadline.as_millis());
+            let wait_ms = self.waited.as_millis();
+            let deadline_ms = self.deadline.as_millis();
             let detail = format!("waits for {wait_ms} ms, its deadline is {deadline_ms} ms");
             return Err(Failure::lost(FailureReason::Deadline, detail));
         }

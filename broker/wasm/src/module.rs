@@ -57,7 +57,8 @@ impl Module {
         options: InstanceOptions<'_>,
         call: CallContext<'_>,
     ) -> Result<Instance, Failure> {
-        let (world, worlds) = (options.world, &self.description().worlds);
+        let world = options.world;
+        let worlds = &self.description().worlds;
         if !worlds.contains(&world) {
             let known: Vec<_> = worlds.iter().map(|world| world.as_str()).collect();
             let detail =

@@ -38,7 +38,8 @@ pub struct Settings {
 impl Default for Settings {
     /// No cache, 1 GiB, compiled in this process, never paused.
     fn default() -> Self {
-        let (cache, between_ticks) = (None, None);
+        let cache = None;
+        let between_ticks = None;
         Self { cache, cache_bytes_max: 1 << 30, compile_in_subprocess: false, between_ticks }
     }
 }

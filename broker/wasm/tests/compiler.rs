@@ -55,7 +55,8 @@ fn code_that_the_compiler_rejects_is_invalid(runtime: &Runtime) {
 fn a_compile_bomb_is_rejected(runtime: &Runtime) {
     let variables = 10_000;
     let branch = |n: usize| {
-        let (to, from) = (n % variables, n * 7 % variables);
+        let to = n % variables;
+        let from = n * 7 % variables;
         format!(
             "(if (local.get $p) (then (local.set $v{to} (i64.add (local.get $v{from}) (i64.const 1)))))"
         )

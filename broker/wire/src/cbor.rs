@@ -143,7 +143,8 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
 fn head(rest: &mut &[u8]) -> Result<(u8, Option<u64>), &'static str> {
     let truncated = "unexpected end of input";
     let (&first, tail) = rest.split_first().ok_or(truncated)?;
-    let (major, info) = (first >> 5, first & 0x1f);
+    let major = first >> 5;
+    let info = first & 0x1f;
     let width = match info {
         0..=23 | 31 => 0,
         24..=27 => 1 << (info - 24),

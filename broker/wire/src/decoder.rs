@@ -36,7 +36,8 @@ impl Accepts {
 
     /// Accepts these frame types.
     pub const fn new(frames: &[FrameType]) -> Self {
-        let (mut bits, mut index) = (0, 0);
+        let mut bits = 0;
+        let mut index = 0;
         while index < frames.len() {
             bits |= 1 << frames[index].number();
             index += 1;

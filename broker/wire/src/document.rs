@@ -125,7 +125,8 @@ fn openings() -> Vec<(&'static str, Frame)> {
     let register =
         Request::ProducerRegister(ops::ProducerRegister { name: Some("p".parse().unwrap()) });
     let from = StartPosition::Offset(Offset(42));
-    let (partition, credit) = (2, 65536);
+    let partition = 2;
+    let credit = 65536;
     let subscribe =
         SubscribeOpen { topic: topic(), partition, from, filter: None, credit, topic_id: None };
     let edit = DeadLetterEdit { name: "d".parse().unwrap(), partition: 0, offset: Offset(7) };
@@ -213,7 +214,8 @@ fn the_compressed_examples_are_decoded() {
                 (RecordBatch::check(produce.batch, produce.crc), Compression::Lz4)
             }
             Decoded::Frame(Frame::Data(data)) => {
-                let (bytes, crc) = (data.envelope.bytes, data.envelope.crc);
+                let bytes = data.envelope.bytes;
+                let crc = data.envelope.crc;
                 let compression = Compression::Zstd;
                 assert_eq!(data.envelope, Envelope { bytes, crc, compression, ..envelope() });
                 assert_eq!(bytes as usize, data.batch.len());

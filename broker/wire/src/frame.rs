@@ -197,7 +197,8 @@ impl Frame {
     /// # Errors
     /// [`Error::TooLong`] if the body exceeds the limit of the frame's type; nothing is written.
     pub fn encode_head(&self, out: &mut impl BufMut) -> Result<(), Error> {
-        let (frame, max) = (self.frame_type(), self.frame_type().body_bytes_max());
+        let frame = self.frame_type();
+        let max = self.frame_type().body_bytes_max();
         let length = self.head_bytes() + self.payload().len();
         let bytes = u32::try_from(length).unwrap_or(u32::MAX);
         if length > max {
@@ -249,7 +250,8 @@ impl Frame {
             }
             FrameType::Data => Data::decode(body).map(Self::Data),
             FrameType::Progress => exactly(body, PROGRESS_BYTES).map(|mut body| {
-                let (next, end) = (Offset(body.get_u64_le()), Offset(body.get_u64_le()));
+                let next = Offset(body.get_u64_le());
+                let end = Offset(body.get_u64_le());
                 Self::Progress(Progress { next, end })
             }),
             FrameType::Hello
@@ -304,7 +306,8 @@ impl Fault {
         let mut body = at_least(body, FAULT_HEAD_BYTES)?;
         let request = body.get_u64_le();
         let code = ErrorCode::from_number(body.get_u16_le());
-        let (flags, zero) = (body.get_u8(), body.get_u8());
+        let flags = body.get_u8();
+        let zero = body.get_u8();
         if flags & !(RETRYABLE | NO_SIDE_EFFECTS) != 0 || zero != 0 {
             return Err("unknown flags".into());
         }

@@ -54,7 +54,8 @@ mod tests {
     fn frames_keep_their_order_and_only_large_payloads_are_chunks_of_their_own() {
         let frame = |length| Frame::Reply(vec![7; length].into());
         let large = COPIED_PAYLOAD_MAX + 1;
-        let (mut buffer, mut encoded) = (FrameBuffer::default(), Vec::new());
+        let mut buffer = FrameBuffer::default();
+        let mut encoded = Vec::new();
         for length in [1, 2, large, 3, 0] {
             buffer.push(&frame(length)).unwrap();
             frame(length).encode(&mut encoded).unwrap();

@@ -27,8 +27,10 @@ async fn main() -> anyhow::Result<()> {
         let text = |bytes: Option<&[u8]>| {
             bytes.map_or_else(|| "-".into(), |bytes| String::from_utf8_lossy(bytes).into_owned())
         };
-        let (key, value) = (&consumed.record.key, &consumed.record.value);
-        let (key, value) = (text(key.as_deref()), text(value.as_deref()));
+        let key = &consumed.record.key;
+        let value = &consumed.record.value;
+        let key = text(key.as_deref());
+        let value = text(value.as_deref());
         println!("{}/{} {key} {value}", consumed.partition, consumed.offset);
     }
     client.close().await;

@@ -40,8 +40,10 @@ async fn main() -> anyhow::Result<()> {
         .await?;
 
     for start in &deployed.start {
-        let (version, topic) = (deployed.version, &start.topic);
-        let (partition, offset) = (start.partition, start.offset);
+        let version = deployed.version;
+        let topic = &start.topic;
+        let partition = start.partition;
+        let offset = start.offset;
         println!(
             "{name} version {version} reads {topic} from partition {partition}, offset {offset}"
         );

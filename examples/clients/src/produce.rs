@@ -36,7 +36,8 @@ async fn main() -> anyhow::Result<()> {
     }
 
     let last = last.context("a hundred were sent")?;
-    let (partition, offset) = (last.partition, last.offset);
+    let partition = last.partition;
+    let offset = last.offset;
     println!(
         "100 orders are durable in {topic}; the last one is at partition {partition}, offset {offset}"
     );

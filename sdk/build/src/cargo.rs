@@ -190,7 +190,8 @@ pub(crate) fn run_build_command(
     if result.success {
         return Ok(());
     }
-    let (module, command) = (module.to_owned(), text.to_owned());
+    let module = module.to_owned();
+    let command = text.to_owned();
     Err(Error::BuildCommand { module, command, output: result.output })
 }
 

@@ -64,7 +64,8 @@ pub struct Built {
 
 impl Built {
     fn new(path: PathBuf, component: &[u8]) -> Self {
-        let (bytes, worlds) = (component.len() as u64, worlds(component));
+        let bytes = component.len() as u64;
+        let worlds = worlds(component);
         Self { path, bytes, digest: format!("{:x}", Sha256::digest(component)), worlds }
     }
 }

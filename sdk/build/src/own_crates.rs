@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn a_changed_file_with_an_old_time_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, recorded) = (dir.path().join("lib.rs"), dir.path().join(FILE));
+        let file = dir.path().join("lib.rs");
+        let recorded = dir.path().join(FILE);
         let write = |text: &str, older_s: u64| {
             fs::write(&file, text).unwrap();
             let time = fs::metadata(&recorded)

@@ -71,7 +71,8 @@ pub(crate) fn run(
     mut on_stdout: impl FnMut(&str) + Send,
 ) -> io::Result<Finished> {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let mut output = String::new();
     thread::scope(|scope| {
         scope.spawn(|| read_lines(stdout, &mut on_stdout));

@@ -220,7 +220,8 @@ fn words_of(dir: &Path) -> Vec<String> {
 
 #[test]
 fn a_component_is_built_from_its_own_directory() {
-    let (one, two) = (copy("test-copy-1", "one"), copy("test-copy-2", "two"));
+    let one = copy("test-copy-1", "one");
+    let two = copy("test-copy-2", "two");
     for _ in 0..2 {
         assert_eq!(words_of(&one), ["library-one", "dependency-one"]);
         assert_eq!(words_of(&two), ["library-two", "dependency-two"]);

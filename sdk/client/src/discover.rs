@@ -179,7 +179,8 @@ mod tests {
     fn locations_are_searched_in_order() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
-        let (option, variable) = (path("option.json"), path("variable.json"));
+        let option = path("option.json");
+        let variable = path("variable.json");
         write_file(&option, "option:1");
         write_file(&variable, "variable:1");
         write_file(&path("run/a.json"), "runtime:1");
@@ -206,11 +207,13 @@ mod tests {
     #[test]
     fn a_running_broker_is_found_among_stopped_ones() {
         let root = tempfile::tempdir().unwrap();
-        let (run, work) = (root.path().join("run"), root.path().join("work"));
+        let run = root.path().join("run");
+        let work = root.path().join("work");
         fs::create_dir(&work).unwrap();
         let socket = || UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = |socket: &UdpSocket| socket.local_addr().unwrap().to_string();
-        let (one, two) = (socket(), socket());
+        let one = socket();
+        let two = socket();
         let variables = [("XDG_RUNTIME_DIR", run.to_str().unwrap())];
         let found = || find(&variables, &work, None);
         write_file(&run.join("1.json"), &address(&one));
@@ -306,8 +309,10 @@ mod tests {
     #[test]
     fn a_copied_connection_file_trusts_the_authority_of_an_operators_certificate() {
         let root = tempfile::tempdir().unwrap();
-        let (data, ca) = (root.path().join("data"), root.path().join("ca.pem"));
-        let (original, copy) = (data.join("connection.json"), root.path().join("copy.json"));
+        let data = root.path().join("data");
+        let ca = root.path().join("ca.pem");
+        let original = data.join("connection.json");
+        let copy = root.path().join("copy.json");
         fs::create_dir(&data).unwrap();
         fs::write(&ca, Identity::new().pem).unwrap();
         let write = |server_name: Option<&str>| {

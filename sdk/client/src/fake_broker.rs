@@ -203,7 +203,9 @@ impl Peer {
     pub(crate) async fn subscriber(&self, start: u64, end: u64) -> (Served, SubscribeOpen) {
         let mut stream = self.stream().await;
         let open = stream.message();
-        let (start, end, topic_id) = (Offset(start), Offset(end), Some(TOPIC_ID));
+        let start = Offset(start);
+        let end = Offset(end);
+        let topic_id = Some(TOPIC_ID);
         stream.reply(&SubscribeOpened { start, end, topic_id }).await;
         (stream, open)
     }

@@ -136,7 +136,8 @@ pub(crate) fn host_of(address: &str) -> &str {
 }
 
 fn failed(options: &ConnectOptions, reason: String) -> Error {
-    let (address, origin) = (options.address.clone(), options.origin.clone());
+    let address = options.address.clone();
+    let origin = options.origin.clone();
     Error::Connect { address, origin, reason, is_rejected: false }
 }
 
@@ -178,7 +179,8 @@ fn handshake_failed(
         ConnectionError::ConnectionClosed(close) => is_alert(close.error_code),
         _ => false,
     };
-    let (address, origin) = (options.address.clone(), options.origin.clone());
+    let address = options.address.clone();
+    let origin = options.origin.clone();
     Error::Connect { address, origin, reason, is_rejected }
 }
 

@@ -21,7 +21,9 @@ const _: () = assert!(KEEP_ALIVE.as_millis() * 2 <= SILENCE_MAX.as_millis());
 pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let (mut received, mut silent, mut window) = (0, Duration::ZERO, WINDOW_BYTES);
+        let mut received = 0;
+        let mut silent = Duration::ZERO;
+        let mut window = WINDOW_BYTES;
         while silent < SILENCE_MAX.max(connection.rtt() * SILENCE_ROUND_TRIPS) {
             if tokio::time::timeout(CHECK_INTERVAL, connection.closed()).await.is_ok() {
                 return;

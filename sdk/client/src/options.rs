@@ -172,7 +172,8 @@ impl ConnectOptions {
             _ => file.trust(),
         };
         let token = file.token.unwrap_or_else(|| self.token.clone());
-        let (address, server_name) = (file.address, file.server_name);
+        let address = file.address;
+        let server_name = file.server_name;
         Self { address, server_name, trust, token, ..self.clone() }
     }
 
@@ -182,7 +183,8 @@ impl ConnectOptions {
             (Trust::Fingerprint(_), Ok(fingerprint)) => Trust::Fingerprint(fingerprint),
             (trust, _) => trust.clone(),
         };
-        let (address, origin) = (broker.address.clone(), "advertised by another broker".to_owned());
+        let address = broker.address.clone();
+        let origin = "advertised by another broker".to_owned();
         Self { address, server_name: None, trust, origin, file: None, ..self.clone() }
     }
 
@@ -202,8 +204,10 @@ impl From<ConnectionFile> for ConnectOptions {
     fn from(file: ConnectionFile) -> Self {
         let trust = file.trust();
         let options = Self::new(file.address, trust, file.token.unwrap_or_default());
-        let (server_name, path) = (file.server_name, Some(PathBuf::from(&file.path)));
-        let (http, data) = (file.http, file.data);
+        let server_name = file.server_name;
+        let path = Some(PathBuf::from(&file.path));
+        let http = file.http;
+        let data = file.data;
         Self { server_name, http, data, file: path, ..options.origin(file.path) }
     }
 }

@@ -320,7 +320,8 @@ impl Producer {
 
     /// Checks a record for errors that would get its whole batch rejected.
     fn check_record(&self, record: &Record) -> Result<(), Error> {
-        let (bytes, max) = (BatchBuilder::encoded_bytes(record), self.shared.record_bytes_max);
+        let bytes = BatchBuilder::encoded_bytes(record);
+        let max = self.shared.record_bytes_max;
         if bytes > max {
             return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
         }

@@ -82,7 +82,8 @@ mod tests {
     #[test]
     fn a_directory_that_others_can_write_to_is_ignored() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, link) = (root.path().join("dir"), root.path().join("link"));
+        let dir = root.path().join("dir");
+        let link = root.path().join("link");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("a.json"), "{}").unwrap();
         fs::write(dir.join("a.json.new"), "{}").unwrap();

@@ -88,7 +88,8 @@ impl Subscriber {
             // If the topic is missing, it may be created now.
             client.admin().topic(options.topic.clone()).await?;
             let member = Member::new(client, group, &options.topic);
-            let (progress, reader) = (Arc::<Progress>::default(), member.clone());
+            let progress = Arc::<Progress>::default();
+            let reader = member.clone();
             let reader = GroupReader {
                 member: reader,
                 options,

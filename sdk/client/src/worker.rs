@@ -161,8 +161,11 @@ impl Worker {
         F: Fn(LeasedRecord) -> A,
         A: Future<Output = Disposition> + Send + 'static,
     {
-        let (mut jobs, mut answers, mut is_stopping) = (Jobs::default(), Vec::new(), false);
-        let (mut receiving, mut settling) = (None::<Poll<'_>>, None::<Poll<'_>>);
+        let mut jobs = Jobs::default();
+        let mut answers = Vec::new();
+        let mut is_stopping = false;
+        let mut receiving = None::<Poll<'_>>;
+        let mut settling = None::<Poll<'_>>;
         let mut stop = pin!(stop);
         loop {
             let free = self.options.concurrency - jobs.leases.len();
@@ -186,7 +189,8 @@ impl Worker {
             match event {
                 Event::Handled(handled) => answers.extend(jobs.answer(handled)),
                 Event::Received(reply) => {
-                    let (sent, reply) = (receiving.take(), reply?);
+                    let sent = receiving.take();
+                    let reply = reply?;
                     answers.extend(unstored(sent, reply.outcomes).await);
                     let records = reply.records.map_or(Ok(Vec::new()), LeasedRecord::decode_all)?;
                     for record in records {
@@ -294,7 +298,8 @@ impl Jobs {
 
     /// Extends the leases of long-running calls.
     fn extend(&mut self, options: &WorkerOptions) -> Vec<(LeaseId, Disposition)> {
-        let (now, lease_ms) = (Instant::now(), options.lease_ms());
+        let now = Instant::now();
+        let lease_ms = options.lease_ms();
         let due = self.leases.values_mut().filter(|(_, at)| *at <= now);
         due.map(|(lease, at)| {
             *at = now + options.lease / 2;

@@ -82,7 +82,9 @@ pub fn delete(url: impl Into<String>) -> Request {
 impl Request {
     /// A request with this method.
     pub fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
-        let (headers, body, reply_to) = (Vec::new(), Vec::new(), None);
+        let headers = Vec::new();
+        let body = Vec::new();
+        let reply_to = None;
         Self { method: method.into(), url: url.into(), headers, body, reply_to }
     }
 

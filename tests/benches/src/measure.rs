@@ -132,7 +132,8 @@ impl OpenLog {
         let storage = Arc::new(DiskStorage::create(dir).unwrap());
         let opened = logmill_log::open(storage, Settings::default()).unwrap();
         let Opened { log, journal, cleaner, recovered, .. } = opened;
-        let (next, done) = (recovered.last_csn.next(), sync_channel(IN_FLIGHT_MAX));
+        let next = recovered.last_csn.next();
+        let done = sync_channel(IN_FLIGHT_MAX);
         (Self { log, journal, next, partitions, ends: HashMap::new(), done }, cleaner)
     }
 
@@ -174,7 +175,8 @@ impl OpenLog {
 
     /// Appends an entry; the receiver reports when it is durable.
     pub fn commit(&mut self, partition: PartitionId, batch: RecordBatch, done: SyncSender<()>) {
-        let (csn, time) = (self.next, Timestamp(self.next.0));
+        let csn = self.next;
+        let time = Timestamp(self.next.0);
         let end = self.ends.entry(partition).or_default();
         let envelope = Envelope {
             base_offset: *end,
@@ -238,7 +240,8 @@ pub async fn produce(engine: &Engine, batch: &RecordBatch, how: Producing) -> Du
     let started = Instant::now();
     let mut producers = JoinSet::new();
     for first in 0..how.in_flight.min(how.batches) {
-        let (engine, batch) = (engine.clone(), batch.clone());
+        let engine = engine.clone();
+        let batch = batch.clone();
         producers.spawn(async move {
             let topic = topic();
             for number in (first..how.batches).step_by(usize::try_from(how.in_flight).unwrap()) {

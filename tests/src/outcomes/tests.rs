@@ -30,7 +30,8 @@ struct History {
 }
 
 fn dead_letter(input: &Found, reason: FailureReason, attempts: u32) -> Record {
-    let (partition, offset) = (input.partition, Offset(input.offset));
+    let partition = input.partition;
+    let offset = Offset(input.offset);
     let source = RecordSource { topic: "in".to_owned(), partition, offset };
     let dead_letter = DeadLetter::new(reason, "", source, "d", 1, ModuleDigest([7; 32]));
     DeadLetter { attempts, ..dead_letter }.attach_to(&input.record)
@@ -50,10 +51,12 @@ impl History {
     }
 
     fn add(&mut self, id: u64, key: &str, verb: Verb, partition: u32, csn: u64) {
-        let (topic, record) = ("in".to_owned(), record(key, verb.value(id)));
+        let topic = "in".to_owned();
+        let record = record(key, verb.value(id));
         let input = Found { topic, partition, offset: id / 2, csn, record };
         let Expected { dead_letter: expected, counts } = verb.expected(MAX_ATTEMPTS);
-        let (out, dlq) = ("out".to_owned(), "d.dlq".to_owned());
+        let out = "out".to_owned();
+        let dlq = "d.dlq".to_owned();
         for _ in 0..counts.outputs {
             let offset = self.outputs.len() as u64;
             self.outputs.push(Found { topic: out.clone(), partition: 0, offset, ..input.clone() });
@@ -173,7 +176,8 @@ const DIFFERENCES: [(&str, Change); 20] = [
     }),
     ("out/0@99 is out of order", |history| {
         // Both have the same key and the same commit.
-        let (first, second) = (index_of(&history.outputs, 4), index_of(&history.outputs, 8));
+        let first = index_of(&history.outputs, 4);
+        let second = index_of(&history.outputs, 8);
         history.outputs.swap(first, second);
         history.outputs[second].offset = 99;
         (history.outputs[first].csn, history.outputs[second].csn) = (106, 106);

@@ -39,7 +39,8 @@ impl Args {
         let Some(store) = store else { return self.copy(session).await };
         cluster::ensure_supported()?;
         let scratch = tempfile::tempdir().context("cannot create a directory for the copy")?;
-        let (copy, data) = (scratch.path().join("copy"), scratch.path().join("broker"));
+        let copy = scratch.path().join("copy");
+        let data = scratch.path().join("broker");
         self.to.clone_from(&copy);
         self.copy(session).await?;
         if !copy.exists() {
@@ -72,7 +73,8 @@ impl Args {
             never = show_progress(&admin) => match never {},
         };
         let BackupReport { csn, files, to, .. } = &report;
-        let (size, copied) = (format_bytes(report.bytes), format_bytes(report.copied_bytes));
+        let size = format_bytes(report.bytes);
+        let copied = format_bytes(report.copied_bytes);
         session.output.show(
             &report,
             format_args!(

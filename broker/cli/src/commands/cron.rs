@@ -78,7 +78,8 @@ impl Commands {
                 crons.iter().try_for_each(|cron| session.output.json(&CronJson::from(cron)))?;
                 let rows = crons.iter().map(|cron| {
                     let CronEntry { name, topic, expression, timezone, .. } = &cron.entry;
-                    let (name, topic) = (name.to_string(), topic.to_string());
+                    let name = name.to_string();
+                    let topic = topic.to_string();
                     vec![name, topic, expression.clone(), timezone.clone(), next(cron)]
                 });
                 let head = ["name", "topic", "expression", "timezone", "next"];

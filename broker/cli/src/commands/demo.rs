@@ -171,7 +171,8 @@ impl Demo<'_> {
             delivery.wait().await?;
         }
         let different: HashSet<String> = sent.iter().map(delivery_id).collect();
-        let (count, sent_again) = (sent.len(), sent.len() - different.len());
+        let count = sent.len();
+        let sent_again = sent.len() - different.len();
         self.print(format_args!(
             "Produced {count} webhook deliveries to {} in {:.1?}, {sent_again} of them duplicates; \
              each was acknowledged after fdatasync",

@@ -66,8 +66,8 @@ impl Commands {
                 groups.iter().try_for_each(|group| session.output.json(group))?;
                 let rows = groups.iter().map(|group| {
                     let lag: u64 = group.partitions.iter().map(|partition| partition.lag).sum();
-                    let (state, members) =
-                        (group.state.to_string(), group.members.len().to_string());
+                    let state = group.state.to_string();
+                    let members = group.members.len().to_string();
                     vec![group.group.to_string(), state, members, lag.to_string()]
                 });
                 session.output.table(&["group", "state", "members", "lag"], rows.collect())

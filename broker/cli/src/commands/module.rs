@@ -186,7 +186,8 @@ async fn build(session: &mut Session, dir: &Path) -> Result<()> {
             "digest": built.digest,
             "worlds": built.worlds,
         });
-        let (path, size) = (built.path.display(), format_bytes(built.bytes));
+        let path = built.path.display();
+        let size = format_bytes(built.bytes);
         session.output.show(&object, format_args!("{path}  {size}  {}", built.digest))?;
     }
     Ok(())

@@ -162,7 +162,8 @@ impl Args {
                     "nothing to produce; give a VALUE, a --file (- is stdin), or --tombstone",
                 ));
             }
-            let (key, value) = (self.key.map(Into::into), self.value.map(Into::into));
+            let key = self.key.map(Into::into);
+            let value = self.value.map(Into::into);
             return Ok(Plan::One(Record { key, value, headers, ..Record::default() }));
         };
         let mapping = Mapping {
@@ -182,7 +183,8 @@ impl Args {
     }
 
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        let (topic, partition) = (self.topic.clone(), self.partition);
+        let topic = self.topic.clone();
+        let partition = self.partition;
         let options =
             ProducerOptions { compression: self.compression.into(), ..ProducerOptions::default() };
         let mut deliver = self.delay.deliver();
@@ -216,8 +218,10 @@ async fn produce_one(
     record: Record,
 ) -> Result<()> {
     let ack = send(producer, partition, record).await?.wait().await?;
-    let (topic, partition, offset, duplicate) =
-        (producer.topic(), ack.partition, ack.offset, ack.duplicate);
+    let topic = producer.topic();
+    let partition = ack.partition;
+    let offset = ack.offset;
+    let duplicate = ack.duplicate;
     let object = serde_json::json!({
         "topic": topic, "partition": partition, "offset": offset, "duplicate": duplicate,
     });
@@ -242,15 +246,18 @@ async fn produce_lines(
     partition: Option<u32>,
     records: Records,
 ) -> Result<()> {
-    let (started, progress) = (Instant::now(), terminal::counter("records"));
+    let started = Instant::now();
+    let progress = terminal::counter("records");
     let sent =
         send_all(producer, partition, records, &mut |sent| progress.set_position(sent)).await;
     progress.finish_and_clear();
     let Sent { records, duplicates, bytes, misses } = sent?;
     let elapsed = started.elapsed();
-    let (elapsed_ms, missing) = (elapsed.as_millis(), misses.pointers());
+    let elapsed_ms = elapsed.as_millis();
+    let missing = misses.pointers();
     let report = Report { records, duplicates, bytes, elapsed_ms, missing };
-    let (size, topic) = (format_bytes(bytes), producer.topic());
+    let size = format_bytes(bytes);
+    let topic = producer.topic();
     let suffix = match duplicates {
         0 => String::new(),
         duplicates => format!(", {duplicates} of them duplicates"),

@@ -210,7 +210,8 @@ impl Commands {
 
 async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescription> {
     let found = admin.deployment(queue).await?;
-    let (name, world) = (&found.name, found.world);
+    let name = &found.name;
+    let world = found.world;
     anyhow::ensure!(
         world == World::Queue,
         "{name} is a {world}, not a queue; see `logmill module`"

@@ -180,10 +180,8 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         let sum = |field: fn(&logmill_model::ReplayPartition) -> u64| {
             now.partitions.iter().map(field).sum::<u64>()
         };
-        let (done, all) = (
-            sum(|range| range.from.distance_to(range.next)),
-            sum(|range| range.from.distance_to(range.to)),
-        );
+        let done = sum(|range| range.from.distance_to(range.next));
+        let all = sum(|range| range.from.distance_to(range.to));
         let differences = counted(now.counts.differences, "difference");
         line.set_message(format!("replay {replay}: {done} of {all} records, {differences}"));
         tokio::select! {
@@ -250,7 +248,8 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
 
 /// Shows the differences, then the counts.
 pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
-    let (counts, id) = (&replay.counts, replay.replay);
+    let counts = &replay.counts;
+    let id = replay.replay;
     for (at, difference) in replay.examples.iter().enumerate() {
         output.json(&DifferenceJson::from(difference))?;
         if at < examples {
@@ -285,7 +284,9 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         true => "a candidate".to_owned(),
         false => format!("version {}", replay.version),
     };
-    let (mode, state, records) = (replay.mode, replay.state, counted(counts.records, "record"));
+    let mode = replay.mode;
+    let state = replay.state;
+    let records = counted(counts.records, "record");
     let time = format_duration(replay.elapsed_ms);
     output.text(format_args!(
         "replay {id} of {name}, {version}, {mode}: {state}, {records} in {time}"
@@ -322,7 +323,8 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
 fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
     replays.iter().try_for_each(|replay| output.json(&summary(replay)))?;
     let rows = replays.iter().map(|replay| {
-        let (records, differences) = (replay.counts.records, replay.counts.differences);
+        let records = replay.counts.records;
+        let differences = replay.counts.differences;
         vec![
             replay.replay.to_string(),
             replay.name.to_string(),

@@ -105,7 +105,8 @@ impl Commands {
             }
             Self::Describe { id } => {
                 let delayed = session.admin().await?.delayed_record(id).await?;
-                let (topic, time) = (&delayed.schedule.topic, delayed.schedule.deliver_ts);
+                let topic = &delayed.schedule.topic;
+                let time = delayed.schedule.deliver_ts;
                 let value = delayed.record.value.as_deref().map(String::from_utf8_lossy);
                 let text = format!(
                     "{id} for {topic} at {}: {}",

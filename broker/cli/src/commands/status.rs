@@ -31,7 +31,8 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
     let text = format!("logmill {version}, up {up}, epoch {epoch}, cluster {cluster}");
     output.show(report, text)?;
     output.lines(disk(status))?;
-    let (lag, open) = (report.lag, status.open_dead_letters);
+    let lag = report.lag;
+    let open = status.open_dead_letters;
     let commits = status.durable_csn;
     output.text(format_args!("lag {lag}, open dead letters {open}, durable commits {commits}"))?;
     for Problem { kind, deployment, text } in status.problems() {

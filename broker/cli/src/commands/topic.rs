@@ -209,7 +209,8 @@ pub(crate) fn show(output: &mut Output, topics: &[TopicDescription]) -> Result<(
     // Omit the column if all topics are in the first shard.
     let has_shards = topics.iter().any(|topic| topic.shard.is_some_and(|shard| shard.0 > 0));
     let rows = topics.iter().map(|topic| {
-        let (partitions, records) = (topic.partitions.len(), record_count(topic));
+        let partitions = topic.partitions.len();
+        let records = record_count(topic);
         let mut row = vec![topic.name.to_string(), partitions.to_string(), records.to_string()];
         row.extend(topic.shard.filter(|_| has_shards).map(|shard| shard.to_string()));
         row

@@ -71,7 +71,8 @@ impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         if let Some(name) = self.of {
             let from = self.from.unwrap_or(StartPosition::Earliest);
-            let (version, reason) = (self.version, self.reason);
+            let version = self.version;
+            let reason = self.reason;
             return list(session, DecisionQuery { name, version, reason, from, next: None }).await;
         }
         let (topic, partition, offset) = self.position()?;
@@ -208,7 +209,8 @@ async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
         return session.output.text("no consumer handles this record; a dead letter is reprocessed after `logmill dlq redrive`");
     }
     for reader in readers {
-        let (name, world) = (&reader.name, reader.world);
+        let name = &reader.name;
+        let world = reader.world;
         session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
     }
     Ok(())

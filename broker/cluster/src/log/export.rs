@@ -61,7 +61,8 @@ pub(super) async fn export(
     objects: &dyn Objects,
     request: BackupRequest,
 ) -> Result<BackupReport, Error> {
-    let (begin, _copying) = (Instant::now(), Copying::begin(log)?);
+    let begin = Instant::now();
+    let _copying = Copying::begin(log)?;
     let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
     let place = to.display().to_string();
     let opened = spawn_blocking(move || {
@@ -81,7 +82,8 @@ pub(super) async fn export(
     let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
     drop(copy);
-    let (copies, mut files) = (ObjectFiles::new(storage), 0);
+    let copies = ObjectFiles::new(storage);
+    let mut files = 0;
     for name in objects.list(dir).await? {
         let path = format!("{dir}/{name}");
         if has_object(&name)
@@ -119,7 +121,9 @@ async fn copy_entries(
             parts.insert(id, part);
         }
     }
-    let (mut csn, mut time, mut bytes) = (Csn::ZERO, Timestamp::default(), 0);
+    let mut csn = Csn::ZERO;
+    let mut time = Timestamp::default();
+    let mut bytes = 0;
     while let Some(&(old, _)) = order.first() {
         let mut appends = Vec::new();
         while let Some(&(next, id)) = order.first()

@@ -58,7 +58,8 @@ async fn append(
     slice: &mut CurrentSlice,
     batches: Vec<StoredBatch>,
 ) -> Result<(), Error> {
-    let (mut batch, mut chunks) = (WriteBatch::new(), Chunks::default());
+    let mut batch = WriteBatch::new();
+    let mut chunks = Chunks::default();
     for stored in &batches {
         slice.roll_if_needed(stored.envelope.append_ts, shared.sizes.slice_bytes);
         chunks.append(shared, slice, stored, &mut batch);

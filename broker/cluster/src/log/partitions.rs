@@ -175,7 +175,8 @@ impl Partitions {
     /// Like [`Log::retained_from`](logmill_log::Log::retained_from), at chunk granularity.
     pub(crate) fn retained_from(&self, id: PartitionId, bytes: u64) -> Offset {
         let find = |partition: &Partition| {
-            let (mut from, mut retained) = (partition.end, 0);
+            let mut from = partition.end;
+            let mut retained = 0;
             for chunk in partition.chunks.iter().rev() {
                 if retained >= bytes {
                     return from;

@@ -72,7 +72,8 @@ impl SlateLog {
         mut from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        let (mut found, mut limit) = (Vec::new(), ByteLimit::new(bytes_max));
+        let mut found = Vec::new();
+        let mut limit = ByteLimit::new(bytes_max);
         // The cleaner may have removed all batches of a run.
         while found.is_empty()
             && let Some((slice, run)) = self.0.partitions.run_from(id, from)

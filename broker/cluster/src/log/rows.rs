@@ -71,7 +71,8 @@ pub(crate) struct Chunk {
 impl Chunk {
     /// A marker that only records a partition's end offset.
     pub(crate) fn empty(end: Offset) -> Self {
-        let (since, slice) = (Timestamp::default(), Slice::INDEX);
+        let since = Timestamp::default();
+        let slice = Slice::INDEX;
         Self { first: end, end, slice, bytes: 0, since, last: (Csn::ZERO, since) }
     }
 }
@@ -155,8 +156,11 @@ pub(crate) fn decode_chunk(key: &[u8], mut value: &[u8]) -> Result<(PartitionId,
     expect("key of a chunk", key, CHUNKS.len() + PARTITION_BYTES + 8)?;
     expect("chunk", value, CHUNK_BYTES)?;
     let mut rest = &key[CHUNKS.len()..];
-    let (partition, first) = (get_partition(&mut rest), Offset(rest.get_u64()));
-    let (end, slice, bytes) = (Offset(value.get_u64()), Slice(value.get_u32()), value.get_u64());
+    let partition = get_partition(&mut rest);
+    let first = Offset(rest.get_u64());
+    let end = Offset(value.get_u64());
+    let slice = Slice(value.get_u32());
+    let bytes = value.get_u64();
     let since = Timestamp(value.get_u64());
     let last = (Csn(value.get_u64()), Timestamp(value.get_u64()));
     Ok((partition, Chunk { first, end, slice, bytes, since, last }))

@@ -125,7 +125,8 @@ impl SlateStore {
     }
 
     async fn open_database(&self, compactions: &Arc<Compactions>) -> Result<Db, slatedb::Error> {
-        let (path, store) = (self.bucket.shard_path(self.shard), self.bucket.store());
+        let path = self.bucket.shard_path(self.shard);
+        let store = self.bucket.store();
         let options =
             CompactorOptions { poll_interval: COMPACT_EVERY, ..CompactorOptions::default() };
         let clock = Arc::new(DatabaseClock::starting(self.clock_from));
@@ -207,11 +208,12 @@ impl SlateStore {
         tokio::spawn(flush_before_handoff(Arc::downgrade(&shared)));
         let log = SlateLog(Arc::clone(&shared));
         let stats = watch::Sender::default();
-        let upkeep = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
+        let maintenance = Box::new(SlateMaintenance { log: log.clone(), compactions, stats });
         let writer = WriteTask { shared, slice, on_fatal, writes: 0 }.start(last_csn);
-        let (cluster, shard) = (self.bucket.cluster(), self.shard);
+        let cluster = self.bucket.cluster();
+        let shard = self.shard;
         let recovered = Recovered { cluster, shard, epoch, last_csn, last_time, unclean: false };
-        Ok(OpenLog { log: Arc::new(log), writer, upkeep, recovered })
+        Ok(OpenLog { log: Arc::new(log), writer, maintenance, recovered })
     }
 
     /// Increments the epoch. A successful write also proves ownership.
@@ -239,8 +241,9 @@ impl SlateStore {
     /// # Errors
     /// If either log fails. The call can be retried.
     pub async fn restore(&self, from: &dyn LogStore) -> Result<bool, Error> {
-        let (store, mark, place) =
-            (self.bucket.store(), self.restoring(), self.bucket.shard_location(self.shard));
+        let store = self.bucket.store();
+        let mark = self.restoring();
+        let place = self.bucket.shard_location(self.shard);
         let failed_at = |error| io_error("use", &place, &error);
         // Check without opening the log, which would fence its owner.
         let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
@@ -254,7 +257,8 @@ impl SlateStore {
         let opened = from.open(ExpectedState::default(), Arc::new(|_| {})).await?;
         let OpenLog { log, recovered, writer: _writer, .. } = opened;
         import::import(&shared, slice, &*log, recovered.last_csn, recovered.last_time).await?;
-        let (objects, copies) = (from.objects(), self.objects());
+        let objects = from.objects();
+        let copies = self.objects();
         for name in objects.list(MODULES).await? {
             let name = format!("{MODULES}/{name}");
             if let Some(bytes) = objects.get(&name).await? {

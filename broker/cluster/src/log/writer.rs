@@ -87,14 +87,16 @@ impl Chunks {
     fn add(&mut self, shared: &Shared, slice: Slice, stored: &StoredBatch) {
         let id = stored.partition;
         let changed = self.0.entry(id).or_default();
-        let (envelope, bytes) = (&stored.envelope, stored.bytes() as u64);
+        let envelope = &stored.envelope;
+        let bytes = stored.bytes() as u64;
         let last = changed.last().copied().or_else(|| shared.partitions.last_chunk(id));
         let can_grow = |last: &Chunk| {
             last.slice == slice
                 && last.bytes < shared.sizes.chunk_bytes
                 && last.since.ms_until(envelope.append_ts) < CHUNK_MS
         };
-        let (first, since) = (envelope.base_offset, envelope.append_ts);
+        let first = envelope.base_offset;
+        let since = envelope.append_ts;
         let grown = last.filter(can_grow);
         let old = grown.unwrap_or(Chunk {
             first,
@@ -135,7 +137,8 @@ pub(super) struct WriteTask {
 impl WriteTask {
     /// Starts the task, after the entry `last`.
     pub(super) fn start(self, last: Csn) -> Box<dyn LogWriter> {
-        let (db, runtime) = (self.shared.db.clone(), Handle::current());
+        let db = self.shared.db.clone();
+        let runtime = Handle::current();
         let queue = Arc::new(Queue::default());
         let task = Some(runtime.spawn(self.run(Arc::clone(&queue))));
         Box::new(SlateWriter { queue, task, runtime, db, last })
@@ -156,7 +159,8 @@ impl WriteTask {
     }
 
     async fn write(&mut self, mut group: Vec<Waiting>) -> Result<(), Error> {
-        let (mut batch, mut chunks) = (WriteBatch::new(), Chunks::default());
+        let mut batch = WriteBatch::new();
+        let mut chunks = Chunks::default();
         let mut newest = (Csn::ZERO, Timestamp::default());
         let mut appends = Vec::with_capacity(group.len());
         for NewEntry { csn, time, appends: entry } in
@@ -186,8 +190,8 @@ impl WriteTask {
         };
         warn_if_slow(&self.shared.place, written).await.map_err(write)?;
         self.maybe_flush_memtable();
-        let (entries, bytes) =
-            (group.len() as u64, appends.iter().map(|stored| stored.bytes() as u64).sum());
+        let entries = group.len() as u64;
+        let bytes = appends.iter().map(|stored| stored.bytes() as u64).sum();
         self.shared.partitions.publish(appends, chunks);
         self.shared.count(newest.0, entries, bytes);
         group.iter_mut().for_each(|waiting| waiting.complete(Durability::Durable));

@@ -151,7 +151,8 @@ pub(crate) async fn last_published_csn(
     bucket: &Bucket,
     shard: ShardId,
 ) -> Result<Csn, object_store::Error> {
-    let (store, dir) = (bucket.store(), bucket.path(DIRECTORY));
+    let store = bucket.store();
+    let dir = bucket.path(DIRECTORY);
     let objects: Vec<_> = store.list(Some(&dir)).try_collect().await?;
     let read = objects.iter().map(|object| read(&*store, &object.location));
     let mut newest = 0;

@@ -37,7 +37,8 @@ pub(crate) struct FaultyStore {
 
 impl FaultyStore {
     pub(crate) fn new(inner: Arc<dyn ObjectStore>, seed: u64) -> Arc<Self> {
-        let (faults, is_held) = (Mutex::default(), watch::Sender::new(false));
+        let faults = Mutex::default();
+        let is_held = watch::Sender::new(false);
         Arc::new(Self { inner, faults, random: AtomicU64::new(seed), is_held })
     }
 

@@ -66,7 +66,8 @@ async fn show(
     Extension(broker): Extension<Arc<dyn Broker>>,
     Path((name, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
-    let (deployment, offset) = (describe(&*broker, &name).await?, Offset(offset));
+    let deployment = describe(&*broker, &name).await?;
+    let offset = Offset(offset);
     let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
     let ReadRecord { record, append_ts, .. } = read;
     let value = value::text(record.value.as_deref());
@@ -75,8 +76,8 @@ async fn show(
         offset,
         lines: value::difference(&value::text(good.value.as_deref()), &value),
     });
-    let (key, editable) =
-        (value::preview(record.key.as_deref()), value::editable(record.value.as_deref()));
+    let key = value::preview(record.key.as_deref());
+    let editable = value::editable(record.value.as_deref());
     let request = ops::DlqLs {
         name: deployment.name.clone(),
         partition,
@@ -138,7 +139,9 @@ async fn outcome(
     source: &RecordSource,
     after: Timestamp,
 ) -> Option<TracedAttempt> {
-    let (topic, partition, offset) = (source.topic.parse().ok()?, source.partition, source.offset);
+    let topic = source.topic.parse().ok()?;
+    let partition = source.partition;
+    let offset = source.offset;
     let trace = broker.call(ops::Trace { topic, partition, offset }).await;
     let Ok(trace) = trace else { return None };
     let attempts = trace.attempts.into_iter();
@@ -192,10 +195,12 @@ async fn last_good(
     else {
         return Ok(None);
     };
-    let (before, key) = (source.offset, failed.key.as_ref());
+    let before = source.offset;
+    let key = failed.key.as_ref();
     let found = earlier_of_key(broker, &topic.name, description, before, key).await;
     let Ok(offsets) = found else { return Ok(None) };
-    let (topic, partition) = (topic.name, source.partition);
+    let topic = topic.name;
+    let partition = source.partition;
     for offset in offsets.into_iter().take(TRACED_MAX) {
         let request = ops::Trace { topic: topic.clone(), partition, offset };
         let mut attempts = broker.call(request).await?.attempts.into_iter();
@@ -220,7 +225,8 @@ async fn change(
     Path((name, partition, offset, action)): Path<(String, u32, u64, String)>,
     Form(change): Form<Change>,
 ) -> Page {
-    let (deployment, mut offset) = (describe(&*broker, &name).await?, Offset(offset));
+    let deployment = describe(&*broker, &name).await?;
+    let mut offset = Offset(offset);
     if action == "edit" {
         let (old, _) = read(&*broker, &deployment, partition, offset).await?;
         let value = value::edited(&change.value, old.record.value.as_deref()).into();

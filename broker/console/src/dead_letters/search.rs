@@ -56,7 +56,8 @@ impl DeadLetters {
         let topic = broker.call(ops::TopicDescribe { topic }).await?;
         for PartitionDescription { partition, start, end, .. } in topic.partitions {
             let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
-            let (before, mut end) = (found.entries.len(), end);
+            let before = found.entries.len();
+            let mut end = end;
             // The remaining open dead letters may be old.
             while end > oldest
                 && found.entries.len() < before + FOUND_MAX
@@ -90,7 +91,8 @@ impl DeadLetters {
             let to = page.next.unwrap_or(end);
             let mut at = open.iter().min().copied().unwrap_or(to);
             while at < to {
-                let (position, max) = (StartPosition::Offset(at), at.distance_to(to) as usize);
+                let position = StartPosition::Offset(at);
+                let max = at.distance_to(to) as usize;
                 let read = broker.read(topic, partition, position, max).await?;
                 let records = read.records.iter().filter(|stored| open.contains(&stored.offset));
                 self.entries.extend(records.filter_map(|stored| {
@@ -157,8 +159,8 @@ pub(super) async fn mark(
         // A lane accepts them in the order of its source.
         entries.sort_by_key(|entry| (entry.cause.source.offset, entry.offset));
         for entries in entries.chunks(DEAD_LETTERS_MAX) {
-            let (name, offsets) =
-                (name.clone(), entries.iter().map(|entry| entry.offset).collect());
+            let name = name.clone();
+            let offsets = entries.iter().map(|entry| entry.offset).collect();
             let marked = match action {
                 "redrive" => {
                     broker
@@ -199,7 +201,8 @@ mod tests {
     fn a_group_names_the_first_version_that_failed() {
         let entry = |detail: &str, version, at| {
             let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(at) };
-            let (reason, digest) = (FailureReason::Rejected, ModuleDigest([0; 32]));
+            let reason = FailureReason::Rejected;
+            let digest = ModuleDigest([0; 32]);
             let mut cause = DeadLetter::new(reason, detail, source, "d", version, digest);
             cause.first_failed_ts = Timestamp(at);
             Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()

@@ -67,8 +67,8 @@ pub(super) struct Row {
 
 impl Row {
     fn new(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
-        let (key, value) =
-            (value::preview(record.key.as_deref()), value::preview(record.value.as_deref()));
+        let key = value::preview(record.key.as_deref());
+        let value = value::preview(record.value.as_deref());
         Self { partition, offset: *offset, append_ts: *append_ts, key, value }
     }
 }
@@ -112,7 +112,8 @@ async fn find_by_key(
     key: &str,
 ) -> Result<RecordList, ErrorResponse> {
     let end = before.unwrap_or(description.end).min(description.end);
-    let (partition, encoded) = (description.partition, text::encoded(key));
+    let partition = description.partition;
+    let encoded = text::encoded(key);
     let row = |stored: &ReadRecord| {
         let has_key = stored.record.key.as_deref() == Some(key.as_bytes());
         has_key.then(|| Row::new(partition, stored))
@@ -138,7 +139,8 @@ async fn from_position(
     partitions: &[&PartitionDescription],
     from: StartPosition,
 ) -> Result<RecordList, ErrorResponse> {
-    let (mut rows, mut reads) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut reads = Vec::new();
     for description in partitions.iter().take(PARTITIONS_READ) {
         let partition = description.partition;
         let read = match broker.read(topic, partition, from, RECORDS_SHOWN).await {
@@ -173,7 +175,8 @@ async fn find_newest(
 ) -> Result<RecordList, ErrorResponse> {
     // Offsets are per partition.
     let before = before.filter(|_| partitions.len() == 1);
-    let (mut rows, mut reads) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut reads = Vec::new();
     for description in partitions.iter().take(PARTITIONS_READ) {
         let end = before.unwrap_or(description.end).min(description.end);
         let row = |stored: &ReadRecord| Some(Row::new(description.partition, stored));
@@ -231,10 +234,13 @@ async fn newest<T>(
     bytes_max: u64,
     take: impl Fn(&ReadRecord) -> Option<T>,
 ) -> Result<(Vec<T>, Offset), ErrorResponse> {
-    let (mut rows, mut end, mut seen) = (Vec::new(), before, ScanProgress::new(description));
+    let mut rows = Vec::new();
+    let mut end = before;
+    let mut seen = ScanProgress::new(description);
     while rows.len() < RECORDS_SHOWN && end > description.start && !seen.is_enough(bytes_max) {
         let from = Offset(end.0.saturating_sub(seen.next())).max(description.start);
-        let (mut at, mut found) = (from, Vec::new());
+        let mut at = from;
+        let mut found = Vec::new();
         // A response may be short if its records are large.
         while at < end {
             let max = usize::try_from(at.distance_to(end)).unwrap_or(usize::MAX);

@@ -22,7 +22,8 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        let (storage, directory) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+        let storage = FaultyStorage::new();
+        let directory = tempfile::tempdir().unwrap();
         Self { storage, directory, mock_clock: MockClock::new() }
     }
 

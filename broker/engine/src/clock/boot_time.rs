@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_saved_time_is_valid_for_its_own_boot_only() {
         let directory = tempfile::tempdir().unwrap();
-        let (boot, other) = (Some([1; 16]), Some([2; 16]));
+        let boot = Some([1; 16]);
+        let other = Some([2; 16]);
         let mut first = BootTime::open(directory.path(), boot);
         assert_eq!(first.saved(), None);
         first.save(Timestamp(1_000_000));

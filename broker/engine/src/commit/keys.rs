@@ -86,7 +86,8 @@ impl Keys {
         keys: &[(u32, u128)],
     ) -> Classified {
         let known = self.topics.get(&partition.topic);
-        let (mut classified, mut in_batch) = (Classified::default(), HashMap::new());
+        let mut classified = Classified::default();
+        let mut in_batch = HashMap::new();
         for (index, key) in keys {
             let before = known.and_then(|known| known.locations.get(key));
             let before = before.filter(|location| location.time.ms_until(time) < window_ms);
@@ -164,7 +165,9 @@ mod tests {
             ),
         ) {
             const WINDOW_MS: u64 = 100;
-            let (mut keys, mut time, mut ends) = (Keys::default(), Timestamp(0), [0_u64; 2]);
+            let mut keys = Keys::default();
+            let mut time = Timestamp(0);
+            let mut ends = [0_u64; 2];
             let mut stored: BTreeMap<u128, (Timestamp, u32, u64)> = BTreeMap::new();
             for (ms, to, records) in batches {
                 time = time.plus_ms(ms);

@@ -17,7 +17,8 @@ impl Proposal {
     /// # Errors
     /// [`Rejection::Invalid`] if an internal record cannot be decoded.
     pub(crate) fn new(commit: Commit) -> Result<Self, Rejection> {
-        let (mut internal, mut revisions) = (Vec::new(), Vec::new());
+        let mut internal = Vec::new();
+        let mut revisions = Vec::new();
         for (index, append) in commit.appends.iter().enumerate() {
             if let Some(records) = InternalRecords::decode(append)? {
                 revisions.extend(records.revisions());

@@ -40,7 +40,8 @@ impl CommitValidator {
         registrant: Registrant,
         now: Timestamp,
     ) -> Result<(Sequenced, ProducerIdentity), Rejection> {
-        let (end, time) = (self.producers_end(), self.time(now));
+        let end = self.producers_end();
+        let time = self.time(now);
         // Neither term decreases and each registration advances the offset, so ids are unique. The time
         // skips the ids that a restore has forgotten.
         let issued = end.0 + time.0 / MS_PER_ID;
@@ -69,7 +70,8 @@ impl CommitValidator {
 
     /// The next part of a checkpoint of the producers, and whether it completes the checkpoint.
     pub(crate) fn checkpoint(&mut self, now: Timestamp) -> Result<(Sequenced, bool), Rejection> {
-        let (csn, time) = (self.last_csn(), self.time(now));
+        let csn = self.last_csn();
+        let time = self.time(now);
         let Chunk { records, is_last } = self.producers.next_chunk(csn, time);
         let checkpoint = records.last().filter(|_| is_last).map(|record| (0, record.clone()));
         let sequenced = self.append_producers(&records, Vec::from_iter(checkpoint), now)?;

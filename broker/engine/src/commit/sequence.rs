@@ -34,7 +34,8 @@ impl CommitValidator {
         internal: Vec<(usize, InternalRecords)>,
         now: Timestamp,
     ) -> Sequenced {
-        let (csn, time) = (self.last_csn().next(), self.time(now));
+        let csn = self.last_csn().next();
+        let time = self.time(now);
         let mut placed = Placed::default();
         for append in appends {
             self.place(append, csn, time, &mut placed);
@@ -50,7 +51,8 @@ impl CommitValidator {
         }
         let mut placed_internal = Vec::with_capacity(internal.len());
         for (number, records) in internal {
-            let (partition, offset) = (records.partition(), placed.bases[number]);
+            let partition = records.partition();
+            let offset = placed.bases[number];
             let end = self.end(partition).copied().unwrap_or_default();
             let at = AppendPoint { offset, time };
             if let InternalRecords::Catalog(records) = &records {
@@ -68,7 +70,9 @@ impl CommitValidator {
     /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
     pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
-        let (mut ends, mut duplicates, mut stored) = (Vec::new(), Vec::new(), 0);
+        let mut ends = Vec::new();
+        let mut duplicates = Vec::new();
+        let mut stored = 0;
         for (number, append) in commit.appends.iter().enumerate() {
             let partition = append.partition;
             let end = *self.end(partition)?;

@@ -23,7 +23,8 @@ fn first_topic(id: u64) -> Commit {
         webhook: None,
     };
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
-    let (partition, end) = (PartitionId::CATALOG, Offset(0));
+    let partition = PartitionId::CATALOG;
+    let end = Offset(0);
     Commit {
         appends: vec![Append::new(partition, RecordBatch::from_records([&record]).unwrap())],
         preconditions: vec![Precondition::EndOffset { partition, end }],

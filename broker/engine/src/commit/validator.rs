@@ -155,7 +155,8 @@ impl CommitValidator {
     /// Checks that each batch is the next one of its producer.
     pub(crate) fn check_producers(&self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
-        let (mut known, mut ends) = (Vec::new(), HashMap::new());
+        let mut known = Vec::new();
+        let mut ends = HashMap::new();
         // Copied batches were already checked in their source shard.
         let new = commit.appends.iter().filter(|append| append.copied_from.is_none());
         let stamped = new.filter_map(|append| Some((append, append.producer?)));
@@ -255,7 +256,8 @@ impl CommitValidator {
             let InternalRecords::Segments(records) = records else { continue };
             for (_, record) in records {
                 let SegmentsRecord::Start(partition, Some(start)) = record else { continue };
-                let (start, end) = (start.offset, *self.end(*partition)?);
+                let start = start.offset;
+                let end = *self.end(*partition)?;
                 if start > end {
                     let what = format!("{partition} ends at {end} and cannot start at {start}");
                     return Err(Rejection::Invalid { partition: PartitionId::SEGMENTS, what });

@@ -124,7 +124,8 @@ pub(super) fn postponed(
 ) -> Box<FailedAttempts> {
     let retry_at = at.plus_ms(after_ms);
     let untried = || {
-        let (first_failed_ts, last_failed_ts) = (at, at);
+        let first_failed_ts = at;
+        let last_failed_ts = at;
         Box::new(FailedAttempts { attempts: 0, first_failed_ts, last_failed_ts, retry_at })
     };
     let mut failed = failed.unwrap_or_else(untried);

@@ -112,7 +112,8 @@ impl ParkedQueue {
     }
 
     pub(super) fn describe_limit(&self) -> String {
-        let (records, bytes) = (self.len(), self.bytes);
+        let records = self.len();
+        let bytes = self.bytes;
         format!("parked records are at their limit: {records} records, {bytes} bytes")
     }
 

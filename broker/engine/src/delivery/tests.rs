@@ -22,7 +22,8 @@ const LATER: Timestamp = Timestamp(u64::MAX);
 
 fn policy(order: Order, records: u64) -> DeliveryPolicy {
     let limits = ParkedLimits { records, bytes: 1 << 20 };
-    let (max_attempts, backoff) = (MAX_ATTEMPTS, Backoff::Fixed(BACKOFF_MS));
+    let max_attempts = MAX_ATTEMPTS;
+    let backoff = Backoff::Fixed(BACKOFF_MS);
     DeliveryPolicy { max_attempts, backoff, seed: 1, order, limits }
 }
 
@@ -38,7 +39,8 @@ fn info() -> RecordInfo {
 }
 
 fn failed(at: u64) -> AttemptResult {
-    let (reason, at) = (FailureReason::Error, Timestamp(at));
+    let reason = FailureReason::Error;
+    let at = Timestamp(at);
     AttemptResult::Failed { reason, at, after_ms: None }
 }
 
@@ -48,7 +50,8 @@ fn candidate(source: u64, bytes: u32) -> RedriveCandidate {
 
 #[test]
 fn a_failure_that_is_ahead_of_the_clock_waits_no_longer_than_its_backoff() {
-    let (now, failed_at) = (Timestamp(1000), 900_000);
+    let now = Timestamp(1000);
+    let failed_at = 900_000;
     let mut cursors = new_cursors(0);
     let mut delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     delivery.settle(Offset(0), failed(failed_at), info);
@@ -244,7 +247,8 @@ fn result(code: u8, now: u64) -> AttemptResult {
         3 => AttemptResult::Dropped,
         4 | 5 => failed(now),
         6 => {
-            let (reason, at) = (FailureReason::Rejected, Timestamp(now));
+            let reason = FailureReason::Rejected;
+            let at = Timestamp(now);
             AttemptResult::Failed { reason, at, after_ms: None }
         }
         _ => AttemptResult::Released,
@@ -288,10 +292,11 @@ impl World {
             }
         }
         for code in codes {
-            let (at, info) = (self.model.next, self.model.records.get(self.model.next));
+            let at = self.model.next;
+            let info = self.model.records.get(self.model.next);
             let Some(info) = info.map(|_| self.info(at)) else { return };
-            let (admission, expected) =
-                (self.delivery.admit(Offset(at as u64), || info), self.model.admit(at));
+            let admission = self.delivery.admit(Offset(at as u64), || info);
+            let expected = self.model.admit(at);
             assert_eq!(admission, expected, "{at}");
             match admission {
                 Admission::Now => self.settle(at, result(*code, self.now)),
@@ -303,7 +308,8 @@ impl World {
 
     /// Leases deliverable records to a worker: due ones first, then new ones.
     fn receive(&mut self, max: usize, ms: u64) {
-        let (id, until) = (self.delivery.new_lease(Timestamp(self.now)).unwrap(), self.now + ms);
+        let id = self.delivery.new_lease(Timestamp(self.now)).unwrap();
+        let until = self.now + ms;
         let due = self.delivery.due_records(Timestamp(self.now), max);
         let mut deliverable: Vec<usize> = due.into_iter().map(|offset| offset.0 as usize).collect();
         deliverable.retain(|at| self.delivery.is_due(Offset(*at as u64), Timestamp(self.now)));
@@ -316,7 +322,8 @@ impl World {
             }
         }
         while wanted > 0 && self.model.next < self.model.records.len() {
-            let (at, info) = (self.model.next, self.info(self.model.next));
+            let at = self.model.next;
+            let info = self.info(self.model.next);
             let admission = self.delivery.admit(Offset(at as u64), || info);
             assert_eq!(admission, self.model.admit(at), "{at}");
             match admission {
@@ -431,7 +438,8 @@ impl World {
     }
 
     fn load(&mut self) {
-        let (policy, cursor) = (self.delivery.policy.clone(), &self.durable.0.by_lane[&LANE]);
+        let policy = self.delivery.policy.clone();
+        let cursor = &self.durable.0.by_lane[&LANE];
         self.delivery = Delivery::load(policy, cursor, Timestamp(self.now));
         self.model = self.durable.1.clone();
         self.in_flight.clear();
@@ -472,7 +480,8 @@ impl World {
     }
 
     fn check(&self) {
-        let (delivery, model) = (&self.delivery, &self.model);
+        let delivery = &self.delivery;
+        let model = &self.model;
         assert_eq!(delivery.cursor().next, Offset(model.next as u64));
         let due = delivery.due_records(Timestamp(self.now), usize::MAX);
         for (at, record) in model.records.iter().enumerate() {

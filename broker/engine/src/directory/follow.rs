@@ -71,8 +71,10 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
 pub(crate) async fn run(services: Arc<Services>, mut stop: watch::Receiver<bool>) {
     let Directory { shard, epoch, cluster, claims, missing, .. } = &services.directory;
     let Some(cluster) = cluster else { return };
-    let (mut published, mut others) = (None, cluster.contents());
-    let (mut claims, mut requested) = (claims.subscribe(), missing.subscribe());
+    let mut published = None;
+    let mut others = cluster.contents();
+    let mut claims = claims.subscribe();
+    let mut requested = missing.subscribe();
     let mut catalog = services.views.watch(PartitionId::CATALOG);
     let mut tokens = services.views.watch(PartitionId::TOKENS);
     loop {
@@ -263,7 +265,8 @@ mod tests {
     #[test]
     fn a_topic_that_moves_keeps_its_place_until_only_the_new_shard_has_it() {
         let mut catalog = CatalogCopy::default();
-        let (has, nothing) = (|| shard(&["a"], &[]), || shard(&[], &[]));
+        let has = || shard(&["a"], &[]);
+        let nothing = || shard(&[], &[]);
         assert_eq!(places(&mut catalog, has(), nothing()), ["topic a: 1 for 0"]);
         let id = catalog.place(&topic("a")).unwrap().id;
         assert_eq!(places(&mut catalog, has(), has()), ["topic a: 1 for 0"]);

@@ -37,7 +37,8 @@ impl Group {
         loop {
             changes.mark_unchanged();
             let next = {
-                let (mut members, now) = (self.members(), Instant::now());
+                let mut members = self.members();
+                let now = Instant::now();
                 let classic = members.classic()?;
                 let before = classic.state();
                 let result = poll(classic, now);

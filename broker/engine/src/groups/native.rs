@@ -96,7 +96,8 @@ impl Native {
             for partition in owned.iter().filter(|partition| can_read(&readable, **partition)) {
                 self.owners.entry(*partition).or_insert_with(|| id.to_owned());
             }
-            let (client, target) = (client.to_owned(), BTreeSet::new());
+            let client = client.to_owned();
+            let target = BTreeSet::new();
             let member = Member { client, readable: Topics::new(), target, last_seen: now };
             self.members.insert(id.to_owned(), member);
         }
@@ -310,7 +311,8 @@ mod tests {
 
     #[test]
     fn a_partition_moves_only_after_its_owner_has_stopped_and_others_are_not_interrupted() {
-        let (mut group, now) = (Native::default(), Instant::now());
+        let mut group = Native::default();
+        let now = Instant::now();
         settle(&mut group, now, &["a", "b"], 8);
         let before = [group.owned("a"), group.owned("b")];
         assert_eq!(before.each_ref().map(BTreeSet::len), [4, 4]);
@@ -354,7 +356,8 @@ mod tests {
         #[test]
         fn each_partition_has_one_owner(steps in prop::collection::vec((0..5_usize, 0..4_u8), 1..60)) {
             const IDS: [&str; 5] = ["a", "b", "c", "d", "e"];
-            let (mut group, mut now) = (Native::default(), Instant::now());
+            let mut group = Native::default();
+            let mut now = Instant::now();
             for (number, what) in steps {
                 let id = IDS[number];
                 now += Duration::from_millis(700);

@@ -90,7 +90,8 @@ impl CircuitBreaker {
         if self.is_pause_requested.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (deployment, version) = (self.deployment.clone(), self.version);
+        let deployment = self.deployment.clone();
+        let version = self.version;
         let reason = format!(
             "the module failed (trap, deadline or memory) on {} records in a row, which are in {dlq}; \
              `logmill dlq show {deployment}` shows why. Deploy a fixed module, or \

@@ -263,14 +263,16 @@ impl Consumer {
         store: &dyn CallStore,
         call: &Call<'_>,
     ) -> Result<Result<Verdict, Failure>, Blocker> {
-        let (now, message) = (call.now, &call.message);
+        let now = call.now;
+        let message = &call.message;
         let seed = self.call_seed(call);
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, Some(message), text);
         let instance = match handler {
             Some(instance) => instance,
             None => {
                 // Identical for every instance of the version, regardless of the record.
-                let (now, seed) = (self.created_ts, self.init_seed());
+                let now = self.created_ts;
+                let seed = self.init_seed();
                 let context = CallContext { now, seed, log: &mut log, state: None };
                 handler.insert(self.handlers.instantiate(context).map_err(Blocker::Init)?)
             }
@@ -379,12 +381,15 @@ impl LaneContext {
 
     /// Logs that a redriven record was lost because its dead letter was deleted.
     pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition) {
-        let (dead_letter, now) = (position.offset, self.clock.now());
+        let dead_letter = position.offset;
+        let now = self.clock.now();
         let text = format!(
             "offset {offset} was redriven and is lost: its dead letter, offset {dead_letter}, was removed before it was handled"
         );
         self.log.write(now, LogLevel::Error, None, &text);
-        let (deployment, topic, partition) = (&self.deployment, &self.topic, self.partition);
+        let deployment = &self.deployment;
+        let topic = &self.topic;
+        let partition = self.partition;
         tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
     }
 }

@@ -109,7 +109,8 @@ impl Claims {
     pub(crate) fn with_capacity(deployment: DeploymentId, window_ms: u64, capacity: usize) -> Self {
         let durable = Table::new(window_ms, Timestamp::ZERO, Offset::ZERO);
         let known = Mutex::new(ClaimIndex { durable, held: HashTable::new() });
-        let (is_read, settled) = (OnceCell::new(), watch::Sender::new(()));
+        let is_read = OnceCell::new();
+        let settled = watch::Sender::new(());
         Self { deployment, window_ms, capacity, is_read, known, settled }
     }
 
@@ -124,7 +125,8 @@ impl Claims {
     pub(crate) async fn recover(&self, services: &Services) -> Result<(), Error> {
         let Some(partition) = PartitionId::claims_of(self.deployment) else { return Ok(()) };
         let read = || async {
-            let (log, now) = (&*services.log, services.entry_time());
+            let log = &*services.log;
+            let now = services.entry_time();
             let durable = read::durable(log, partition, self.window_ms, now).await?;
             self.known.lock().durable = durable;
             Ok(())

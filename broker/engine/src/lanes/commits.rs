@@ -188,7 +188,8 @@ impl Lane {
                     // Halve the run until the record with too many outputs is isolated.
                     self.records_max = commit.result.records / 2;
                 } else {
-                    let (reason, detail) = (FailureReason::OutputLimit, rejection.to_string());
+                    let reason = FailureReason::OutputLimit;
+                    let detail = rejection.to_string();
                     let failure = Failure { reason, detail, instance_lost: false };
                     self.failed = commit.result.last.map(|offset| (offset, failure));
                 }

@@ -76,7 +76,8 @@ mod tests {
     #[tokio::test]
     async fn a_change_waits_only_for_changes_of_its_own_deployment() {
         let control = Control::default();
-        let (one, other) = ("one".parse().unwrap(), "other".parse().unwrap());
+        let one = "one".parse().unwrap();
+        let other = "other".parse().unwrap();
         let locked = control.lock(&one).await;
         assert!(!is_ready(control.lock(&one)).await);
         assert!(is_ready(control.lock(&other)).await);

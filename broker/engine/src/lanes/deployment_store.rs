@@ -43,7 +43,8 @@ impl DeploymentStore {
     pub(crate) async fn recover(&self, services: &Services) -> Result<(), Error> {
         let read = async || {
             let Some(partition) = PartitionId::state_of(self.deployment) else { return Ok(()) };
-            let (log, mut states) = (&*services.log, KeyedStates::default());
+            let log = &*services.log;
+            let mut states = KeyedStates::default();
             let from = (partition, log.start_offset(partition));
             recover(log, from, &[], &mut states).await?.require_all::<KeyedStates>()?;
             for (source, state) in states.0 {

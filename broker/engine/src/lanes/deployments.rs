@@ -69,8 +69,10 @@ impl LaneServices {
         pauses: mpsc::Sender<PauseRequest>,
     ) -> Self {
         let outbox = Outbox::new(options.http_client.clone(), options.secrets_key.clone());
-        let (in_flight, outbox) = (Arc::new(in_flight), Arc::new(outbox));
-        let (before_call, tracer) = (options.before_call.clone(), options.tracer.clone());
+        let in_flight = Arc::new(in_flight);
+        let outbox = Arc::new(outbox);
+        let before_call = options.before_call.clone();
+        let tracer = options.tracer.clone();
         Self { in_flight, before_call, tracer, pauses, outbox }
     }
 }
@@ -83,7 +85,8 @@ impl Deployments {
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| {
             let (by_name, control) = Default::default();
-            let (inits, this) = (Semaphore::new(INITS_MAX), Weak::clone(this));
+            let inits = Semaphore::new(INITS_MAX);
+            let this = Weak::clone(this);
             Self { services, modules, lane_services, by_name, control, inits, this }
         })
     }
@@ -187,7 +190,8 @@ impl Deployments {
         let mut lanes =
             Lanes { stop: Some(stop), cancel: guest.cancel.clone(), ..Lanes::default() };
         let catalog = self.services.views.catalog();
-        let (name, pauses) = (deployment.name.to_string(), self.lane_services.pauses.clone());
+        let name = deployment.name.to_string();
+        let pauses = self.lane_services.pauses.clone();
         let breaker = Arc::new(CircuitBreaker::new(name, record.active_version, pauses));
         for (id, cursor) in self.services.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };

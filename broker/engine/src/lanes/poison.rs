@@ -88,7 +88,8 @@ impl Lane {
         &mut self,
         range: Range<Offset>,
     ) -> Result<(Vec<(Offset, RecordInfo)>, Offset), Next> {
-        let (mut found, mut next) = (Vec::new(), range.start);
+        let mut found = Vec::new();
+        let mut next = range.start;
         let end = range.end.min(self.services.log.end_offset(self.id.source));
         while next < end {
             let batches = self.read_at(next, READ_BYTES_MAX).await?;

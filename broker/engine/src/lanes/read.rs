@@ -63,7 +63,8 @@ impl Lane {
     }
 
     pub(super) async fn read_due(&mut self, due: BTreeSet<Offset>) -> Result<Batches, Next> {
-        let (mut batches, mut bytes) = (Batches::default(), 0);
+        let mut batches = Batches::default();
+        let mut bytes = 0;
         for offset in due {
             let dead_letter =
                 self.delivery.parked_record(offset).and_then(|parked| parked.place.as_deref());

@@ -12,7 +12,8 @@ impl Lane {
     /// Returns `false` if the lane is stopped first.
     pub(super) async fn recover(&mut self) -> bool {
         while !self.is_stopped() {
-            let (deployment_store, claims) = (&self.context.deployment_store, &self.store.claims);
+            let deployment_store = &self.context.deployment_store;
+            let claims = &self.store.claims;
             let recovered = tokio::select! {
                 recovered = recover(deployment_store, claims, &self.services) => recovered,
                 _ = self.stop.wait_for(|stop| *stop) => return false,

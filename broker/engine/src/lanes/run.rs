@@ -177,7 +177,8 @@ impl Run {
         for stored in batches {
             let Some(records) = self.decompress(stored) else { return };
             let base = stored.envelope.base_offset;
-            let (mut rest, mut prefetched) = (records.iter(), 0);
+            let mut rest = records.iter();
+            let mut prefetched = 0;
             while let Some(record) = rest.next() {
                 let offset = RecordBatch::offset_at(base, record.offset_delta);
                 if offset < self.delivery.cursor().next {
@@ -261,7 +262,8 @@ impl Run {
     fn handle(&mut self, call: &Call<'_>) -> Next {
         let failure = self.failed.take_if(|(at, _)| *at == call.offset).map(|(_, failure)| failure);
         let failure = failure.or_else(|| {
-            let (append_ts, record) = (call.envelope.append_ts, &call.message.record);
+            let append_ts = call.envelope.append_ts;
+            let record = &call.message.record;
             let failure = self.expiry.check(append_ts, record, call.now);
             failure.filter(|_| call.dead_letter.is_none())
         });
@@ -355,7 +357,8 @@ impl Run {
             self.hash.add(write);
             let continued = traced.and_then(|traced| traced.continued(write));
             let write = continued.as_ref().unwrap_or(write);
-            let (deployment, outputs) = (self.lane.deployment, &mut self.result.outputs);
+            let deployment = self.lane.deployment;
+            let outputs = &mut self.result.outputs;
             let partition = outputs.add_output(deployment, &self.catalog, write, offset.0);
             self.written.push(partition.expect("its topic exists, or it would block the run"));
         }

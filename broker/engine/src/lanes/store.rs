@@ -91,17 +91,20 @@ impl LaneStore {
         topic: TopicName,
         window_ms: u64,
     ) -> Self {
-        let (state, claims) =
-            (deployment_store.lane(id.source), deployment_store.claims(window_ms));
-        let (services, ahead, read_claims) =
-            (Arc::clone(services), StateAhead::default(), Arc::default());
+        let state = deployment_store.lane(id.source);
+        let claims = deployment_store.claims(window_ms);
+        let services = Arc::clone(services);
+        let ahead = StateAhead::default();
+        let read_claims = Arc::default();
         Self { services, id, topic, state, ahead, claims, read_claims }
     }
 
     pub(crate) fn run(&self) -> RunStore {
-        let (services, read_claims) = (Arc::clone(&self.services), Arc::clone(&self.read_claims));
+        let services = Arc::clone(&self.services);
+        let read_claims = Arc::clone(&self.read_claims);
         let claimants = Claimants::new(services, self.id.deployment, read_claims);
-        let (topic, source) = (self.topic.clone(), self.id.source);
+        let topic = self.topic.clone();
+        let source = self.id.source;
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone());
         RunStore(Arc::new(Mutex::new(Buffered {

@@ -132,14 +132,17 @@ impl Bench {
         let (opened, recovered_state) = disk.open_log().unwrap();
         let started = Services::start(opened, recovered_state, clock, Duration::MAX, None).unwrap();
         let crate::services::Started { services, .. } = started;
-        let (stop, status, redrives, log) =
-            (watch::channel(false).0, Arc::default(), Mutex::default(), Arc::default());
+        let stop = watch::channel(false).0;
+        let status = Arc::default();
+        let redrives = Mutex::default();
+        let log = Arc::default();
         let parked_limits = ParkedLimits { records: 10_000, bytes: 1 << 20 };
         let (pause, pauses) = mpsc::channel(1);
         let breaker = Arc::new(CircuitBreaker::new("scripted".into(), 1, pause));
         let order = Order::Partition;
         let deployment_store = Arc::new(DeploymentStore::new(LANE.deployment));
-        let (idempotency, window_ms) = (Idempotency::None, Idempotency::WINDOW_MS);
+        let idempotency = Idempotency::None;
+        let window_ms = Idempotency::WINDOW_MS;
         Self {
             services,
             stop,
@@ -266,7 +269,9 @@ impl Bench {
     }
 
     fn policy(&self) -> DeliveryPolicy {
-        let (order, limits, backoff) = (self.order, self.parked_limits, Backoff::Fixed(0));
+        let order = self.order;
+        let limits = self.parked_limits;
+        let backoff = Backoff::Fixed(0);
         DeliveryPolicy { max_attempts: MAX_ATTEMPTS, backoff, seed: 1, order, limits }
     }
 
@@ -302,7 +307,8 @@ impl Bench {
 
     fn read(&self, partition: PartitionId) -> Vec<Record> {
         let end = self.services.log.end_offset(partition);
-        let (mut records, mut next) = (Vec::new(), Offset(0));
+        let mut records = Vec::new();
+        let mut next = Offset(0);
         while next < end {
             let batches = wait(self.services.log.read(partition, next, 1 << 20)).unwrap();
             next = batches.last().unwrap().envelope.end_offset();
@@ -336,7 +342,8 @@ async fn until(happened: impl Fn() -> bool) {
 }
 
 fn module(script: Script) -> Arc<Scripted> {
-    let (init_fails, instances) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let init_fails = AtomicBool::new(false);
+    let instances = AtomicUsize::new(0);
     Arc::new(Scripted { script, init_fails, instances, seen: Mutex::default() })
 }
 

@@ -62,7 +62,8 @@ impl Lane {
                 None => std::future::pending().await,
             }
         };
-        let (claims, services) = (&self.store.claims, &self.services);
+        let claims = &self.store.claims;
+        let services = &self.services;
         let next = self.delivery.cursor().next;
         let is_deleted = tokio::select! {
             new = self.ends.wait_for(|end| has_room && *end > next) => new.is_err(),

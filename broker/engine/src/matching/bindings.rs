@@ -82,7 +82,8 @@ impl Bindings {
         source: &'a TopicName,
         input: &MatchInput<'_>,
     ) -> Result<Vec<(&'a TopicName, u8)>, NoRoute> {
-        let (mut known, mut found) = (HashSet::from([source]), vec![(source, 0)]);
+        let mut known = HashSet::from([source]);
+        let mut found = vec![(source, 0)];
         let mut next = 0;
         while let Some((topic, hops)) = found.get(next).copied() {
             next += 1;
@@ -107,7 +108,8 @@ impl Bindings {
         topic: &TopicName,
         input: &MatchInput<'_>,
     ) -> Result<Vec<(&'a DeploymentName, &'a TopicName)>, NoRoute> {
-        let (mut next, mut is_routed) = (Vec::new(), false);
+        let mut next = Vec::new();
+        let mut is_routed = false;
         let bindings = self.0.get(topic).map_or(&[][..], Vec::as_slice);
         for (name, binding) in bindings {
             let matches = binding.matcher.matches(topic.as_str(), input);
@@ -175,7 +177,8 @@ mod tests {
     fn routed(bindings: &Bindings, key: &str) -> Result<String, String> {
         let record = Record { key: Some(key.to_owned().into()), ..Record::default() };
         let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
-        let (source, input) = (topic("t"), MatchInput::new(batch.iter().next().unwrap()));
+        let source = topic("t");
+        let input = MatchInput::new(batch.iter().next().unwrap());
         let found = bindings.destinations(&source, &input);
         let found = found.map_err(|error| format!("{} {}", error.binding, error.reason))?;
         Ok(found.iter().map(|(to, hops)| format!("{to}{hops}")).collect::<Vec<_>>().join(" "))

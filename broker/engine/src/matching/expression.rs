@@ -122,8 +122,9 @@ impl Expression {
             // Parse before the timer starts: all expressions share the result.
             input.value();
         }
-        let (since, cpu_time, timed_out) =
-            (Instant::now(), OnceLock::new(), AtomicBool::new(false));
+        let since = Instant::now();
+        let cpu_time = OnceLock::new();
+        let timed_out = AtomicBool::new(false);
         let variables = Variables { topic, input, since, cpu_time, timed_out };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);

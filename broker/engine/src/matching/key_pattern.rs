@@ -23,7 +23,8 @@ pub(crate) struct KeyPattern {
 impl KeyPattern {
     /// Compiles a pattern, or returns why it is invalid.
     pub(crate) fn new(text: &str) -> Result<Self, String> {
-        let (mut pattern, mut position) = (Self { last: 1, ..Self::default() }, 1_u128);
+        let mut pattern = Self { last: 1, ..Self::default() };
+        let mut position = 1_u128;
         let words = words(text.as_bytes());
         if words.clone().filter(|word| *word != b"#").count() > WORDS_MAX {
             return Err(format!("pattern must have at most {WORDS_MAX} words"));

@@ -63,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_owner_gets_a_crash_report_once() {
-        let (data, objects) = (tempfile::tempdir().unwrap(), MemoryObjects::default());
+        let data = tempfile::tempdir().unwrap();
+        let objects = MemoryObjects::default();
         let source = PartitionId::new(TopicId(20), 3);
         let lane = LaneId { deployment: DeploymentId(7), source };
         let ranges = InFlightRanges { new: Offset(5)..Offset(9), ..InFlightRanges::default() };

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn a_following_reader_gets_the_lines_after_a_restart() {
-        let (before, after) = (ModuleLog::starting_at(Timestamp(5)), Timestamp(6));
+        let before = ModuleLog::starting_at(Timestamp(5));
+        let after = Timestamp(6);
         (0..100).for_each(|_| before.write(after, LogLevel::Info, None, "before"));
         let last = before.read(None, usize::MAX).pop().map(|line| line.sequence);
         let log = ModuleLog::starting_at(after);

@@ -344,7 +344,8 @@ impl BatchAccumulator {
         let delayed = batches(delayed).expect("a checked record fits a batch");
         let delayed = delayed.into_iter().map(|batch| Append::new(PartitionId::SCHEDULES, batch));
         let appends = self.batches.into_iter().map(|output| {
-            let (batch, sources) = (output.records.seal(), output.sources);
+            let batch = output.records.seal();
+            let sources = output.sources;
             let records = batch.plain().filter(|_| !sources.is_empty());
             let sources = records.map(|records| OutputSources { records, sources });
             Append { hops: output.hops, sources, ..Append::new(output.partition, batch) }
@@ -413,8 +414,8 @@ mod tests {
             hash.take()
         };
         let write = |topic: &str, key: Option<&str>, value: Option<&str>, at| {
-            let (key, value) =
-                (key.map(|text| text.to_owned().into()), value.map(|text| text.to_owned().into()));
+            let key = key.map(|text| text.to_owned().into());
+            let value = value.map(|text| text.to_owned().into());
             let record = Record { key, value, headers: Vec::new(), create_ts: Timestamp(at) };
             RecordWrite { topic: topic.parse().unwrap(), record, hops: 1, deliver_at: None }
         };

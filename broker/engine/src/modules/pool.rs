@@ -100,9 +100,11 @@ impl Pool {
     /// Starts a worker for each core. Their niceness is added to that of the process.
     pub(crate) fn start(cores: usize, niceness: i32) -> std::io::Result<Self> {
         let cores = cores.max(1);
-        let (queue, granted) = (FairQueue::new(), VecDeque::new());
+        let queue = FairQueue::new();
+        let granted = VecDeque::new();
         let state = State { queue, granted, running: 0, workers: 0, idle: 0, closed: false };
-        let (work, waiting) = (Condvar::new(), AtomicUsize::new(0));
+        let work = Condvar::new();
+        let waiting = AtomicUsize::new(0);
         let shared = Arc::new(Shared { state: state.into(), work, waiting, cores, niceness });
         for _ in 0..cores {
             Shared::start_worker(&shared, &mut shared.lock())?;
@@ -267,7 +269,8 @@ impl Paused {
 
 impl RunningJob {
     fn new(pool: &Arc<Shared>, payer: Payer) -> Self {
-        let (since, before) = (Instant::now(), Duration::ZERO);
+        let since = Instant::now();
+        let before = Duration::ZERO;
         Self { pool: Arc::clone(pool), payer, since, before, is_slow: false }
     }
 
@@ -356,7 +359,8 @@ mod tests {
     #[tokio::test]
     async fn a_canceled_job_exits_without_being_scheduled() {
         let pool = Pool::start(1, 0).unwrap();
-        let (end, canceled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        let end = Arc::new(AtomicBool::new(false));
+        let canceled = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&canceled);
         let (begun, has_begun) = mpsc::sync_channel(1);
         let first = move || {

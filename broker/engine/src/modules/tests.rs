@@ -24,7 +24,8 @@ async fn stored(objects: &MemoryObjects) -> Vec<ModuleDigest> {
 
 #[test]
 fn an_unused_module_is_removed_unless_it_was_just_uploaded() {
-    let (objects, now) = (MemoryObjects::default(), Instant::now());
+    let objects = MemoryObjects::default();
+    let now = Instant::now();
     let [old, new] = [ModuleDigest([1; 32]), ModuleDigest([2; 32])];
     wait(async {
         let modules = open(&objects).await;

@@ -77,7 +77,9 @@ mod tests {
     #[test]
     fn deployments_share_the_permits_of_a_host_as_long_as_one_needs_them() {
         let hosts = Hosts::default();
-        let (a, b, other) = (hosts.gate("a:80"), hosts.gate("a:80"), hosts.gate("a:81"));
+        let a = hosts.gate("a:80");
+        let b = hosts.gate("a:80");
+        let other = hosts.gate("a:81");
         assert!(Arc::ptr_eq(&a.permits, &b.permits) && !Arc::ptr_eq(&a.permits, &other.permits));
         drop((a, b));
         let _c = hosts.gate("c:80");

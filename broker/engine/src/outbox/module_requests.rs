@@ -171,7 +171,8 @@ mod tests {
         };
         let output = output.into_output();
         let key = key_of(Some("a.com:443".into()), Some(&"k 1".into()));
-        let (value, headers) = (output.value, output.headers);
+        let value = output.value;
+        let headers = output.headers;
         let record = Record { key, value, headers, ..Record::default() };
         assert!(!format!("{record:?}").contains("hunter2"));
         let (request, _) = requests.request(&record).unwrap();

@@ -37,7 +37,8 @@ impl Outcome {
         let response = match response {
             Ok(response) => response,
             Err(HttpError::TimedOut) => {
-                let (result, detail) = (failed(FailureReason::Deadline, None), "request timed out");
+                let result = failed(FailureReason::Deadline, None);
+                let detail = "request timed out";
                 return Self { result, detail: detail.to_owned(), health: Health::Down };
             }
             Err(HttpError::Failed(why)) => {

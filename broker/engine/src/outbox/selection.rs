@@ -43,7 +43,8 @@ impl Selection {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
         let expression =
             expression.map(|expression| Arc::new(expression.with_failure_counter(failures)));
-        let (name, filter) = (name.clone(), Arc::default());
+        let name = name.clone();
+        let filter = Arc::default();
         let is_needed = name.is_some() || expression.is_some();
         Ok(is_needed.then_some(Self { deployments, expression, name, source, filter }))
     }
@@ -72,7 +73,8 @@ impl Selection {
             return records.into_iter().map(unchanged).collect();
         };
         let Some(deployments) = self.deployments.upgrade() else { return Vec::new() };
-        let (services, topic) = (Arc::clone(&deployments.services), self.source.0.clone());
+        let services = Arc::clone(&deployments.services);
+        let topic = self.source.0.clone();
         let now = services.clock.now();
         let compare = move || {
             let compared = records.into_iter().map(|record| {
@@ -119,7 +121,8 @@ impl Selection {
         let Some(deployments) = self.deployments.upgrade() else {
             return Ok((Vec::new(), Vec::new()));
         };
-        let (services, name) = (Arc::clone(&deployments.services), name.clone());
+        let services = Arc::clone(&deployments.services);
+        let name = name.clone();
         let now = services.clock.now();
         let active = match deployments.ready(&services.views.catalog(), &name) {
             Ok(active) => active,
@@ -128,15 +131,17 @@ impl Selection {
                 return Err((records, (result, format!("filter {name} is {state}"))));
             }
         };
-        let (filter, source, clock) =
-            (Arc::clone(&self.filter), self.source.clone(), services.clock.clone());
+        let filter = Arc::clone(&self.filter);
+        let source = self.source.clone();
+        let clock = services.clock.clone();
         let payer = Some(name.clone());
         let job = move || {
             let mut filter = filter.lock();
             let filter =
                 filter.get_or_insert_with(|| Filter::new(name, Arc::clone(&active), clock));
             filter.follow(active);
-            let (started, mut done) = (Instant::now(), Vec::new());
+            let started = Instant::now();
+            let mut done = Vec::new();
             let mut records = records.into_iter();
             for record in records.by_ref() {
                 let skipped = decide(filter, &source.0, source.1, &record, now);
@@ -164,7 +169,8 @@ fn compare(
         Ok(true) => None,
         Ok(false) => Some((AttemptResult::Dropped, String::new())),
         Err(TooSlow) => {
-            let (reason, after_ms) = (FailureReason::Deadline, None);
+            let reason = FailureReason::Deadline;
+            let after_ms = None;
             let result = AttemptResult::Failed { reason, at: now, after_ms };
             Some((result, "the expression takes too long for this record".to_owned()))
         }

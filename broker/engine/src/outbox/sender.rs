@@ -135,7 +135,8 @@ impl Sender {
                 let kib = kib.min(memory.num_permits());
                 let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
                 let Some(((_number, _memory), _quota)) = slot else { return };
-                let (slot, lease) = (Slot { _number, _memory, _quota }, leased.id);
+                let slot = Slot { _number, _memory, _quota };
+                let lease = leased.id;
                 let work = Arc::clone(self).handle(lane.keys, lease, record, skipped);
                 let report = report.clone();
                 // Fails only if the sender has exited.
@@ -186,7 +187,8 @@ impl Sender {
                 let sent = self.send(&id, &record).await;
                 sent.unwrap_or_else(|(reason, detail)| {
                     // A retry would fail the same way.
-                    let (reason, detail) = (FailureReason::Rejected, format!("{reason}: {detail}"));
+                    let detail = format!("{reason}: {detail}");
+                    let reason = FailureReason::Rejected;
                     let result =
                         AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
                     SettledRecord::new(result, detail)
@@ -243,7 +245,8 @@ impl Sender {
 /// Leases the available records, possibly none. Returns `None` if the lane has stopped.
 async fn receive(requests: &mpsc::Sender<QueueRequest>, max: usize) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
-    let (records_max, bytes_max) = (max, SENDING_BYTES_MAX);
+    let records_max = max;
+    let bytes_max = SENDING_BYTES_MAX;
     let receive = Receive { records_max, bytes_max, lease_ms: Some(SEND_LEASE_MS), reply };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;
     replied.await.ok()

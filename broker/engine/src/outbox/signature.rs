@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn new_secrets_are_distinct() {
-        let (one, two) = (new_secret().unwrap(), new_secret().unwrap());
+        let one = new_secret().unwrap();
+        let two = new_secret().unwrap();
         assert_ne!(one, two);
         assert!(key_of(&one).is_some() && key_of(&Secret::new("whsec_!")).is_none());
     }

@@ -54,7 +54,8 @@ impl Webhook {
     }
 
     pub(super) fn request(&self, id: &str, record: &Record, now: Timestamp) -> HttpRequest {
-        let (body, seconds) = (record.value.clone().unwrap_or_default(), now.0 / 1000);
+        let body = record.value.clone().unwrap_or_default();
+        let seconds = now.0 / 1000;
         let mut headers = HeaderMap::new();
         if let Some(content_type) = content_type(record) {
             headers.insert(CONTENT_TYPE, content_type);
@@ -65,7 +66,8 @@ impl Webhook {
         {
             headers.insert(name, HeaderValue::from_str(value).expect("it is plain text"));
         }
-        let (url, allow_private) = (self.url.clone(), self.allow_private);
+        let url = self.url.clone();
+        let allow_private = self.allow_private;
         HttpRequest {
             method: Method::POST,
             url,

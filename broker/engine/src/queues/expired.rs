@@ -12,7 +12,8 @@ impl QueueLane {
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
         let catalog = self.services.views.catalog();
         let Some(topic) = catalog.topic(&self.topic) else { return leased };
-        let (policy, now) = (ExpiryPolicy::new(topic), self.services.clock.now());
+        let policy = ExpiryPolicy::new(topic);
+        let now = self.services.clock.now();
         let records = std::mem::take(&mut leased.records);
         for record in records {
             let QueuedRecord { offset, append_ts, record: content, .. } = &record;

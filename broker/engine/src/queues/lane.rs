@@ -170,7 +170,8 @@ impl QueueLane {
 
     /// Processes as many worker requests as fit in one commit.
     async fn step(&mut self, first: QueueRequest) {
-        let (mut next, mut done) = (Some(first), 0);
+        let mut next = Some(first);
+        let mut done = 0;
         while let Some(request) = next {
             match request {
                 QueueRequest::Receive(wanted) if wanted.reply.is_closed() => {}
@@ -298,7 +299,8 @@ impl QueueLane {
     }
 
     fn has_available(&self) -> bool {
-        let (end, now) = (self.services.log.end_offset(self.id.source), self.services.clock.now());
+        let end = self.services.log.end_offset(self.id.source);
+        let now = self.services.clock.now();
         let has_new = self.delivery.has_room() && self.delivery.cursor().next < end;
         let is_due = || self.delivery.next_due().is_some_and(|at| at <= now);
         has_new || is_due()

@@ -48,7 +48,8 @@ impl QueueLane {
             if let Some(batch) = self.new_batch.as_ref().filter(|batch| batch.covers(source, next))
             {
                 if let Some((offset, record)) = batch.first_from(next) {
-                    let (append_ts, record) = (batch.envelope.append_ts, record.clone());
+                    let append_ts = batch.envelope.append_ts;
+                    let record = record.clone();
                     return Ok(Some(QueuedRecord {
                         offset: *offset,
                         append_ts,

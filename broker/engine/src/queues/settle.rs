@@ -124,7 +124,8 @@ impl QueueLane {
         for (count, (lease, offset)) in
             self.delivery.expired_leases(now, usize::MAX).into_iter().enumerate()
         {
-            let (reason, after_ms) = (FailureReason::Deadline, None);
+            let reason = FailureReason::Deadline;
+            let after_ms = None;
             let result = AttemptResult::Failed { reason, at: now, after_ms };
             // On error, the record keeps its lease until its dead letter can be written.
             let _ = self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;

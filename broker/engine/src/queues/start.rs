@@ -148,8 +148,8 @@ impl Deployments {
 
     fn sender(&self, record: &DeploymentRecord, requests: Requests) -> Result<Arc<Sender>, String> {
         let key = record.lease_key.ok_or("its key is missing; deploy it again")?;
-        let (outbox, clock) =
-            (Arc::clone(&self.lane_services().outbox), self.services.clock.clone());
+        let outbox = Arc::clone(&self.lane_services().outbox);
+        let clock = self.services.clock.clone();
         Ok(Arc::new(Sender::new(outbox, clock, key, requests)?))
     }
 

@@ -32,7 +32,8 @@ fn log_of(commits: impl IntoIterator<Item = Commit>) -> FaultyStorage {
 fn sequenced(commits: impl IntoIterator<Item = Commit>) -> (FaultyStorage, CommitValidator) {
     let storage = FaultyStorage::new();
     let opened = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap();
-    let (mut validator, mut journal) = (CommitValidator::default(), opened.journal);
+    let mut validator = CommitValidator::default();
+    let mut journal = opened.journal;
     for commit in commits {
         let sequenced = validator.propose(commit, Timestamp(1_000)).unwrap();
         let done = Box::new(|durability| assert_eq!(durability, Durability::Durable));
@@ -123,7 +124,8 @@ fn a_recovered_validator_decides_like_the_original() {
     let mut after = state.validator;
     for probe in [data(1), cursors(3), cursors(3), data(5)] {
         let now = Timestamp(1_000);
-        let (a, b) = (before.propose(probe.clone(), now), after.propose(probe, now));
+        let a = before.propose(probe.clone(), now);
+        let b = after.propose(probe, now);
         assert_eq!(format!("{a:?}"), format!("{b:?}"));
     }
 }
@@ -138,7 +140,8 @@ fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
     let (storage, mut validator) = sequenced([topic(16, true)]);
     let mut journal = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap().journal;
     let mut entry = validator.propose(start(0), Timestamp(1_000)).unwrap().entry;
-    let (stored, batch) = (entry.appends.remove(0), start(700).appends.remove(0).batch);
+    let stored = entry.appends.remove(0);
+    let batch = start(700).appends.remove(0).batch;
     let envelope = stored.envelope.for_batch(&batch);
     entry.appends.push(StoredBatch { envelope, batch, ..stored });
     journal.append(entry, Box::new(|_| {})).unwrap();
@@ -214,7 +217,9 @@ fn only_a_lane_with_a_lost_cursor_record_is_reported_as_such() {
 
 #[test]
 fn log_out_of_range_error_converts_to_engine_error() {
-    let (asked, start, end) = (Offset(1), Offset(2), Offset(3));
+    let asked = Offset(1);
+    let start = Offset(2);
+    let end = Offset(3);
     let partition = PartitionId::CATALOG;
     let error = Error::from(LogError::OutOfRange { partition, asked, start, end });
     assert!(matches!(error, Error::OffsetOutOfRange { asked: Offset(1), .. }), "{error}");

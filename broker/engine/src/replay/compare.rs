@@ -54,7 +54,8 @@ pub(crate) fn count_difference(
     record: RecordSource,
 ) {
     counts.differences += 1;
-    let (before, after) = (ReplayVerdict::from(before), ReplayVerdict::from(after));
+    let before = ReplayVerdict::from(before);
+    let after = ReplayVerdict::from(after);
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
 }
 

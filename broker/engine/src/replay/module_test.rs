@@ -78,11 +78,13 @@ impl ModuleTest {
             log: std::sync::Arc::default(),
             cancel: CancelFlag::default(),
         };
-        let (on, name) = (settings.on.clone(), &request.name);
+        let on = settings.on.clone();
+        let name = &request.name;
         let topic = on.first().cloned().ok_or(Error::Panicked("a deployment has a source"))?;
         let kind = if world == World::Consumer {
-            let (digest, created_ts, window_ms) =
-                (request.digest, Timestamp(BEGIN), settings.idempotency_window_ms);
+            let digest = request.digest;
+            let created_ts = Timestamp(BEGIN);
+            let window_ms = settings.idempotency_window_ms;
             let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
             let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
             let source = Source { topic: topic.clone(), partition };
@@ -90,7 +92,8 @@ impl ModuleTest {
             let consumer = Consumer::new(name, 1, &version, &topic, 0, &guest);
             Kind::Consumer(Box::new(Runner::new(consumer, store)))
         } else {
-            let (grants, seed) = (Grants::new(&settings.out), seed(name, &topic, 0));
+            let grants = Grants::new(&settings.out);
+            let seed = seed(name, &topic, 0);
             Kind::Other { grants, seed, instance: None }
         };
         Ok(Self { guest, on, kind, next: 0 })

@@ -290,7 +290,8 @@ impl<'a> PartitionReplay<'a> {
         if recorded.is_settled(offset) && !self.job.record.again {
             return Ok((true, Vec::new()));
         }
-        let (mut open, mut is_lost) = (Vec::new(), false);
+        let mut open = Vec::new();
+        let mut is_lost = false;
         for decision in recorded.dead_letters(offset) {
             match self.job.wait(self.dead_letter(offset, *decision))? {
                 Some((position, DeadLetterStatus::Open)) => open.push(position),

@@ -73,7 +73,8 @@ impl Recorded {
         let Some(first) = first.first() else { return Ok(recorded) };
         // No decision is older than its record.
         let mut next = services.log.offset_at(decisions, first.envelope.append_ts).await?;
-        let (end, mut unused) = (services.log.end_offset(decisions), 0);
+        let end = services.log.end_offset(decisions);
+        let mut unused = 0;
         while next < end && (to_end || (recorded.missing > 0 && unused < REPLAY_LOOK_AHEAD_BYTES)) {
             let batches = services.read(decisions, next, READ_BYTES_MAX).await?;
             let Some(last) = batches.last() else { break };
@@ -98,7 +99,8 @@ impl Recorded {
 
     /// Adds the decisions of one commit; returns whether any of them is about these records.
     fn add(&mut self, at: Offset, csn: Csn, ts: Timestamp, decisions: &DecisionsRecord) -> bool {
-        let (mut hashes, mut is_used) = (decisions.hashes.iter().copied(), false);
+        let mut hashes = decisions.hashes.iter().copied();
+        let mut is_used = false;
         for range in &decisions.ranges {
             // A dead letter is not an output.
             let is_done = range.decision == Decision::Done;
@@ -195,7 +197,8 @@ pub(super) async fn state_before(
     commit: Csn,
     time: Timestamp,
 ) -> Result<KeyedState, Error> {
-    let (mut state, mut expected) = (KeyedState::default(), Offset::ZERO);
+    let mut state = KeyedState::default();
+    let mut expected = Offset::ZERO;
     let Some(partition) = PartitionId::state_of(lane.deployment) else { return Ok(state) };
     let mut next = services.log.start_offset(partition);
     loop {

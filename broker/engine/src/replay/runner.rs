@@ -71,7 +71,9 @@ impl Runner {
     ) -> Result<Handled, Blocker> {
         let now = time(1, envelope.append_ts).ok_or(Blocker::Canceled)?;
         let mut call = self.consumer.first_attempt(offset, envelope, record, now);
-        let (mut failures, mut dead_letter, mut dropped) = (Vec::new(), None, None);
+        let mut failures = Vec::new();
+        let mut dead_letter = None;
+        let mut dropped = None;
         loop {
             let outcome = self.consumer.call(&mut self.handler, &self.store, &call, None)?;
             let (decision, outputs) = match outcome {

@@ -124,9 +124,13 @@ impl ReplayStore {
         let lane = Arc::new(SharedKeyedState::default());
         lane.restore(state);
         let state = StateBuffer::new(Arc::clone(&lane), StateAhead::default());
-        let (offset, now, wait) = (Offset::ZERO, Timestamp::ZERO, None);
+        let offset = Offset::ZERO;
+        let now = Timestamp::ZERO;
+        let wait = None;
         let claims = ReplayClaims { source, deployment, own, offset, now, wait, error: None };
-        let (recorded, is_silent, has_changed) = (None, false, false);
+        let recorded = None;
+        let is_silent = false;
+        let has_changed = false;
         let buffered = Buffered { lane, state, claims, recorded, is_silent, has_changed };
         Self(Arc::new(Mutex::new(buffered)))
     }

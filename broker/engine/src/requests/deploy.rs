@@ -76,7 +76,8 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let topics = request.on.iter().flatten().chain(request.outputs()).chain(&request.dlq);
         self.require_deployment(&request.name, topics)?;
-        let (control, name) = (&self.deployments().control, &request.name);
+        let control = &self.deployments().control;
+        let name = &request.name;
         let _change = control.begin().await;
         let module = match request.digest {
             ModuleDigest::NONE => None,
@@ -228,7 +229,8 @@ impl Engine {
     }
 
     async fn set_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
-        let (engine, name) = (self.clone(), name.clone());
+        let engine = self.clone();
+        let name = name.clone();
         run_to_completion(async move { engine.apply_state(&name, state).await }).await
     }
 
@@ -262,7 +264,8 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownDeployment`].
     pub async fn delete_deployment(&self, name: &DeploymentName) -> Result<(), Error> {
-        let (engine, name) = (self.clone(), name.clone());
+        let engine = self.clone();
+        let name = name.clone();
         run_to_completion(async move {
             engine.apply_delete(&name).await?;
             engine.remove_unused_modules().await;
@@ -312,7 +315,8 @@ impl Engine {
 
 /// Where a version continues on a lane.
 fn start_of(topic: TopicName, lane: LaneId, cursor: &LaneCursor) -> StartOffset {
-    let (offset, parked) = (cursor.record.next, cursor.parked());
+    let offset = cursor.record.next;
+    let parked = cursor.parked();
     StartOffset { topic, partition: lane.source.index, offset, parked, skipped: 0 }
 }
 

@@ -143,7 +143,9 @@ impl Engine {
             self.options().cluster.as_ref()?;
             // Only its owner knows the end.
             let end = committed.unwrap_or_default();
-            let (lag, lag_ms, shard) = (0, None, Some(shard));
+            let lag = 0;
+            let lag_ms = None;
+            let shard = Some(shard);
             return Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard });
         }
         let id = services.partition(&topic, partition).ok()?;
@@ -199,7 +201,8 @@ impl Engine {
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
-        let (mut moved, mut records) = (Vec::new(), Vec::new());
+        let mut moved = Vec::new();
+        let mut records = Vec::new();
         for index in (0..count).filter(|index| only.is_none_or(|only| only == *index)) {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
             let id = services.group_partition(&partition)?;
@@ -210,7 +213,8 @@ impl Engine {
             };
             let before =
                 services.views.groups().committed(name, id).map(|committed| committed.offset);
-            let (metadata, committed_ts) = (String::new(), services.clock.now());
+            let metadata = String::new();
+            let committed_ts = services.clock.now();
             let committed = CommittedRecord { offset, metadata, committed_ts };
             records.push(GroupsRecord(name.clone(), id, Some(committed)));
             moved.push(MovedOffset {

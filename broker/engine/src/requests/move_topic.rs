@@ -100,7 +100,8 @@ impl Engine {
             let mut change = CatalogChange::default();
             if catalog.topic(name).is_none() {
                 let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
-                let (moving, identity) = (Some(Moving::From(from)), Some(old.identity()));
+                let moving = Some(Moving::From(from));
+                let identity = Some(old.identity());
                 let topic = TopicRecord { id, moving, identity, ..old.clone() };
                 change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
             }
@@ -206,7 +207,8 @@ impl Engine {
             };
             if !services.directory.needs_claims() {
                 // Groups keep using the same id.
-                let (id, partitions) = (topic.id, topic.partitions);
+                let id = topic.id;
+                let partitions = topic.partitions;
                 let place = PlacementRecord { id, shard, claim: 0, partitions };
                 let name = PlacedName::Topic(name.clone());
                 change.catalog.push(CatalogRecord::Place(name, Some(place)));
@@ -224,7 +226,8 @@ impl Services {
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {
             for (partition, committed) in offsets.iter().filter(|(id, _)| id.topic == from) {
-                let (to, committed) = (PartitionId::new(to, partition.index), committed.clone());
+                let to = PartitionId::new(to, partition.index);
+                let committed = committed.clone();
                 records.push(GroupsRecord(group.clone(), to, Some::<CommittedRecord>(committed)));
             }
         }

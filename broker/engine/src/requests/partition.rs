@@ -55,7 +55,8 @@ impl Engine {
     ) -> Result<PartitionChunk, Error> {
         let services = self.services();
         let id = services.partition(topic, partition)?;
-        let (start, end) = (services.log.start_offset(id), services.log.end_offset(id));
+        let start = services.log.start_offset(id);
+        let end = services.log.end_offset(id);
         if !(start..=end).contains(&from) {
             return Err(Error::OffsetOutOfRange { asked: from, start, end });
         }
@@ -95,7 +96,8 @@ impl Engine {
     ) -> Result<Offset, Error> {
         let services = self.services();
         let id = services.partition(topic, partition)?;
-        let (start, end) = (services.log.start_offset(id), services.log.end_offset(id));
+        let start = services.log.start_offset(id);
+        let end = services.log.end_offset(id);
         let before = before.unwrap_or(end);
         if before > end {
             return Err(Error::OffsetOutOfRange { asked: before, start, end });

@@ -34,7 +34,8 @@ impl Engine {
         let change = |catalog: &crate::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if partitions < topic.partitions {
-                let (topic, has) = (name.clone(), topic.partitions);
+                let has = topic.partitions;
+                let topic = name.clone();
                 return Err(Error::FewerPartitions { topic, has });
             }
             let mut change = CatalogChange::default();
@@ -46,7 +47,8 @@ impl Engine {
                 consumers.iter().filter(|consumer| self.needs_key_affinity(catalog, consumer));
             let by_key: Vec<String> = by_key.map(ToString::to_string).collect();
             if !by_key.is_empty() && !accepts_moved_keys {
-                let (topic, deployments) = (name.clone(), by_key.join(", "));
+                let topic = name.clone();
+                let deployments = by_key.join(", ");
                 return Err(Error::KeysRemapped { topic, deployments });
             }
             let topic = TopicRecord { partitions, ..(**topic).clone() };
@@ -89,7 +91,8 @@ impl Services {
         for (group, offsets) in &self.views.groups().by_name {
             if offsets.keys().any(|id| id.topic == topic) {
                 let new = new.clone().map(|index| PartitionId::new(topic, index));
-                let (offset, metadata) = (Offset::ZERO, String::new());
+                let offset = Offset::ZERO;
+                let metadata = String::new();
                 let start = CommittedRecord { offset, metadata, committed_ts };
                 records.extend(new.map(|id| GroupsRecord(group.clone(), id, Some(start.clone()))));
             }

@@ -28,7 +28,8 @@ impl Services {
         partition: PartitionId,
         at: StartPosition,
     ) -> Result<Option<Offset>, Error> {
-        let (start, end) = (self.log.start_offset(partition), self.log.end_offset(partition));
+        let start = self.log.start_offset(partition);
+        let end = self.log.end_offset(partition);
         match at {
             StartPosition::Earliest => Ok(Some(start)),
             StartPosition::Latest => Ok(Some(end)),

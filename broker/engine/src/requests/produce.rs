@@ -132,7 +132,8 @@ impl Engine {
         let catalog = services.views.catalog();
         let routers = self.deployments().routers_of(&catalog, topic)?;
         let bindings = self.deployments().bindings_of(&catalog, topic)?;
-        let (mut commit, count) = (Commit::default(), batches.len());
+        let mut commit = Commit::default();
+        let count = batches.len();
         let mut decompressed = 0;
         for Produce { partition, batch, producer, expected_end } in &batches {
             let partition = services.partition(topic, *partition)?;
@@ -169,7 +170,8 @@ impl Engine {
         };
         let payer = routers.first().map(|first| &first.deployment);
         if let Some(payer) = payer.or_else(|| binding.as_ref().map(|(name, _)| name)) {
-            let (services, topic) = (self.shared_services(), topic.clone());
+            let services = self.shared_services();
+            let topic = topic.clone();
             let payer = Some(payer.clone());
             let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
             let route = move || {
@@ -182,7 +184,8 @@ impl Engine {
         commit.appends.extend(others);
         let permit = services.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
         let handle = services.sequencer.propose_in(permit, commit)?;
-        let (views, epoch) = (Arc::clone(&services.views), self.epoch());
+        let views = Arc::clone(&services.views);
+        let epoch = self.epoch();
         Ok(async move {
             let result = outcome_to_acks(handle.await, count, &views, epoch);
             traced.into_iter().for_each(|traced| traced.end(&result));

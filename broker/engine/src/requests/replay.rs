@@ -60,7 +60,8 @@ impl Engine {
         }
         let on = &version.version.settings.on;
         let ranges = self.ranges(&request, deployment.id, on, &catalog).await?;
-        let (mode, deployment) = (request.mode, deployment.id);
+        let mode = request.mode;
+        let deployment = deployment.id;
         let record = ReplayRecord {
             deployment,
             name: name.clone(),
@@ -125,7 +126,8 @@ impl Engine {
                     ResolvedSettings::resolve(principal, deploy, Some(&module), catalog)?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
-                let (digest, created_ts) = (deploy.digest, self.services().clock.now());
+                let digest = deploy.digest;
+                let created_ts = self.services().clock.now();
                 let version = VersionRecord {
                     digest,
                     settings: resolved.settings,
@@ -302,7 +304,8 @@ impl Engine {
         replay: &Replay,
     ) -> ReplayDescription {
         let catalog = self.services().views.catalog();
-        let (mut counts, mut partitions) = (ReplayCounts::default(), Vec::new());
+        let mut counts = ReplayCounts::default();
+        let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
             let progress = replay.progress(*source);
             progress.iter().for_each(|progress| counts.add(&progress.counts));

@@ -91,7 +91,8 @@ impl Engine {
         class: CommitClass,
         lock: impl Send + 'static,
     ) -> Result<(), Error> {
-        let (services, batch) = (self.shared_services(), RecordBatch::from_records([&record])?);
+        let services = self.shared_services();
+        let batch = RecordBatch::from_records([&record])?;
         let change = async move {
             let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
             let committed = services.commit(Commit { appends, class, ..Commit::default() }).await;
@@ -105,9 +106,11 @@ impl Engine {
     /// The next delayed records of the topics that `is_visible` selects, at most `max`.
     #[must_use]
     pub fn schedules(&self, max: usize, is_visible: impl Fn(&TopicName) -> bool) -> SchedulesPage {
-        let (view, catalog) = (self.services().views.schedules(), self.services().views.catalog());
+        let view = self.services().views.schedules();
+        let catalog = self.services().views.catalog();
         let max = max.min(SCHEDULES_PAGE_MAX);
-        let (mut found, mut total) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut total = 0;
         for topic in view.topics() {
             if catalog.topic_name(topic).is_some_and(&is_visible) {
                 found.extend(view.pending(topic).take(max));

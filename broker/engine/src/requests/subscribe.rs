@@ -208,7 +208,9 @@ impl Subscription {
             Selector::Module(name, _) => (Some(name.clone()), active.cloned()),
             Selector::Expression(_) => (None, None),
         };
-        let (topic, partition, from) = (self.topic.clone(), self.partition.index, self.next);
+        let topic = self.topic.clone();
+        let partition = self.partition.index;
+        let from = self.next;
         let job = move || match selector {
             Selector::Module(_, filter) => {
                 let mut filter = filter.lock();
@@ -247,7 +249,8 @@ impl Filter {
     }
 
     pub(crate) fn matches(&mut self, message: &Message, offset: Offset) -> Result<bool, Error> {
-        let (now, guest) = (self.clock.now(), &self.active.guest);
+        let now = self.clock.now();
+        let guest = &self.active.guest;
         let mut instance = match self.instance.take() {
             Some(instance) => Ok(instance),
             None => guest.logged_instance(now),
@@ -279,8 +282,11 @@ fn filter_batches(
     from: Offset,
     mut matches: impl FnMut(&StoredBatch, &PlainBatch, RecordRef<'_>, Offset) -> Result<bool, Error>,
 ) -> Result<(Vec<StoredBatch>, Offset), Error> {
-    let (started, mut filtered, mut after) = (Instant::now(), Vec::new(), from);
-    let (mut stopped, mut bytes) = (false, 0);
+    let started = Instant::now();
+    let mut filtered = Vec::new();
+    let mut after = from;
+    let mut stopped = false;
+    let mut bytes = 0;
     for stored in batches {
         let base = stored.envelope.base_offset;
         let records = match stored.batch.decompressed(BATCH_BYTES_MAX) {

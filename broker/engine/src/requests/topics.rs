@@ -219,7 +219,8 @@ impl Services {
     ) -> Result<PartitionId, Error> {
         let GroupTopic { id, partitions, .. } = self.group_topic(topic)?;
         if *partition >= partitions {
-            let (topic, partition) = (topic.clone(), *partition);
+            let topic = topic.clone();
+            let partition = *partition;
             return Err(Error::UnknownPartition { topic, partition, partitions });
         }
         Ok(PartitionId::new(id, *partition))
@@ -252,7 +253,8 @@ impl Services {
     pub(crate) fn describe(&self, name: &TopicName, topic: &TopicRecord) -> TopicDescription {
         let partitions = (0..topic.partitions).map(|partition| {
             let id = PartitionId::new(topic.id, partition);
-            let (start, end) = (self.log.start_offset(id), self.log.end_offset(id));
+            let start = self.log.start_offset(id);
+            let end = self.log.end_offset(id);
             let records = self.log.count_outside_losses(id, start..end);
             PartitionDescription {
                 partition,

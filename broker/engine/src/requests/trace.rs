@@ -31,7 +31,8 @@ impl Engine {
     ) -> Result<Trace, Error> {
         let services = self.shared_services();
         let source = services.partition(topic, partition)?;
-        let (start, end) = (services.log.start_offset(source), services.log.end_offset(source));
+        let start = services.log.start_offset(source);
+        let end = services.log.end_offset(source);
         if !(start..end).contains(&offset) {
             return Err(Error::OffsetOutOfRange { asked: offset, start, end });
         }
@@ -83,7 +84,8 @@ impl Engine {
         else {
             return Ok(None);
         };
-        let (csn, ts) = (envelope.csn, envelope.append_ts);
+        let csn = envelope.csn;
+        let ts = envelope.append_ts;
         let Some(first) = find_in_commit(services, partition, csn, ts, 0).await? else {
             return Ok(None);
         };
@@ -97,9 +99,11 @@ impl Engine {
                 let decisions = DecisionsRecord::decode(record.value)?;
                 let found = decisions.source_of(partition, first.distance_to(offset));
                 if let Some(offset) = found {
-                    let (source, version) = (decisions.source, decisions.version);
+                    let source = decisions.source;
+                    let version = decisions.version;
                     let topic = catalog.display_topic(source.topic);
-                    let (deployment, partition) = (name.clone(), source.index);
+                    let deployment = name.clone();
+                    let partition = source.index;
                     let traced = TracedSource { deployment, version, topic, partition, offset };
                     return Ok(Some((source, traced)));
                 }
@@ -113,7 +117,8 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Corrupt`].
     pub async fn decisions(&self, query: &DecisionQuery) -> Result<DecisionsPage, Error> {
-        let (services, name) = (self.services(), &query.name);
+        let services = self.services();
+        let name = &query.name;
         let catalog = services.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
@@ -133,7 +138,8 @@ impl Engine {
                 if query.version.is_some_and(|version| version != decisions.version) {
                     continue;
                 }
-                let (source, version) = (decisions.source, decisions.version);
+                let source = decisions.source;
+                let version = decisions.version;
                 for range in &decisions.ranges {
                     let reason = range.decision.reason();
                     if query.reason.is_some() && query.reason != reason {
@@ -176,7 +182,8 @@ impl Search<'_> {
         else {
             return Ok((Vec::new(), true));
         };
-        let (mut attempts, mut is_whole) = (Vec::new(), true);
+        let mut attempts = Vec::new();
+        let mut is_whole = true;
         for (name, id) in consumers {
             let Some(decisions) = PartitionId::decisions_of(*id) else { continue };
             is_whole &= self.scan(decisions, appended, name, &mut attempts).await?;
@@ -229,7 +236,8 @@ impl Search<'_> {
         stored: &StoredBatch,
         found: AttemptOutcome,
     ) -> Result<TracedAttempt, Error> {
-        let (csn, ts) = (stored.envelope.csn, stored.envelope.append_ts);
+        let csn = stored.envelope.csn;
+        let ts = stored.envelope.append_ts;
         let mut outputs = Vec::new();
         for (partition, position) in found.outputs {
             let topic = self.catalog.topic_name(partition.topic).cloned();
@@ -256,7 +264,8 @@ impl Search<'_> {
                 offset,
             });
         }
-        let (verdict, reason) = (found.decision.into(), found.decision.reason());
+        let verdict = found.decision.into();
+        let reason = found.decision.reason();
         let attempt = found.attempt;
         Ok(TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs })
     }

@@ -33,7 +33,8 @@ impl ScheduleIds {
 
 impl Deliverer {
     pub(super) fn due_entries(&self, services: &Services, now: Timestamp) -> Vec<DueEntry> {
-        let (view, ids) = (services.views.schedules(), &services.schedule_ids);
+        let view = services.views.schedules();
+        let ids = &services.schedule_ids;
         let due = view.crons().iter().filter(|(_, cron)| cron.next_ts <= now);
         let entry = |(name, cron): (&CronName, &Arc<CronRecord>)| {
             let id = ids.for_cron(name);

@@ -65,10 +65,12 @@ impl Group {
     pub(super) async fn send(&mut self, engine: &Engine, now: Timestamp) -> Result<Durable, Error> {
         let services = engine.services();
         let Some(name) = self.name.clone() else {
-            let (records, topic) = (self.places.len(), self.topic);
+            let records = self.places.len();
+            let topic = self.topic;
             tracing::warn!(records, %topic, "deleting the delayed records of a deleted topic");
             let ids = self.places.iter().map(|place| SchedulesRecord::Deleted(place.id).encode());
-            let (appends, class) = (vec![deletion(ids)?], CommitClass::Housekeeping);
+            let appends = vec![deletion(ids)?];
+            let class = CommitClass::Housekeeping;
             services.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
@@ -88,7 +90,8 @@ impl Group {
             });
             parts.entry((schedule.hops, partition)).or_default().push(record);
         }
-        let (mut produced, mut others) = (Vec::new(), Vec::new());
+        let mut produced = Vec::new();
+        let mut others = Vec::new();
         for ((hops, partition), records) in parts {
             let batches = batches(records)?.into_iter();
             match hops {
@@ -116,7 +119,8 @@ impl Group {
     ) -> Result<HashMap<ScheduleId, (ScheduleRecord, Record)>, Error> {
         let mut wanted: BTreeMap<Offset, ScheduleId> =
             self.places.iter().map(|place| (place.offset, place.id)).collect();
-        let (mut found, mut bytes) = (HashMap::with_capacity(wanted.len()), 0);
+        let mut found = HashMap::with_capacity(wanted.len());
+        let mut bytes = 0;
         while let Some((&next, &id)) = wanted.first_key_value()
             && bytes < SCHEDULE_GROUP_BYTES
         {

@@ -29,7 +29,8 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        let (storage, directory) = (FaultyStorage::new(), tempfile::tempdir().unwrap());
+        let storage = FaultyStorage::new();
+        let directory = tempfile::tempdir().unwrap();
         Self { storage, directory, mock_clock: MockClock::new() }
     }
 
@@ -79,7 +80,8 @@ async fn delay(engine: &Engine, name: &str, value: &str, delay_ms: u64) -> Sched
 async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
     let services = engine.services();
     let partition = services.partition(&topic(name), 0).unwrap();
-    let (mut next, mut all) = (services.log.start_offset(partition), Vec::new());
+    let mut next = services.log.start_offset(partition);
+    let mut all = Vec::new();
     loop {
         let batches = services.read(partition, next, 1 << 20).await.unwrap();
         let Some(last) = batches.last() else { return all };
@@ -155,7 +157,8 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
         request
     };
     let both = tokio::join!(engine.schedule(keyed("t", MINUTE)), engine.schedule(keyed("t", 5)));
-    let (one, two) = (both.0.unwrap(), both.1.unwrap());
+    let one = both.0.unwrap();
+    let two = both.1.unwrap();
     assert_eq!((one.id, one.duplicate != two.duplicate), (two.id, true));
     assert!(!engine.schedule(keyed("other", MINUTE)).await.unwrap().duplicate);
     machine.mock_clock.pass(MINUTE);
@@ -240,7 +243,8 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
 async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
     for seed in 0..12 {
         let machine = Machine::new();
-        let (mut expected, mut perhaps) = (BTreeMap::new(), BTreeMap::new());
+        let mut expected = BTreeMap::new();
+        let mut perhaps = BTreeMap::new();
         let engine = machine.start().await;
         create(&engine, "t").await;
         engine.shutdown().await.unwrap();
@@ -284,10 +288,11 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
 
 /// Waits, and returns how many milliseconds the slowest produced record has taken meanwhile: the machine may be busy.
 async fn slowest_ack(engine: &Engine, waiting: impl Future<Output = Vec<String>>) -> u64 {
-    let (mut waiting, mut slowest) = (pin!(waiting), 0);
+    let mut waiting = pin!(waiting);
+    let mut slowest = 0;
     loop {
-        let (started, batch) =
-            (Instant::now(), RecordBatch::from_records([&Record::default()]).unwrap());
+        let started = Instant::now();
+        let batch = RecordBatch::from_records([&Record::default()]).unwrap();
         let acked = async { engine.produce(&topic("other"), 0, batch).await.unwrap().await };
         let is_over = tokio::select! {
             _ = &mut waiting => true,
@@ -341,7 +346,8 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
         if is_later { due.max(restarted) } else { due }.ms_until(appended)
     });
     let late: Vec<u64> = late.collect();
-    let (latest, slowest) = (late.iter().max().unwrap(), before.max(after));
+    let latest = late.iter().max().unwrap();
+    let slowest = before.max(after);
     assert_eq!(late.len() as u64, DUE);
     assert!(*latest <= 1000 + slowest, "{latest} ms late; the slowest ack took {slowest} ms");
     engine.shutdown().await.unwrap();

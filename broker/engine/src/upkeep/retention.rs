@@ -80,7 +80,8 @@ pub(crate) struct Retention {
 impl Retention {
     /// Moves the start of each partition that has expired records.
     pub(crate) async fn pass(&mut self, services: &Arc<Services>) -> Result<Pass, Error> {
-        let (catalog, now) = (services.views.catalog(), services.clock.confirmed_now());
+        let catalog = services.views.catalog();
+        let now = services.clock.confirmed_now();
         let rules = self.rules(services, &catalog, now);
         if rules.is_empty() {
             return Ok(Pass::Complete);

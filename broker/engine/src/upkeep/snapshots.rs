@@ -52,7 +52,8 @@ impl SnapshotTask {
 
     /// Writes a snapshot of the current state; returns whether it was written.
     pub(crate) async fn save(&self) -> bool {
-        let (task, runtime) = (self.clone(), Handle::current());
+        let task = self.clone();
+        let runtime = Handle::current();
         // Encoding millions of records would block other tasks.
         let save = move || runtime.block_on(task.save_now());
         tokio::task::spawn_blocking(save).await.unwrap_or(false)

@@ -33,14 +33,16 @@ pub(crate) struct LaneCursor {
 
 impl LaneCursor {
     pub(crate) fn new(generation: u32, next: Offset) -> Self {
-        let (failed, counts) = (None, Counts::default());
+        let failed = None;
+        let counts = Counts::default();
         let record = CursorRecord { generation, revision: 1, next, failed, counts, reset_ts: None };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
 
     /// The position of a lane whose cursor records are all lost.
     fn unknown(parked_records: ParkedRecords, leases: Leases) -> Self {
-        let (failed, counts) = (None, Counts::default());
+        let failed = None;
+        let counts = Counts::default();
         let record = CursorRecord {
             generation: 0,
             revision: 0,

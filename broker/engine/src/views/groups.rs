@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn a_group_exists_as_long_as_it_has_an_offset() {
-        let (mut groups, name) = (Groups::default(), "g".parse::<GroupName>().unwrap());
+        let mut groups = Groups::default();
+        let name = "g".parse::<GroupName>().unwrap();
         let partition = |topic| PartitionId::new(TopicId(topic), 0);
         let at = AppendPoint { offset: Offset(0), time: Timestamp(0) };
         let committed = CommittedRecord {

@@ -117,7 +117,8 @@ mod tests {
 
     /// The quarantine after a loss in one topic. The newest record of lane 0 is before the loss.
     fn after_loss<V: View + Default>(topic: TopicId) -> Quarantine {
-        let (from, to) = (Offset(3), Offset(5));
+        let from = Offset(3);
+        let to = Offset(5);
         let first = CorruptRange {
             topic: topic.to_string(),
             partition: 0,
@@ -149,7 +150,8 @@ mod tests {
         let why = quarantine.everything().unwrap();
         let expected = ["journal/a.journal", "may be missing completely", "repair"];
         assert!(expected.iter().all(|part| why.contains(part)), "{why}");
-        let (topic, deployment) = ("t".parse().unwrap(), "d".parse().unwrap());
+        let topic = "t".parse().unwrap();
+        let deployment = "d".parse().unwrap();
         for error in [quarantine.no_topic(&topic), quarantine.no_deployment(&deployment)] {
             let text = error.to_string();
             assert!(text.ends_with("run `logmill status` for details"), "{text}");

@@ -110,11 +110,13 @@ async fn for_each_record<V: View>(
     };
     let at_snapshot = AppendPoint { offset: next, time: Timestamp::ZERO };
     snapshot.iter().try_for_each(|batch| visit(at_snapshot, batch, true))?;
-    let (mut reader, mut bytes) = (PartitionReader::new(log, partition, next), 0);
+    let mut reader = PartitionReader::new(log, partition, next);
+    let mut bytes = 0;
     while let Some(batches) = reader.next().await? {
         for stored in batches {
             bytes += stored.bytes() as u64;
-            let (offset, time) = (stored.envelope.base_offset, stored.envelope.append_ts);
+            let offset = stored.envelope.base_offset;
+            let time = stored.envelope.append_ts;
             visit(AppendPoint { offset, time }, &stored.batch, false)?;
         }
     }

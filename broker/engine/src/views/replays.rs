@@ -191,7 +191,8 @@ mod tests {
             http: Default::default(),
             built_in: None,
         };
-        let (digest, created_ts) = (ModuleDigest([0; 32]), Timestamp(0));
+        let digest = ModuleDigest([0; 32]);
+        let created_ts = Timestamp(0);
         let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
         let limits = ModuleLimits::default();
         ReplayRecord {

@@ -172,7 +172,8 @@ mod tests {
     }
 
     fn schedule(number: u64, due: u64, topic: u64) -> SchedulesRecord {
-        let (due, topic) = (Timestamp(due), TopicId(topic));
+        let due = Timestamp(due);
+        let topic = TopicId(topic);
         SchedulesRecord::Schedule(
             id(number),
             ScheduleRecord { due, topic, partition: None, hops: 0 },

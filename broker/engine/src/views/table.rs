@@ -126,7 +126,8 @@ macro_rules! views {
 
             /// Returns the components that these losses halt.
             pub(crate) fn quarantine(&self, losses: &HashMap<PartitionId, TopicLosses>) -> Quarantine {
-                let (catalog, mut quarantine) = (self.catalog.snapshot(), Quarantine::default());
+                let catalog = self.catalog.snapshot();
+                let mut quarantine = Quarantine::default();
                 self.cursors.update(|cursors| cursors.expect_lanes(&catalog));
                 $({
                     let losses = losses.get(&PartitionId::$ID);

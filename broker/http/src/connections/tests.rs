@@ -36,7 +36,9 @@ async fn visitor_times_out_or_is_evicted() {
     Visitors::new(1, MOMENT).admit(Slot::default()).await;
     let mut visitors = Visitors::new(2, LONG);
     let mut visit = || Box::pin(visitors.admit(Slot::default()));
-    let (first, mut second, _third) = (visit(), visit(), visit());
+    let first = visit();
+    let mut second = visit();
+    let _third = visit();
     first.await;
     assert!(timeout(MOMENT, &mut second).await.is_err(), "it is not the oldest");
     let _fourth = visit();

@@ -41,7 +41,8 @@ pub(super) async fn follow(
     let none = || StatusCode::NO_CONTENT.into_response();
     let Ok(permit) = Arc::clone(&endpoint.live_pages).try_acquire_owned() else { return none() };
     let Some(first) = content(&next, &head).await else { return none() };
-    let (last, first) = (String::new(), Some(first));
+    let last = String::new();
+    let first = Some(first);
     let follower = Follower { endpoint, next, head, last, first, _permit: permit };
     let changes = stream::unfold(follower, |mut follower| async move {
         let event = follower.change().await?;

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn session_is_valid_until_expiry_and_only_with_its_key() {
-        let (key, other) = (SecretsKey::new(&[1; 32]), SecretsKey::new(&[2; 32]));
+        let key = SecretsKey::new(&[1; 32]);
+        let other = SecretsKey::new(&[2; 32]);
         let sealed = key.seal(PURPOSE, &Secret::new("1000 t0ken")).unwrap();
         let session = BASE64_URL_SAFE_NO_PAD.encode(&sealed.sealed);
         assert!(!session.contains("t0ken"));

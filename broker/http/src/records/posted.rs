@@ -159,8 +159,8 @@ pub(super) fn read(
     body: &Bytes,
     now: Timestamp,
 ) -> Result<Posted, Failure> {
-    let (form, parameters) =
-        (Form::from_headers(headers), Parameters::read(query)?.with_headers(headers)?);
+    let form = Form::from_headers(headers);
+    let parameters = Parameters::read(query)?.with_headers(headers)?;
     let mut records = match form {
         Form::Value if parameters.is_tombstone && !body.is_empty() => {
             return Err(Failure::bad("a tombstone has no value; send an empty body"));

@@ -35,7 +35,8 @@ struct ReadQuery {
 
 impl ReadQuery {
     fn read(query: Option<&str>) -> Result<Self, Failure> {
-        let (from, wait) = (StartPosition::Earliest, Duration::ZERO);
+        let from = StartPosition::Earliest;
+        let wait = Duration::ZERO;
         let mut read = Self { partition: None, from, records_max: HTTP_RESPONSE_RECORDS.1, wait };
         for (name, value) in parameters(query)? {
             match &*name {
@@ -70,7 +71,8 @@ pub(super) async fn read(
     RawQuery(query): RawQuery,
 ) -> Result<Response, Failure> {
     let caller = visitor.sign_in(&headers).await?;
-    let (topic, params) = (parse_topic(&topic)?, ReadQuery::read(query.as_deref())?);
+    let topic = parse_topic(&topic)?;
+    let params = ReadQuery::read(query.as_deref())?;
     // Authorize first, because a redirect reveals the topic's location.
     caller.authorize("fetch", &Permission::Topic(Right::Consume, &topic))?;
     visitor.locate(Some(&topic)).await?;
@@ -87,7 +89,8 @@ pub(super) async fn read(
     };
     let from = reader.offset(partition, params.from).await?;
     let deadline = Instant::now() + params.wait;
-    let (mut scan, mut text) = (Scan::new(from, params.records_max), Vec::new());
+    let mut scan = Scan::new(from, params.records_max);
+    let mut text = Vec::new();
     let mut memory = visitor.peer.responses.permit();
     loop {
         // Subscribe before reading, so that no append is missed.
@@ -143,7 +146,8 @@ mod tests {
             |query: &str| ReadQuery::read(Some(query)).map_err(|failure| format!("{failure:?}"));
         let all = read("partition=1&from=-5m&max=99999999&wait=1d").unwrap();
         let from = StartPosition::Ago(300_000);
-        let (records_max, wait) = (HTTP_RESPONSE_RECORDS.0, HTTP_WAIT_MAX);
+        let records_max = HTTP_RESPONSE_RECORDS.0;
+        let wait = HTTP_WAIT_MAX;
         assert_eq!(all, ReadQuery { partition: Some(1), from, records_max, wait });
         for (bad, expected) in [
             ("from=x", "invalid position"),

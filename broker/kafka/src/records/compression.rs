@@ -46,7 +46,8 @@ fn snappy(compressed: &[u8], bytes_max: usize) -> Result<Bytes, BadBatch> {
         snappy_block(compressed, bytes_max, &mut read)?;
         return Ok(read.into());
     };
-    let (mut read, mut blocks) = (Vec::new(), blocks.get(8..).ok_or(CORRUPT)?);
+    let mut read = Vec::new();
+    let mut blocks = blocks.get(8..).ok_or(CORRUPT)?;
     while let Some((length, rest)) = blocks.split_first_chunk::<4>() {
         let length = u32::from_be_bytes(*length) as usize;
         let block = rest.get(..length).ok_or(CORRUPT)?;

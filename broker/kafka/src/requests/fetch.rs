@@ -52,7 +52,9 @@ pub(crate) async fn fetch(session: &mut Session, _: i16, request: FetchRequest) 
     loop {
         // Subscribe before reading, so that no record is missed.
         let mut ends = watch_ends(&readers, &request);
-        let (mut topics, mut left, mut is_failed) = (Vec::new(), bytes_max, false);
+        let mut topics = Vec::new();
+        let mut left = bytes_max;
+        let mut is_failed = false;
         let mut has_records = false;
         let mut records = 0;
         let mut bytes_read = 0;
@@ -138,7 +140,8 @@ async fn read(
     let wanted = usize::try_from(partition.max_bytes).unwrap_or(0);
     // The first batch is sent regardless of size, so that consumers always make progress.
     let bytes_max = if is_first { wanted.min(left).max(1) } else { wanted.min(left) };
-    let (index, offset) = (index(partition.partition), Offset(offset));
+    let index = index(partition.partition);
+    let offset = Offset(offset);
     match reader.read(index, offset, bytes_max).await {
         Ok(PartitionChunk { batches, start, end }) => {
             let mut bytes = BytesMut::new();

@@ -114,7 +114,8 @@ pub(crate) async fn sync_group(
         }
         Err(error) => Err(error),
     };
-    let (protocol_type, protocol) = (request.protocol_type, request.protocol);
+    let protocol_type = request.protocol_type;
+    let protocol = request.protocol;
     match synced {
         Ok(assignment) => {
             SyncGroupResponse { throttle_ms: 0, error: NONE, protocol_type, protocol, assignment }

@@ -24,7 +24,8 @@ pub(crate) async fn offset_commit(
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
     let group = open_group(session, "group.commit", &request.group);
-    let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut topics = Vec::new();
     for requested in request.topics {
         let found = group.as_ref().map_err(|error| *error).and_then(|group| {
             let topic = requested.name.parse().map_err(|_| error::INVALID_TOPIC)?;
@@ -134,7 +135,8 @@ pub(crate) async fn offset_delete(
     _: i16,
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
-    let (mut partitions, mut topics) = (Vec::new(), Vec::new());
+    let mut partitions = Vec::new();
+    let mut topics = Vec::new();
     for OffsetDeleteTopic { name, partitions: wanted } in request.topics {
         let found = name.parse::<TopicName>().map_err(|_| error::INVALID_TOPIC);
         let results = wanted.into_iter().map(|partition| {

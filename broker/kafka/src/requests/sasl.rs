@@ -31,7 +31,8 @@ pub(crate) async fn sasl_authenticate(
         return SaslAuthenticateResponse::default();
     }
     let text = "unknown token; use a token's name as the username and its secret as the password";
-    let (error, text) = (SASL_AUTHENTICATION_FAILED, Some(text.to_owned()));
+    let error = SASL_AUTHENTICATION_FAILED;
+    let text = Some(text.to_owned());
     SaslAuthenticateResponse { error, text, ..SaslAuthenticateResponse::default() }
 }
 

@@ -125,7 +125,8 @@ pub(super) fn objects(
 /// Copies a file to its partial file, without verifying or syncing it.
 pub(super) fn verbatim(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::Result<()> {
     let source = from.open(path)?;
-    let (mut position, length) = (0, source.bytes()?);
+    let mut position = 0;
+    let length = source.bytes()?;
     let file = to.replace(&format!("{path}{PART_SUFFIX}"))?;
     while position < length {
         let bytes = source.read_at(position, CHUNK_BYTES)?;

@@ -41,7 +41,8 @@ impl Horizon {
     ) -> Self {
         let before = |ms: u64| Timestamp(now.0.saturating_sub(ms));
         let kept = u64::try_from(tombstones_kept.as_millis()).unwrap_or(u64::MAX);
-        let (tombstones, producers) = (before(kept), before(limits::PRODUCER_IDLE_MS));
+        let tombstones = before(kept);
+        let producers = before(limits::PRODUCER_IDLE_MS);
         let corrected = (times.all_before(tombstones), times.all_before(producers));
         Self { state, tombstones, synced, producers, corrected }
     }

@@ -53,7 +53,8 @@ impl KeyCompaction {
         if envelope.csn > self.horizon.synced {
             return Some(StoredBatch { partition, envelope, batch });
         }
-        let (here, horizon) = (&self.keys, self.horizon);
+        let here = &self.keys;
+        let horizon = self.horizon;
         let known = LatestKeys { partition, here, elsewhere: None, from_first, horizon };
         known.compact(envelope, batch)
     }

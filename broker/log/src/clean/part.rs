@@ -31,7 +31,8 @@ impl Part {
 
     /// The offsets of the partition that the segment will cover.
     pub(super) fn coverage(&self) -> Option<Coverage> {
-        let (first, last) = (self.spans.first()?, self.spans.last()?);
+        let first = self.spans.first()?;
+        let last = self.spans.last()?;
         Some(Coverage {
             partition: self.partition,
             // The needed part begins here, within its first batch.

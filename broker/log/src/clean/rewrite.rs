@@ -130,7 +130,8 @@ impl Group<'_> {
         batch: RecordBatch,
     ) -> Option<StoredBatch> {
         let part = &self.parts[at];
-        let (partition, envelope) = (part.partition, *envelope);
+        let partition = part.partition;
+        let envelope = *envelope;
         if !part.compacted {
             return Some(StoredBatch { partition, envelope, batch });
         }

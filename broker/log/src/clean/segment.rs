@@ -92,7 +92,8 @@ impl<'a> SegmentWriter<'a> {
         // Tables may be as large as small batches.
         let bytes = 2 * batches_bytes + HEADERS_BYTES;
         let file = spare::create(storage, &path, bytes)?;
-        let (block, index) = (Block::default(), IndexBuilder::default());
+        let block = Block::default();
+        let index = IndexBuilder::default();
         let mut writer = Self {
             storage,
             throttle,

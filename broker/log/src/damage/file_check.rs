@@ -85,7 +85,8 @@ impl FileCheck {
 
     /// Assigns the missing offsets before this batch to the last corruption.
     fn follow(&mut self, Row { partition, envelope }: &Row) {
-        let (base, end) = (envelope.base_offset, envelope.end_offset());
+        let base = envelope.base_offset;
+        let end = envelope.end_offset();
         if let Some(from) = self.ends.insert(*partition, end).filter(|from| *from < base)
             && let Some(corruption) = self.corruptions.last_mut()
         {

@@ -194,7 +194,8 @@ impl IndexBuilder {
     /// Where the batches of each partition begin and end in the file.
     pub(crate) fn extents(&self) -> HashMap<PartitionId, (u64, u64)> {
         let extent = |(id, index): (&PartitionId, &PartitionIndex)| {
-            let (first, last) = (index.points.first()?, index.points.last()?);
+            let first = index.points.first()?;
+            let last = index.points.last()?;
             Some((*id, (first.begin(), last.end())))
         };
         self.partitions.iter().filter_map(extent).collect()

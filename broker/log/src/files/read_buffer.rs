@@ -26,7 +26,8 @@ pub(crate) struct ReadBuffer {
 
 impl ReadBuffer {
     pub(crate) fn new(path: &str, file: Arc<dyn StorageFile>) -> Self {
-        let (path, chunk) = (path.to_owned(), Bytes::new());
+        let path = path.to_owned();
+        let chunk = Bytes::new();
         Self { path, file, chunk, chunk_at: 0, chunk_bytes: CHUNK_BYTES, end: None }
     }
 

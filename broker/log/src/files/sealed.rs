@@ -113,7 +113,8 @@ impl SealedFiles {
         let sealed = all.sealed.values().map(|sealed| &sealed.file);
         // While the journal rolls over, the active file may be sealed already.
         let sealed = sealed.filter(|file| !Arc::ptr_eq(file, &active)).cloned().collect();
-        let (pending, headerless) = (all.pending.clone(), all.headerless.clone());
+        let pending = all.pending.clone();
+        let headerless = all.headerless.clone();
         Some(FileSnapshot { sealed, active, pending, headerless })
     }
 

@@ -49,7 +49,8 @@ impl Coverage {
 
     /// `None` when the bytes are invalid.
     pub(crate) fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
-        let (base, end) = (Offset(u64_at(bytes, 16)), Offset(u64_at(bytes, 24)));
+        let base = Offset(u64_at(bytes, 16));
+        let end = Offset(u64_at(bytes, 24));
         let is_zero = bytes[FIELDS_BYTES..].iter().all(|byte| *byte == 0);
         (u32_at(bytes, 12) == 0 && base <= end && is_zero).then(|| Self {
             partition: PartitionId::new(TopicId(u64_at(bytes, 0)), u32_at(bytes, 8)),

@@ -242,7 +242,8 @@ pub(crate) struct Row {
 
 impl Row {
     pub(crate) fn offsets(&self) -> OffsetRange {
-        let (from, to) = (self.envelope.base_offset, self.envelope.end_offset());
+        let from = self.envelope.base_offset;
+        let to = self.envelope.end_offset();
         OffsetRange { partition: self.partition, from, to }
     }
 

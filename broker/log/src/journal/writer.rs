@@ -237,7 +237,8 @@ impl Writer {
             }
         }
         self.visible.set_durable_csn(self.newest.csn);
-        let (entries, bytes) = (positions.len() as u64, self.group.bytes());
+        let entries = positions.len() as u64;
+        let bytes = self.group.bytes();
         self.visible.count(|stats| {
             stats.syncs += 1;
             stats.entries += entries;

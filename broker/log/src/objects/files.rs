@@ -65,17 +65,20 @@ impl ObjectFiles {
 impl Objects for ObjectFiles {
     /// An existing file is written again: after a failed sync, it may only be in the page cache.
     fn put(&self, name: &str, bytes: Bytes) -> LogFuture<'_, ()> {
-        let (files, name) = (self.clone(), name.to_owned());
+        let files = self.clone();
+        let name = name.to_owned();
         blocking(move || files.write(&name, &bytes))
     }
 
     fn get(&self, name: &str) -> LogFuture<'_, Option<Bytes>> {
-        let (storage, name) = (Arc::clone(&self.storage), name.to_owned());
+        let storage = Arc::clone(&self.storage);
+        let name = name.to_owned();
         blocking(move || storage.read_whole(&name, OBJECT_BYTES_MAX).context("read", &name))
     }
 
     fn list(&self, dir: &str) -> LogFuture<'_, Vec<String>> {
-        let (storage, dir) = (Arc::clone(&self.storage), dir.to_owned());
+        let storage = Arc::clone(&self.storage);
+        let dir = dir.to_owned();
         blocking(move || {
             let mut names = storage.names(&dir)?;
             names.retain(|name| !is_partial(name));
@@ -84,7 +87,8 @@ impl Objects for ObjectFiles {
     }
 
     fn delete(&self, name: &str) -> LogFuture<'_, ()> {
-        let (storage, name) = (Arc::clone(&self.storage), name.to_owned());
+        let storage = Arc::clone(&self.storage);
+        let name = name.to_owned();
         blocking(move || storage.remove_if_exists(&name).context("remove", &name))
     }
 }

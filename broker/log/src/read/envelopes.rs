@@ -79,7 +79,8 @@ mod tests {
     use crate::{NewEntry, Opened, Settings, StoredBatch, open};
 
     fn entry(csn: u64) -> NewEntry {
-        let (batch, csn) = (RecordBatch::from_records([&Default::default()]).unwrap(), Csn(csn));
+        let batch = RecordBatch::from_records([&Default::default()]).unwrap();
+        let csn = Csn(csn);
         let append = |index: u32| {
             let envelope = Envelope {
                 base_offset: Offset(csn.0 - 1),
@@ -111,7 +112,8 @@ mod tests {
         let all = after(&log.visible, Csn(7), usize::MAX).unwrap();
         assert_eq!((all.envelopes.len(), all.up_to, all.is_whole), (93 * 3, Csn(100), true));
         for max in [1, 2, 50, 93 * 3] {
-            let (mut found, mut next) = (Vec::new(), Csn(7));
+            let mut found = Vec::new();
+            let mut next = Csn(7);
             while next < Csn(100) {
                 let page = after(&log.visible, next, max).unwrap();
                 assert!(page.is_whole && page.up_to > next && page.envelopes.len() <= max + 2);

@@ -88,7 +88,8 @@ pub(crate) fn offset_at(
     time: Timestamp,
 ) -> Result<Offset, Error> {
     let points = points(files, partition, range)?;
-    let (mut found, mut lost_before) = (None, None);
+    let mut found = None;
+    let mut lost_before = None;
     let mut walk = Walk::new(files, range, partition, READ_BYTES_MIN)?;
     walk.visit(points_around(&points, time), |seen| {
         let envelope = match seen {
@@ -218,7 +219,8 @@ impl<'a> Walk<'a> {
         partition: PartitionId,
         bytes_max: usize,
     ) -> Result<Self, Error> {
-        let (file, end) = (&range.file, range.end);
+        let file = &range.file;
+        let end = range.end;
         let read_bytes = bytes_max.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         let buffer = file.buffer(files.open(file)?).with_chunk_bytes(read_bytes);
         let progress = Progress { file, expected: Offset::ZERO, bad: None };
@@ -273,7 +275,8 @@ impl<'a> Walk<'a> {
                 }
                 self.progress.expected = row.envelope.end_offset();
                 let batch_at = entry_at + in_entry as u64;
-                let (head, buffer) = (&head, &mut *entries.buffer);
+                let head = &head;
+                let buffer = &mut *entries.buffer;
                 let batch_ref = BatchRef { head, row, file, buffer, entry_at, batch_at };
                 if visit(Seen::Batch(batch_ref))? == Flow::Done {
                     return Ok(Flow::Done);
@@ -324,8 +327,10 @@ impl BatchRef<'_> {
         let bytes = self.buffer.at(self.batch_at, length)?;
         let batch = bytes.slice(..length.min(bytes.len()));
         Ok(envelope.check_batch(batch).map_err(|error| {
-            let (from, to) = (envelope.base_offset, envelope.end_offset());
-            let (path, position) = (self.file.path.as_str().into(), self.entry_at);
+            let from = envelope.base_offset;
+            let to = envelope.end_offset();
+            let path = self.file.path.as_str().into();
+            let position = self.entry_at;
             let lost = CorruptRange { from, to, path, position };
             CorruptRead { lost, bytes: self.head.header.length.into(), what: error.to_string() }
         }))

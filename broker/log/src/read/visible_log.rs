@@ -209,7 +209,8 @@ impl VisibleLog {
     /// Adds a sealed file during recovery. Files come in the order of their entries.
     pub(crate) fn publish_file(&self, file: &Arc<LogFile>, summary: &Summary) -> Result<(), Error> {
         for row in &summary.partitions {
-            let (partition, base) = (row.partition, row.base);
+            let partition = row.partition;
+            let base = row.base;
             let shown = self.partition_or_new(partition).push_span(Span::new(row, file));
             shown.map_err(|end| {
                 let what =

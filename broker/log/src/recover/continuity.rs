@@ -60,7 +60,8 @@ impl MissingEntries {
 
     /// Decides whether a file may follow the commit `newest`.
     pub(super) fn before(&self, file: &JournalFile, newest: Newest) -> Result<Predecessor, Error> {
-        let (first, expected) = (file.header.first, newest.csn.next());
+        let first = file.header.first;
+        let expected = newest.csn.next();
         if first == expected {
             return Ok(Predecessor::Commit(newest));
         }
@@ -123,7 +124,8 @@ impl MissingEntries {
     ) -> Result<Corruption, Error> {
         let first = newest.next();
         if !self.accept_all {
-            let (path, evidence) = (location.0.clone(), self.evidence(newest));
+            let path = location.0.clone();
+            let evidence = self.evidence(newest);
             return Err(Error::Missing { first, last: None, place: "after", path, evidence });
         }
         let last = self.last_possible_csn(newest);
@@ -153,7 +155,8 @@ impl MissingEntries {
                 Error::SegmentMissing { file: name.clone(), first: range.first, last: range.last }
             }
             None => {
-                let (last, path) = (Some(last), next.to_owned());
+                let last = Some(last);
+                let path = next.to_owned();
                 Error::Missing { first, last, place: "before", path, evidence: String::new() }
             }
         }

@@ -222,7 +222,8 @@ struct Commits {
 
 impl Commits {
     fn after(newest: Newest) -> Self {
-        let (index, newer) = (IndexBuilder::default(), VecDeque::new());
+        let index = IndexBuilder::default();
+        let newer = VecDeque::new();
         Self { index, newer, proven: newest, corruptions: Vec::new() }
     }
 
@@ -309,7 +310,8 @@ fn skip(
     known: Durable,
     what: &str,
 ) -> Result<Skipped, Error> {
-    let (position, newest) = (scan.position(), scan.newest());
+    let position = scan.position();
+    let newest = scan.newest();
     let expected = newest.csn.next();
     let Lookahead { proof, next } = look_ahead(file, position, expected, known.proof_of(expected))?;
     let Some(proof) = proof else { return Ok(Skipped::Torn) };

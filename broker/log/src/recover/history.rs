@@ -112,7 +112,9 @@ impl History {
         }
         match &read.end {
             End::Replaced(seal) => {
-                let (newest, position, sealed) = (read.newest, read.position, seal.is_some());
+                let newest = read.newest;
+                let position = read.position;
+                let sealed = seal.is_some();
                 self.add_file(&file, &mut read, visible)?;
                 if !sealed {
                     self.unsealed.push(Unsealed { file, newest, position });

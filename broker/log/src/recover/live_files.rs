@@ -41,7 +41,8 @@ impl LiveFiles {
         mut headerless: Vec<HeaderlessFile>,
         blank: Vec<String>,
     ) -> Result<Self, Error> {
-        let (mut live, mut dead) = (Vec::new(), blank);
+        let mut live = Vec::new();
+        let mut dead = blank;
         let mut replaced_from = None;
         let mut until = None;
         while let Some(file) = files.pop() {

@@ -24,7 +24,8 @@ impl Placed {
         let location = EntryLocation::new(self.position, self.length);
         let mut missing = Vec::new();
         for Row { partition, envelope } in &self.rows {
-            let (base, partition) = (envelope.base_offset, *partition);
+            let base = envelope.base_offset;
+            let partition = *partition;
             let end = index.partition(partition).map_or(base, |indexed| indexed.end);
             if base < end {
                 return Err(format!(

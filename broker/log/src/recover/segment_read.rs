@@ -103,7 +103,8 @@ impl<'a> Reading<'a> {
     }
 
     fn bad(&mut self, position: u64, bytes: u64, what: &str) {
-        let (corruption, before) = (self.corruptions.len(), self.last);
+        let corruption = self.corruptions.len();
+        let before = self.last;
         self.corruptions.push(Corruption::at(&self.file.path, position, bytes, what));
         self.around.push(Around { corruption, before, after: None, is_coverage: true });
         self.is_behind_corruption = true;

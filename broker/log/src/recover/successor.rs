@@ -164,7 +164,8 @@ fn publish_copy(
 ) -> Result<(), Error> {
     for Row { partition, envelope } in &placed.rows {
         let state = visible.partition_or_new(*partition);
-        let (base, end) = (envelope.base_offset, state.end());
+        let base = envelope.base_offset;
+        let end = state.end();
         if base < end {
             let what = format!("{partition} ends at offset {end}, but a batch begins at {base}");
             return Err(Error::corrupt(&current.log_file.path, u64::from(location.position), what));

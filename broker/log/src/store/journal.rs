@@ -45,8 +45,8 @@ impl LogStore for JournalStore {
             let Opened { log, journal: writer, cleaner, recovered, pool, .. } = opened;
             let scrubber = log.scrub(settings.scrub_bytes_per_second);
             let scrubber = scrubber.context("spawn a thread for", FOLDER)?;
-            let upkeep = Box::new(JournalMaintenance::new(cleaner, scrubber, pool, &settings));
-            Ok(OpenLog { log: Arc::new(log), writer, upkeep, recovered })
+            let maintenance = Box::new(JournalMaintenance::new(cleaner, scrubber, pool, &settings));
+            Ok(OpenLog { log: Arc::new(log), writer, maintenance, recovered })
         })
     }
 
@@ -64,7 +64,8 @@ impl LogStore for JournalStore {
 }
 
 fn disk_usage(storage: &dyn Storage, log_bytes: u64) -> DiskUsage {
-    let (mut used_bytes, mut log_files_bytes) = (0, 0);
+    let mut used_bytes = 0;
+    let mut log_files_bytes = 0;
     storage.visit(&mut |path: &Path, bytes| {
         let is_log = path.starts_with(FOLDER) || path.starts_with(SEGMENT_FOLDER);
         let is_other =

@@ -36,8 +36,9 @@ impl LogStore for MemoryStore {
             last_time,
             unclean: false,
         };
-        let (log, writer) = (Arc::new(self.log.clone()), self.log.writer());
-        ready(Ok(OpenLog { log, writer, upkeep: Box::new(NoMaintenance), recovered }))
+        let log = Arc::new(self.log.clone());
+        let writer = self.log.writer();
+        ready(Ok(OpenLog { log, writer, maintenance: Box::new(NoMaintenance), recovered }))
     }
 
     fn free_bytes(&self) -> Option<u64> {

@@ -108,7 +108,9 @@ impl Broker {
         }
         history.starts.iter().for_each(|(partition, start)| log.trim(*partition, *start));
         let ends = log.partitions().into_iter().map(|(partition, ends)| (partition, ends.end));
-        let (journal, next, ends) = (Some(journal), recovered.last_csn.next(), ends.collect());
+        let journal = Some(journal);
+        let next = recovered.last_csn.next();
+        let ends = ends.collect();
         Ok(Self { log, cleaner, history, journal, next, ends })
     }
 
@@ -123,7 +125,8 @@ impl Broker {
         appends: &[(PartitionId, Vec<Record>)],
     ) -> Result<(), Stopped> {
         self.history.now += 1;
-        let (csn, time) = (self.next, Timestamp(self.history.now));
+        let csn = self.next;
+        let time = Timestamp(self.history.now);
         let mut records = Records::new();
         let mut stored = Vec::new();
         for (partition, appended) in appends {
@@ -323,7 +326,8 @@ fn check_partition(
         let lost = expected.keys().find(|offset| !found.contains_key(offset));
         return lost.map_or(Ok(()), |offset| Err(format!("offset {offset} is lost")));
     }
-    let (state, expected) = (fold(found), fold(expected));
+    let state = fold(found);
+    let expected = fold(expected);
     match expected.iter().find(|(key, value)| state.get(*key) != Some(value)) {
         Some((key, value)) => Err(format!("{key:?} is {:?} and not {value:?}", state.get(key))),
         None if state.len() != expected.len() => Err("a deleted key has reappeared".to_owned()),

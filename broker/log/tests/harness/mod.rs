@@ -188,7 +188,8 @@ impl Running {
         let ends = ends.collect();
         let next = recovered.last_csn.next();
         let (report, outcomes) = sync_channel(100_000);
-        let (journal, seen) = (Some(journal), Arc::default());
+        let journal = Some(journal);
+        let seen = Arc::default();
         Ok(Self { log, journal, cleaner, recovered, repairs, ends, next, report, outcomes, seen })
     }
 
@@ -200,7 +201,9 @@ impl Running {
     pub(crate) fn append_entry(&mut self, entry: NewEntry) {
         let csn = entry.csn;
         let touched: Vec<PartitionId> = entry.appends.iter().map(|a| a.partition).collect();
-        let (report, log, seen) = (self.report.clone(), self.log.clone(), Arc::clone(&self.seen));
+        let report = self.report.clone();
+        let log = self.log.clone();
+        let seen = Arc::clone(&self.seen);
         let done = Box::new(move |durability| {
             if durability == Durability::Durable {
                 let mut seen = seen.lock();
@@ -223,7 +226,8 @@ impl Running {
     /// that were.
     pub(crate) fn run(&mut self, commits: u64, window: u64) -> Vec<Csn> {
         let mut acked = Vec::new();
-        let (mut sent, mut received) = (0, 0);
+        let mut sent = 0;
+        let mut received = 0;
         while received < commits {
             while sent < commits && sent - received < window {
                 self.append();
@@ -299,7 +303,8 @@ impl Running {
         partition: PartitionId,
         bytes_max: usize,
     ) -> (Vec<StoredBatch>, Result<(), Error>) {
-        let (mut all, mut next) = (Vec::new(), self.log.start_offset(partition));
+        let mut all = Vec::new();
+        let mut next = self.log.start_offset(partition);
         while next < self.log.end_offset(partition) {
             let batches = match self.log.read(partition, next, bytes_max) {
                 Ok(batches) => batches,

@@ -73,14 +73,17 @@ impl Subject {
         writer: Box<dyn LogWriter>,
         hold: Box<dyn Fn(bool)>,
     ) -> Self {
-        let (durable, reference, csn) = (sync_channel(100), Reference::default(), Csn::ZERO);
+        let durable = sync_channel(100);
+        let reference = Reference::default();
+        let csn = Csn::ZERO;
         Self { log, writer, hold, durable, reference, csn }
     }
 
     /// Appends a commit of up to three batches, some of them after a gap.
     fn append(&mut self, random: u64) {
         self.csn = self.csn.next();
-        let (csn, mut appends) = (self.csn, Vec::new());
+        let csn = self.csn;
+        let mut appends = Vec::new();
         for nth in 0..1 + random % 3 {
             let random = mix(random, nth);
             let id = partition(u32::try_from(random % 4).unwrap());
@@ -113,8 +116,11 @@ impl Subject {
 
     fn check(&self, random: u64) {
         for id in partitions() {
-            let (log, reference) = (&self.log, &self.reference);
-            let (ends, start, end) = (log.ends(id), reference.start(id), reference.end(id));
+            let log = &self.log;
+            let reference = &self.reference;
+            let ends = log.ends(id);
+            let start = reference.start(id);
+            let end = reference.end(id);
             assert!(ends.start >= start && reference.is_same(id, ends.start, start), "{id}");
             assert_eq!(ends.end, end, "{id}");
             let offset = Offset(ends.start.0 + random % (ends.start.distance_to(end) + 3));
@@ -166,7 +172,8 @@ impl Subject {
             match random % 8 {
                 0 => {
                     let id = partition(u32::try_from(random / 8 % 4).unwrap());
-                    let (start, end) = (self.reference.start(id), self.reference.end(id));
+                    let start = self.reference.start(id);
+                    let end = self.reference.end(id);
                     let to = Offset(start.0 + random / 32 % (start.distance_to(end) + 2));
                     self.log.trim(id, to);
                     self.reference.trimmed.push((id, to));

@@ -86,7 +86,8 @@ impl Partition {
     ) -> bool {
         let Some(key) = record.key.as_ref().filter(|_| self.compacted) else { return false };
         let is_superseded = self.newest.get(key).is_some_and(|newest| *newest > at);
-        let (csn, time) = (batch.envelope.csn, batch.envelope.append_ts);
+        let csn = batch.envelope.csn;
+        let time = batch.envelope.append_ts;
         let is_expired =
             |cleaning: &Cleaning| record.value.is_none() && time <= cleaning.tombstones;
         all.iter().any(|cleaning| csn <= cleaning.views && (is_superseded || is_expired(cleaning)))
@@ -253,7 +254,8 @@ impl Reference {
             // The log may not know yet.
             return Ok(());
         }
-        let (first, last) = (self.start(id), self.end(id));
+        let first = self.start(id);
+        let last = self.end(id);
         if settled && end != last || end > last {
             return Err(format!("it ends at {end} instead of {last}"));
         }
@@ -286,7 +288,8 @@ impl Reference {
         };
         let mut next = from;
         for (batch, nth) in read.iter().zip(0..) {
-            let (base, end) = (batch.envelope.base_offset, batch.envelope.end_offset());
+            let base = batch.envelope.base_offset;
+            let end = batch.envelope.end_offset();
             if end <= from || base < next && nth > 0 {
                 return Err(format!("{base} is read where {next} follows"));
             }
@@ -301,7 +304,8 @@ impl Reference {
 
     /// A reader got from the start to the end, and nothing followed `next`.
     pub(crate) fn see_all(&mut self, id: PartitionId, next: Offset) -> Result<(), Violation> {
-        let (start, end) = (self.start(id), self.end(id));
+        let start = self.start(id);
+        let end = self.end(id);
         let Some(partition) = self.partitions.get_mut(&id) else { return Ok(()) };
         partition.miss(next..end, &self.cleanings)?;
         partition.check_deleted(start)

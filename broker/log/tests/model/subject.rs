@@ -60,7 +60,8 @@ impl Subject {
         let mut reference = Reference::default();
         reference.compact(PartitionId::CATALOG);
         reference.compact(PartitionId::SEGMENTS);
-        let (prepared, planned) = (None, None);
+        let prepared = None;
+        let planned = None;
         let mut subject =
             Self { storage, settings, running, reference, in_flight: 0, prepared, planned };
         for (nth, operation) in operations.iter().enumerate() {
@@ -182,7 +183,8 @@ impl Subject {
         if self.settle()? == Broker::Restarted {
             return Ok(());
         }
-        let (start, end) = (self.reference.start(id), self.reference.end(id));
+        let start = self.reference.start(id);
+        let end = self.reference.end(id);
         let start = StartRecord { offset: Offset(start.0 + start.distance_to(end) * to / 1000) };
         let record = SegmentsRecord::Start(id, Some(start)).encode();
         self.commit(vec![(PartitionId::SEGMENTS, vec![record])]);
@@ -261,7 +263,8 @@ impl Subject {
 
     fn read(&mut self, read: &Read) -> Result<(), Violation> {
         let id = self.partition(read.partition);
-        let (start, end) = (self.reference.start(id), self.reference.end(id));
+        let start = self.reference.start(id);
+        let end = self.reference.end(id);
         let from = Offset(start.0 + start.distance_to(end) * read.from / 1000);
         let from = from.max(self.running.log.start_offset(id));
         self.read_from(id, from, read.bytes_max).map(drop)
@@ -309,7 +312,8 @@ impl Subject {
         }
         self.see_ends(true)?;
         for id in self.reference.partitions() {
-            let (start, end) = (self.reference.start(id), self.reference.end(id));
+            let start = self.reference.start(id);
+            let end = self.reference.end(id);
             let log = &self.running.log;
             if log.end_offset(id) != end {
                 return Err(format!("{id} ends at {}, not at {end}", log.end_offset(id)));
@@ -333,7 +337,8 @@ impl Subject {
     }
 
     fn look_up(&self, id: PartitionId) -> Result<(), Violation> {
-        let (log, reference) = (&self.running.log, &self.reference);
+        let log = &self.running.log;
+        let reference = &self.reference;
         for back in [0, 1, 5, 50, 500] {
             let time = time_of(Csn(reference.newest().0.saturating_sub(back)));
             let found = log.offset_at(id, time).map_err(message)?;
@@ -342,7 +347,8 @@ impl Subject {
             }
         }
         for bytes in [1, 3000, 30_000] {
-            let (from, start) = (log.retained_from(id, bytes), log.start_offset(id));
+            let from = log.retained_from(id, bytes);
+            let start = log.start_offset(id);
             let is_too_far = !reference.is_compacted(id) && reference.bytes_from(id, from) < bytes;
             if from < start || from > start && is_too_far {
                 return Err(format!("{id} from {from} on has less than {bytes} bytes"));
@@ -415,7 +421,8 @@ impl Subject {
     }
 
     fn internal(&mut self, id: PartitionId) -> Result<Vec<Record>, Violation> {
-        let (log, mut records) = (&self.running.log, Vec::new());
+        let log = &self.running.log;
+        let mut records = Vec::new();
         let mut next = log.start_offset(id);
         loop {
             let batches = log.read(id, next, 1 << 20).map_err(message)?;

@@ -171,7 +171,8 @@ fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
     }
     let (encoded, rest) = bytes.split_at(4 + length);
     let attributes = encoded[16];
-    let (key_bytes, value_bytes) = (u32_at(encoded, 20) as usize, u32_at(encoded, 24) as usize);
+    let key_bytes = u32_at(encoded, 20) as usize;
+    let value_bytes = u32_at(encoded, 24) as usize;
     if attributes & !(HAS_KEY | HAS_VALUE) != 0 || encoded[17] != 0 {
         return Err(malformed("a record has unknown attributes"));
     }
@@ -214,7 +215,8 @@ pub(crate) fn split_header(bytes: &[u8]) -> Result<(&str, &[u8], &[u8]), Error> 
     if bytes.len() < HEADER_OVERHEAD_BYTES {
         return Err(malformed("truncated header"));
     }
-    let (name_bytes, value_bytes) = (usize::from(u16_at(bytes, 0)), u32_at(bytes, 2) as usize);
+    let name_bytes = usize::from(u16_at(bytes, 0));
+    let value_bytes = u32_at(bytes, 2) as usize;
     let body = &bytes[HEADER_OVERHEAD_BYTES..];
     let (name, body) =
         body.split_at_checked(name_bytes).ok_or_else(|| malformed("invalid header length"))?;

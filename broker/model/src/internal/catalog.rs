@@ -73,7 +73,8 @@ impl TopicRecord {
 
     /// Its partitions.
     pub fn partition_ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let (id, partitions) = (self.id, self.partitions);
+        let id = self.id;
+        let partitions = self.partitions;
         (0..partitions).map(move |index| PartitionId::new(id, index))
     }
 }

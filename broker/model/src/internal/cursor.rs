@@ -209,7 +209,8 @@ impl CursorsRecord {
         if key.is_empty() {
             return Ok(Self::Cursor(lane, CURSOR.decode(value)?));
         }
-        let (number, is_lease) = (key.get_u64(), !key.is_empty());
+        let number = key.get_u64();
+        let is_lease = !key.is_empty();
         if is_lease {
             let lease = LEASE.decode::<LeaseLayout>(value)?;
             return Ok(Self::Leased(lane, number, lease.map(LeaseLayout::into_lease)));
@@ -251,7 +252,8 @@ mod tests {
 
     #[test]
     fn a_cursor_has_golden_bytes() {
-        let (next, counts) = (Offset(3), Counts::default());
+        let next = Offset(3);
+        let counts = Counts::default();
         let cursor =
             CursorRecord { reset_ts: None, generation: 1, revision: 2, next, failed: None, counts };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));

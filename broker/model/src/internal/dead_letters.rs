@@ -118,7 +118,8 @@ impl DeadLettersRecord {
         let mut key = key
             .filter(|key| key.len() == KEY_BYTES)
             .ok_or_else(|| MARKS.bad("invalid key length"))?;
-        let (partition, block) = (get_partition(&mut key), key.get_u64());
+        let partition = get_partition(&mut key);
+        let block = key.get_u64();
         if block > DeadLetterMarks::block_of(Offset(u64::MAX)) {
             return Err(MARKS.bad("block out of range"));
         }

@@ -93,7 +93,8 @@ impl DecisionRange {
     /// Whether each of its records has written to these partitions, in this order.
     fn has_written(&self, mut writes: &[PartitionId], written: &[PartitionId]) -> bool {
         for (at, count) in &self.outputs {
-            let (partition, count) = (written.get(*at as usize), *count as usize);
+            let partition = written.get(*at as usize);
+            let count = *count as usize;
             match writes.split_at_checked(count) {
                 Some((these, rest)) if these.iter().all(|id| Some(id) == partition) => {
                     writes = rest;

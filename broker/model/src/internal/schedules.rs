@@ -102,7 +102,8 @@ fn key_of(id: ScheduleId) -> Bytes {
 impl ScheduleRecord {
     /// Encodes the record to append, with the delayed record in it.
     pub fn encode(&self, id: ScheduleId, record: &Record) -> Record {
-        let (key, value) = (record.key.as_deref(), record.value.as_deref());
+        let key = record.key.as_deref();
+        let value = record.value.as_deref();
         let bytes = [key, value].into_iter().flatten().map(<[u8]>::len).sum::<usize>();
         let mut body = Vec::with_capacity(FIXED_BYTES + bytes);
         body.put_u64(self.due.0);
@@ -113,7 +114,8 @@ impl ScheduleRecord {
         body.put_u8(has(key, HAS_KEY) | has(value, HAS_VALUE));
         body.put_u32(u32::try_from(key.map_or(0, <[u8]>::len)).expect("key length fits in u32"));
         [key, value].into_iter().flatten().for_each(|part| body.put_slice(part));
-        let (headers, create_ts) = (record.headers.clone(), record.create_ts);
+        let headers = record.headers.clone();
+        let create_ts = record.create_ts;
         Record { key: Some(key_of(id)), value: Some(SCHEDULE.value(&body)), headers, create_ts }
     }
 
@@ -124,7 +126,9 @@ impl ScheduleRecord {
         }
         let due = Timestamp(body.get_u64());
         let PartitionId { topic, index } = get_partition(&mut body);
-        let (hops, flags, key_bytes) = (body.get_u8(), body.get_u8(), body.get_u32() as usize);
+        let hops = body.get_u8();
+        let flags = body.get_u8();
+        let key_bytes = body.get_u32() as usize;
         if key_bytes > body.len() {
             return Err(SCHEDULE.bad("truncated key"));
         }

@@ -68,7 +68,8 @@ fn destination<'de, D: Deserializer<'de>>(source: D) -> Result<TopicName, D::Err
 impl From<OutputFields> for ReplayOutput {
     fn from(OutputFields { topic, key, value, headers }: OutputFields) -> Self {
         let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
-        let (key, value) = (key.map(|bytes| bytes.0), value.map(|bytes| bytes.0));
+        let key = key.map(|bytes| bytes.0);
+        let value = value.map(|bytes| bytes.0);
         Self { topic, key, value, headers: headers.collect() }
     }
 }
@@ -77,7 +78,8 @@ impl From<ReplayOutput> for OutputFields {
     fn from(ReplayOutput { topic, key, value, headers }: ReplayOutput) -> Self {
         let headers =
             headers.into_iter().map(|header| (header.stored_name(), ByteString(header.value)));
-        let (key, value) = (key.map(ByteString), value.map(ByteString));
+        let key = key.map(ByteString);
+        let value = value.map(ByteString);
         Self { topic, key, value, headers: headers.collect() }
     }
 }

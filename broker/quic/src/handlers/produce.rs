@@ -111,7 +111,8 @@ fn into_append(frame: Frame) -> Option<Append> {
     match frame {
         Frame::Append(append) => Some(append),
         Frame::Produce(produce) => {
-            let (first_sequence, expected_end) = (None, None);
+            let first_sequence = None;
+            let expected_end = None;
             let logmill_wire::Produce { request, partition, crc, batch } = produce;
             let batch = AppendBatch { partition, crc, first_sequence, expected_end, batch };
             Some(Append { request, batches: vec![batch] })

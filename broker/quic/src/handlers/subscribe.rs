@@ -79,14 +79,16 @@ async fn feed(
     mut account: Account,
     writer: &mut FrameWriter,
 ) -> Result<(), StreamError> {
-    let (start, end) = (subscription.position(), subscription.end());
+    let start = subscription.position();
+    let end = subscription.end();
     let opened = SubscribeOpened { start, end, topic_id: Some(subscription.topic_id) };
     writer.push(&Frame::Reply(opened.to_bytes()?));
     if start == end {
         writer.push(&progress(start, end));
     }
     let unsent = &client.unsent;
-    let (mut _held, mut reserved) = (None, None);
+    let mut _held = None;
+    let mut reserved = None;
     loop {
         writer.flush().await.map_err(|_| StreamError::Disconnected)?;
         _held = None;

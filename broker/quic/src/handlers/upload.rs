@@ -73,7 +73,8 @@ async fn receive_upload(
 
 /// Decodes the batches in a sequence of data frames.
 fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamError> {
-    let (mut decoder, mut batches) = (Decoder::new(Accepts::DATA), Vec::new());
+    let mut decoder = Decoder::new(Accepts::DATA);
+    let mut batches = Vec::new();
     while !frames.is_empty() {
         match decoder.feed(&mut frames) {
             Decoded::Frame(Frame::Data(Data { envelope, batch })) => {

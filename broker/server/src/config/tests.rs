@@ -175,7 +175,8 @@ fn a_missing_config_file_is_an_error() {
 
 #[test]
 fn listening_beyond_loopback_needs_a_certificate_and_tokens() {
-    let (cert, token) = ("--tls-cert FILE --tls-key FILE", "--token-file FILE");
+    let cert = "--tls-cert FILE --tls-key FILE";
+    let token = "--token-file FILE";
     let cert_toml = "tls_cert = \"c\"\ntls_key = \"k\"\n";
     let token_toml = "token_file = \"t\"\n";
     for address in ["0.0.0.0:1", "192.0.2.1:1", "[::]:1", "[2001:db8::1]:1"] {

@@ -43,7 +43,8 @@ async fn appended_at(client: &Client) -> Timestamp {
 
 #[tokio::test]
 async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
-    let (site, time) = (Site::new(), MockTime::default());
+    let site = Site::new();
+    let time = MockTime::default();
     let options = Options { clock: Clock::new(Box::new(time.clone())), ..site.options() };
     let server = serve(Settings::check(site.config()).unwrap(), options).await.unwrap();
     let client = site.client(&server).await;

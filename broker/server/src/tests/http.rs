@@ -105,7 +105,8 @@ async fn a_long_poll_ends_with_the_record_or_with_the_broker() {
     let poll = format!(
         "GET /topics/t/records?from=latest&wait=60s HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\r\n"
     );
-    let (mut reader, mut writer) = (plain(&server).await, plain(&server).await);
+    let mut reader = plain(&server).await;
+    let mut writer = plain(&server).await;
     // Each response is to the previous poll, so the next poll starts no earlier than the record is
     // produced.
     let produced = async {

@@ -204,7 +204,8 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     let mut stream = open(&client, "t").await;
     site.storage.hold_syncs();
     let batch = large_batch(BATCH);
-    let (mut sent, mut pending) = (0_u64, Vec::new());
+    let mut sent = 0_u64;
+    let mut pending = Vec::new();
     let stalled = loop {
         assert!(sent < 100, "100 MB were taken in while nothing became durable");
         pending.clear();
@@ -225,7 +226,8 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     client.call(logmill_wire::Request::TopicLs(ops::TopicLs)).await.unwrap();
     site.storage.release_syncs();
     let rest = pending.split_off(stalled);
-    let (mut send, mut recv) = (stream.send, stream.recv);
+    let mut send = stream.send;
+    let mut recv = stream.recv;
     let writing = tokio::spawn(async move {
         send.write_all(&rest).await.unwrap();
         send.finish().unwrap();

@@ -113,7 +113,8 @@ async fn a_frame_of_several_batches_is_one_commit_and_each_has_its_ack() {
     let mut stream = open(&client, Some(producer)).await;
     for (request, is_duplicate) in [(1, false), (2, true)] {
         send(&mut stream, request, vec![sequenced(2, 0), sequenced(0, 0)]).await;
-        let (first, second) = (ack(&mut stream).await, ack(&mut stream).await);
+        let first = ack(&mut stream).await;
+        let second = ack(&mut stream).await;
         assert_eq!(position(&first), (2, Offset(0), is_duplicate));
         assert_eq!(position(&second), (0, Offset(0), is_duplicate));
         assert_eq!((first.request, first.csn), (request, second.csn));

@@ -179,7 +179,8 @@ impl Client {
     }
 
     pub(crate) async fn create(&self, topic: &str, partitions: u32) -> TopicDescription {
-        let (topic, policy) = (topic.parse().unwrap(), TopicPolicy::default());
+        let topic = topic.parse().unwrap();
+        let policy = TopicPolicy::default();
         let request =
             Request::TopicCreate(ops::TopicCreate { topic, partitions, policy, shard: None });
         match self.call(request).await {

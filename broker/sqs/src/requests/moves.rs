@@ -206,7 +206,8 @@ impl Task {
     }
 
     fn status(&self) -> TaskStatus {
-        let (end, is_canceled) = (self.end(), self.is_canceled.load(Ordering::Relaxed));
+        let end = self.end();
+        let is_canceled = self.is_canceled.load(Ordering::Relaxed);
         let status = match (&end, is_canceled) {
             (None, false) => "RUNNING",
             (None, true) => "CANCELLING",

@@ -211,7 +211,8 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
         }
         queue.attributes.set(&queue.name, name, value)?;
     }
-    let (topic, policy) = (queue.topic()?.clone(), queue.attributes.policy(&queue.name));
+    let topic = queue.topic()?.clone();
+    let policy = queue.attributes.policy(&queue.name);
     let sets_retention = request.attributes.contains_key(RETENTION);
     if sets_retention && !queue.attributes.has_own_topic() {
         check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;

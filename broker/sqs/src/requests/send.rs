@@ -36,9 +36,12 @@ pub(crate) async fn batch(
         );
         return Err(Error::new(Kind::LongBatch, text));
     }
-    let (mut results, mut messages, mut later) = (Results::new(), Vec::new(), Vec::new());
+    let mut results = Results::new();
+    let mut messages = Vec::new();
+    let mut later = Vec::new();
     for entry in entries {
-        let (id, delay) = (entry.id.clone(), delay_seconds(&queue, &entry));
+        let id = entry.id.clone();
+        let delay = delay_seconds(&queue, &entry);
         match delay.and_then(|seconds| Ok((seconds, entry.into_record(&queue, client.now())?))) {
             Ok((0, new)) => messages.push(new),
             Ok(new) => later.push(new),

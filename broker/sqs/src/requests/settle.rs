@@ -69,7 +69,9 @@ async fn all(
 ) -> Result<Results<Settled>, Error> {
     let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
     batch::check(entries.iter().map(|entry| entry.id.as_str()))?;
-    let (mut results, mut ids, mut answers) = (Results::new(), Vec::new(), Vec::new());
+    let mut results = Results::new();
+    let mut ids = Vec::new();
+    let mut answers = Vec::new();
     for entry in entries {
         match verb.answer(&handle, &entry) {
             Ok(answer) => {

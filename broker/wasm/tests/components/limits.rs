@@ -77,7 +77,8 @@ fn canceled<T>(cancel: &CancelFlag, run: impl FnOnce() -> T) -> T {
 
 #[test]
 fn a_canceled_call_stops_without_a_failure_and_loses_its_instance() {
-    let (module, limits) = (compiled(&consumer(LOOP)), Limits { deadline_ms: 60_000, ..limits() });
+    let module = compiled(&consumer(LOOP));
+    let limits = Limits { deadline_ms: 60_000, ..limits() };
     let cancel = CancelFlag::default();
     let mut guest = start_with(&module, World::Consumer, limits, &cancel).unwrap();
     assert_eq!(canceled(&cancel, || guest.call(None)), Ok(Called::Canceled));

@@ -77,9 +77,13 @@ fn policy() -> TopicPolicy {
 }
 
 fn topic() -> TopicDescription {
-    let (start, end, bytes) = (Offset(0), Offset(u64::MAX), 1);
+    let start = Offset(0);
+    let end = Offset(u64::MAX);
+    let bytes = 1;
     let partition = PartitionDescription { partition: 1, start, end, bytes, lost: 0 };
-    let (name, created_ts, policy) = (name("t"), Timestamp(9), policy());
+    let name = name("t");
+    let created_ts = Timestamp(9);
+    let policy = policy();
     TopicDescription {
         name,
         created_ts,
@@ -140,7 +144,8 @@ fn state_place() -> StateKey {
 }
 
 fn alter(change: PolicyChange) -> Request {
-    let (partitions, accepts_moved_keys) = (None, false);
+    let partitions = None;
+    let accepts_moved_keys = false;
     Request::TopicAlter(ops::TopicAlter {
         topic: name("t"),
         change,
@@ -445,7 +450,8 @@ fn messages_about_time_round_trip() {
     ] {
         round_trip(request);
     }
-    let (topic, deliver_ts) = (name("t"), Timestamp(9));
+    let topic = name("t");
+    let deliver_ts = Timestamp(9);
     let schedule = ScheduleDescription { id, topic, deliver_ts, duplicate: true };
     let cron = CronDescription { entry: cron, last_ts: None, next: vec![Timestamp(8)] };
     for response in [
@@ -470,7 +476,9 @@ fn stream_messages_round_trip() {
         streams_max: 4,
         produce_bytes_max: 5,
     };
-    let (server, shard, epoch) = ("0.1.0".into(), ShardId(0), Epoch(7));
+    let server = "0.1.0".into();
+    let shard = ShardId(0);
+    let epoch = Epoch(7);
     round_trip(Welcome {
         version: 1,
         server,
@@ -504,7 +512,8 @@ fn stream_messages_round_trip() {
     }
     round_trip(SubscribeOpened { start: Offset(1), end: Offset(2), topic_id: None });
     round_trip(Upload::for_module(u64::MAX));
-    let (partition, offset) = (3, Offset(42));
+    let partition = 3;
+    let offset = Offset(42);
     let edit = logmill_model::DeadLetterEdit { name: name("triage"), partition, offset };
     round_trip(Upload { length: 5, edit: Some(edit), copy: None });
 }

@@ -125,7 +125,9 @@ fn encoded(frames: &[Frame]) -> Bytes {
 
 /// Decodes bytes fed in pieces of these sizes (repeated). Returns the frames and the last result.
 fn decode_in_pieces(mut bytes: Bytes, sizes: &[usize]) -> (Vec<Frame>, Decoded) {
-    let (mut decoder, mut frames, mut last) = (Decoder::new(ALL), Vec::new(), Decoded::Incomplete);
+    let mut decoder = Decoder::new(ALL);
+    let mut frames = Vec::new();
+    let mut last = Decoded::Incomplete;
     for size in sizes.iter().cycle() {
         if bytes.is_empty() {
             break;

@@ -42,7 +42,8 @@ pub struct AppendBatch {
 impl AppendBatch {
     /// Creates a batch without sequence or expected end.
     pub fn new(partition: u32, batch: &RecordBatch) -> Self {
-        let (crc, batch) = (batch.crc(), batch.bytes().clone());
+        let crc = batch.crc();
+        let batch = batch.bytes().clone();
         Self { partition, crc, first_sequence: None, expected_end: None, batch }
     }
 }
@@ -83,7 +84,8 @@ impl Append {
 
     pub(super) fn decode(body: Bytes) -> Result<Self, String> {
         let mut body = at_least(body, APPEND_HEAD_BYTES)?;
-        let (request, count) = (body.get_u64_le(), body.get_u32_le() as usize);
+        let request = body.get_u64_le();
+        let count = body.get_u32_le() as usize;
         if body.get_u32_le() != 0 {
             return Err("reserved bytes are not zero".into());
         }
@@ -95,9 +97,12 @@ impl Append {
         let mut rest = body.split_off(heads);
         let mut batches = Vec::with_capacity(count);
         for _ in 0..count {
-            let (partition, crc) = (body.get_u32_le(), body.get_u32_le());
-            let (length, flags) = (body.get_u32_le() as usize, body.get_u32_le());
-            let (sequence, end) = (body.get_u64_le(), body.get_u64_le());
+            let partition = body.get_u32_le();
+            let crc = body.get_u32_le();
+            let length = body.get_u32_le() as usize;
+            let flags = body.get_u32_le();
+            let sequence = body.get_u64_le();
+            let end = body.get_u64_le();
             let first_sequence = optional(flags & HAS_SEQUENCE != 0, sequence)?;
             let expected_end = optional(flags & HAS_EXPECTED_END != 0, end)?.map(Offset);
             if flags & !(HAS_SEQUENCE | HAS_EXPECTED_END) != 0 {
@@ -198,7 +203,8 @@ impl Ack {
             return Err("truncated duplicate record".into());
         }
         while body.has_remaining() {
-            let (index, partition) = (body.get_u32_le(), body.get_u32_le());
+            let index = body.get_u32_le();
+            let partition = body.get_u32_le();
             let offset = Offset(body.get_u64_le());
             if ack.duplicates.last().is_some_and(|last| last.index >= index) {
                 return Err("duplicate record indices must be ascending".into());

@@ -51,7 +51,8 @@ pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, String> {
     let mut file: ProjectFile =
         toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
     let input = file.input.take().map(|input| Input { file: dir.join(input.file), ..input });
-    let (setup, mut modules) = (std::mem::take(&mut file.setup), Vec::<Module>::new());
+    let setup = std::mem::take(&mut file.setup);
+    let mut modules = Vec::<Module>::new();
     if file.module_key().is_none() && file.modules.is_empty() && !setup.is_empty() {
         return Ok(Project { dir: dir.to_owned(), setup, modules, input });
     }

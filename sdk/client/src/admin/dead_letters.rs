@@ -24,7 +24,8 @@ impl Admin {
         range: Range<Offset>,
         max: u32,
     ) -> Result<DeadLettersPage, Error> {
-        let (from, to) = (range.start, Some(range.end));
+        let from = range.start;
+        let to = Some(range.end);
         self.call(ops::DlqLs { name, partition, from, to, max }).await
     }
 

@@ -67,7 +67,8 @@ impl Admin {
         let describe =
             |connection| call_once(connection, ops::TopicDescribe { topic: reset.topic.clone() });
         let topic = locate.run(Error::is_connection_error, describe).await?;
-        let (owner, to) = (locate.client(), reset.to);
+        let owner = locate.client();
+        let to = reset.to;
         if owner.is_same(&self.client) || matches!(to, StartPosition::Offset(_)) {
             return self.call(ops::GroupReset(reset)).await;
         }

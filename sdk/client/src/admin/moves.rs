@@ -37,7 +37,8 @@ impl Admin {
         let mut locate = self.client.retry();
         let begin = |connection| call_once(connection, step(MoveStep::Begin));
         locate.run(Error::is_connection_error, begin).await?;
-        let (source, target) = (locate.client().admin(), self.client.shard(to).await?.admin());
+        let source = locate.client().admin();
+        let target = self.client.shard(to).await?.admin();
         let receive = MoveStep::Receive { from: source.client.shard_id() };
         let mut copied: Vec<Offset> = ends(&target.call(step(receive)).await?);
         for _ in 0..ROUNDS_MAX {
@@ -86,7 +87,8 @@ async fn copy(
             record_progress(&mut copied, done)?;
         }
         let to = TopicPartition { topic: topic.name.clone(), partition: partition.partition };
-        let (source, target) = (source.clone(), target.clone());
+        let source = source.clone();
+        let target = target.clone();
         copying.spawn(async move { (index, copy_partition(&source, &target, to, next).await) });
     }
     while let Some(done) = copying.join_next().await {
@@ -112,7 +114,8 @@ async fn copy_partition(
     let options = SubscribeOptions::new(to.topic.clone()).partition(to.partition);
     let options = options.from(StartPosition::Offset(next)).until_end();
     let mut reading = source.subscribe(options).await?;
-    let (mut frames, mut batches) = (BytesMut::new(), 0);
+    let mut frames = BytesMut::new();
+    let mut batches = 0;
     loop {
         let batch = reading.next_batch().await.transpose()?;
         let frame = batch.as_ref().map(|consumed| {

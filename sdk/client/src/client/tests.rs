@@ -67,7 +67,8 @@ impl ResolvesServerCert for Impostor {
 /// Certificates are public: only the handshake's signature proves the identity.
 #[tokio::test]
 async fn the_pinned_certificate_without_its_key_is_rejected() {
-    let (victim, own) = (Identity::new(), Identity::new());
+    let victim = Identity::new();
+    let own = Identity::new();
     let key = ring::sign::any_supported_type(&own.key).unwrap();
     let shown = CertifiedKey::new(vec![victim.certificate.clone()], key);
     let mut tls = tls_builder().with_cert_resolver(Arc::new(Impostor(Arc::new(shown))));
@@ -108,7 +109,8 @@ async fn a_self_signed_authority_is_trusted_for_its_name_and_dates() {
     ] {
         params.not_after = date_time_ymd(expires, 1, 1);
         let identity = Identity::from_params(&params);
-        let (tls, trust) = (identity.tls(), Trust::from_pem(identity.pem.as_bytes()).unwrap());
+        let tls = identity.tls();
+        let trust = Trust::from_pem(identity.pem.as_bytes()).unwrap();
         let broker = FakeBroker::start_with(identity, tls, EndpointConfig::default());
         let address = format!("{host}:{}", broker.address.port());
         let options = ConnectOptions::new(address, trust, TOKEN);
@@ -193,7 +195,8 @@ async fn datagrams_have_the_largest_size_that_both_ends_support() {
         let (producer, stream) =
             soon(async { tokio::join!(client.producer("t".parse().unwrap()), peer.producer(1)) })
                 .await;
-        let (producer, mut stream) = (producer.unwrap(), stream);
+        let producer = producer.unwrap();
+        let mut stream = stream;
         for _ in 0..8 {
             let _ticket = soon(producer.send(record(vec![7; 1_000_000]))).await.unwrap();
             let (produce, batch) = stream.produced().await;

@@ -25,7 +25,8 @@ pub(super) struct Failed {
 /// # Errors
 /// The first failure.
 pub(super) async fn settled(batch: &AckCell) -> Result<(), Error> {
-    let (mut response, mut result) = (batch, Ok(()));
+    let mut response = batch;
+    let mut result = Ok(());
     while let Err(Failed { error, before, .. }) = response.wait().await {
         result = Err(error.clone());
         let Some(before) = before else { break };

@@ -262,7 +262,8 @@ impl Queue {
         for part in &mut batch.parts {
             self.queues[part.partition as usize].launch(part, self.idempotent);
         }
-        let (parts, compression) = (batch.parts.clone(), self.compression);
+        let parts = batch.parts.clone();
+        let compression = self.compression;
         self.sent.insert(request, batch);
         Outgoing { request, parts, compression }
     }

@@ -114,11 +114,13 @@ async fn records_with_the_same_key_go_to_one_partition_in_order() {
     let options = ProducerOptions { batch_bytes: 400, ..ProducerOptions::default() };
     let (producer, mut stream) = open_with(&client, &peer, PARTITIONS, options).await;
     let serve = async {
-        let (mut seen, mut next) = (HashMap::<Vec<u8>, Vec<u32>>::new(), [0; PARTITIONS as usize]);
+        let mut seen = HashMap::<Vec<u8>, Vec<u32>>::new();
+        let mut next = [0; PARTITIONS as usize];
         while let Some(Frame::Produce(frame)) = stream.next().await {
             let batch = RecordBatch::check(frame.batch.clone(), frame.crc).unwrap();
             for record in &batch.plain().unwrap() {
-                let (key, value) = (record.key.unwrap(), record.value.unwrap());
+                let key = record.key.unwrap();
+                let value = record.value.unwrap();
                 assert_eq!(logmill_model::partition_of_key(key, PARTITIONS), frame.partition);
                 let value = str::from_utf8(value).unwrap().parse().unwrap();
                 seen.entry(key.to_vec()).or_default().push(value);

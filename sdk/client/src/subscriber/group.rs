@@ -172,7 +172,8 @@ impl Progress {
         }
         let named =
             offsets.iter().map(|(partition, next)| (member.partition(*partition), *next)).collect();
-        let (member, id) = (member.clone(), Some(member.id.clone()));
+        let id = Some(member.id.clone());
+        let member = member.clone();
         // Runs to completion even if the caller is canceled; a later commit could otherwise
         // overtake it.
         let committing = tokio::spawn(async move {
@@ -246,7 +247,8 @@ impl GroupReader {
     }
 
     async fn read(&mut self) -> Result<(), Error> {
-        let (mut readers, slots) = (Readers::new(), Arc::new(Semaphore::new(STREAMS_MAX / 2)));
+        let mut readers = Readers::new();
+        let slots = Arc::new(Semaphore::new(STREAMS_MAX / 2));
         let mut retry = Retry::new(self.member.client.clone(), self.options.retry_for);
         let mut session = SESSION_MAX;
         loop {
@@ -324,7 +326,8 @@ impl GroupReader {
             self.progress.forget(&moved);
         }
         let Some(events) = &self.events else { return Ok(true) };
-        let (mut is_unchanged, is_round_robin) = (moved.is_empty(), assigned.len() > STREAMS_MAX);
+        let mut is_unchanged = moved.is_empty();
+        let is_round_robin = assigned.len() > STREAMS_MAX;
         for (partition, committed) in
             assigned.iter().filter(|(partition, _)| !owned.contains(partition))
         {

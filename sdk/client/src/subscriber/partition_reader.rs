@@ -169,7 +169,8 @@ impl PartitionReader {
 
     async fn take(&mut self, data: Data) -> Result<(), Error> {
         self.retry.succeeded();
-        let (cost, partition) = (data.body_bytes(), self.open.partition);
+        let cost = data.body_bytes();
+        let partition = self.open.partition;
         let Data { envelope, batch } = data;
         let batch = envelope
             .check_batch(batch)

@@ -87,7 +87,8 @@ impl RoundRobinReader {
 
     /// Reads each partition up to its end in `topic`. Returns whether there were new records.
     async fn round(&mut self, topic: &TopicDescription) -> Result<bool, Error> {
-        let (mut readers, mut has_read) = (JoinSet::new(), false);
+        let mut readers = JoinSet::new();
+        let mut has_read = false;
         for PartitionDescription { partition, end, .. } in topic.partitions.iter().copied() {
             let position = self.positions.get(partition as usize).copied().flatten();
             let Some(from) = position.filter(|position| *position != StartPosition::Offset(end))
@@ -98,7 +99,8 @@ impl RoundRobinReader {
             if readers.len() >= READERS_MAX {
                 self.join_reader(&mut readers).await?;
             }
-            let (client, events) = (self.client.clone(), self.events.clone());
+            let client = self.client.clone();
+            let events = self.events.clone();
             let options = self.options.clone().from(self.since_opened(from));
             readers.spawn(read_partition(client, events, options, partition, end));
         }
@@ -140,7 +142,8 @@ async fn read_partition(
     partition: u32,
     end: Offset,
 ) -> Result<NextPosition, Error> {
-    let (to, credit) = (options.to, options.credit_per_partition(READERS_MAX));
+    let to = options.to;
+    let credit = options.credit_per_partition(READERS_MAX);
     let stop = to.map_or(end, |to| to.min(end));
     let options = SubscribeOptions { until_end: false, ..options.to(stop) };
     let reader = open_reader(&client, &options, partition, credit, events).await?;

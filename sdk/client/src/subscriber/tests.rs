@@ -261,7 +261,9 @@ async fn an_unknown_filter_is_reported_immediately() {
 async fn describe(peer: &Peer, partitions: u32) {
     let mut stream = peer.stream().await;
     assert!(matches!(stream.message(), Request::TopicDescribe(_)));
-    let (start, end, bytes) = (Offset(0), Offset(3), 300);
+    let start = Offset(0);
+    let end = Offset(3);
+    let bytes = 300;
     let describe = |partition| PartitionDescription { partition, start, end, bytes, lost: 0 };
     let topic = TopicDescription {
         name: "t".parse().unwrap(),

@@ -35,7 +35,8 @@ impl Scripted {
             return Err(Error::new("scripted init failure"));
         }
         let tag = config.get("tag").map(|tag| format!(" {tag}")).unwrap_or_default();
-        let (keep, fixed) = (config.get("keep").map(str::to_owned), config.get("fixed").is_some());
+        let keep = config.get("keep").map(str::to_owned);
+        let fixed = config.get("fixed").is_some();
         Ok(Self { tag, keep, fixed })
     }
 

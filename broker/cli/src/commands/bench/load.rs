@@ -94,7 +94,8 @@ impl Load {
         let mut receiving = JoinSet::new();
         let mut sending = JoinSet::new();
         for ((_, producer), connection) in connections.iter().zip(0..) {
-            let (producer, payload) = (producer.clone(), Arc::clone(&payload));
+            let producer = producer.clone();
+            let payload = Arc::clone(&payload);
             let beat = pace.map(|pace| (pace, due_batches.clone()));
             let sent_at = sent_at.clone();
             let sender =

@@ -229,7 +229,8 @@ fn canceled() -> anyhow::Error {
 /// Calls the module without a broker and returns the calls per second.
 fn measure_baseline(component: &[u8], payload: &Payload, batch: u32, task: Task) -> Result<f64> {
     let module = Runtime::new(logmill_wasm::Settings::default())?.compile(component)?;
-    let (config, limits) = (task.config(), Limits::from(ModuleLimits::default()));
+    let config = task.config();
+    let limits = Limits::from(ModuleLimits::default());
     let cancel = CancelFlag::default();
     let options =
         InstanceOptions { world: World::Consumer, limits, config: &config, cancel: &cancel };
@@ -250,7 +251,8 @@ fn measure_baseline(component: &[u8], payload: &Payload, batch: u32, task: Task)
         first_failed_ts: None,
     };
     let messages: Vec<Message> = batch.to_records().map(message).collect();
-    let (started, mut calls) = (Instant::now(), 0_u64);
+    let started = Instant::now();
+    let mut calls = 0_u64;
     while started.elapsed() < BASELINE_DURATION {
         for message in &messages {
             let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };

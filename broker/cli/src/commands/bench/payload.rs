@@ -82,7 +82,8 @@ fn key(number: usize) -> String {
 /// Generates an event of `size` bytes. Small events are truncated and not valid JSON.
 fn value(size: usize, random: &mut Random) -> Vec<u8> {
     let action = ACTIONS[(random.next() % ACTIONS.len() as u64) as usize];
-    let (id, number) = (random.next(), random.next() % 100_000);
+    let id = random.next();
+    let number = random.next() % 100_000;
     let mut text = format!(
         r#"{{"id":"{id:016x}","action":"{action}","repository":{{"id":{number},"private":false}},"note":""#
     )
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn values_are_distinct_deterministic_json() {
-        let (one, again) = (Payload::new(1024), Payload::new(1024));
+        let one = Payload::new(1024);
+        let again = Payload::new(1024);
         assert_eq!(one.values, again.values);
         let distinct: std::collections::HashSet<_> = one.values.iter().collect();
         assert_eq!(distinct.len(), VALUES_MAX);

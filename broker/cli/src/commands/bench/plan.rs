@@ -53,7 +53,8 @@ impl Plan {
                 self.size
             )));
         }
-        let (batch, most) = (self.batch as usize, Payload::records_max(self.size));
+        let batch = self.batch as usize;
+        let most = Payload::records_max(self.size);
         if batch > most {
             return Err(usage(format!(
                 "--batch {batch} is too large; at most {most} records of {} bytes fit a batch",

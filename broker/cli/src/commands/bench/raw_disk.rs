@@ -34,7 +34,8 @@ impl RawDisk {
         let file = tempfile::tempfile_in(dir)?;
         let mut measured = Self { bytes: 0, elapsed: Duration::ZERO, syncs: Latencies::new() };
         let mut allocated = 0;
-        let (started, mut chunks) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut chunks = 0;
         while chunks < CHUNKS_MIN || (started.elapsed() < TIME && measured.bytes < BYTES_MAX) {
             let end = measured.bytes + chunk.len() as u64;
             if end > allocated {
@@ -83,7 +84,8 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(disk.bytes >= 4096 * CHUNKS_MIN && disk.mb_per_s() > 0.0);
         assert!(disk.syncs.p50_and_p99().is_some());
-        let (bytes, elapsed) = (disk.bytes, disk.elapsed);
+        let bytes = disk.bytes;
+        let elapsed = disk.elapsed;
         disk.add(&disk.clone());
         assert_eq!((disk.bytes, disk.elapsed), (2 * bytes, 2 * elapsed));
     }

@@ -89,7 +89,8 @@ async fn measure_throughput(connections: &[RawConnection], chunk: &Bytes) -> Res
 /// Sends one chunk at a time and waits for its response.
 async fn echo(connection: &RawConnection, chunk: &Bytes) -> Result<Latencies> {
     let (mut send, mut receive) = open(connection).await?;
-    let (mut latencies, started) = (Latencies::new(), Instant::now());
+    let mut latencies = Latencies::new();
+    let started = Instant::now();
     let mut response = RESPONSE;
     for _ in 0..ECHOES_MAX {
         let sent = Instant::now();

@@ -70,10 +70,13 @@ impl Readers {
         sent: Option<Arc<SendTimes>>,
         progress: &ProgressBar,
     ) -> Result<LoadResult> {
-        let (mut reading, mut clients) = (JoinSet::new(), Vec::new());
+        let mut reading = JoinSet::new();
+        let mut clients = Vec::new();
         for ((client, subscriber), connection) in self.subscribers.into_iter().zip(0..) {
             clients.push(client);
-            let (plan, sent, progress) = (self.plan, sent.clone(), progress.clone());
+            let plan = self.plan;
+            let sent = sent.clone();
+            let progress = progress.clone();
             reading.spawn(read(plan, connection, subscriber, sent, progress));
         }
         let mut latencies = Latencies::new();

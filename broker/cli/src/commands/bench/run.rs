@@ -149,7 +149,8 @@ async fn transfer(
     };
     let readers = Readers::connect(plan, &target.options, topic, from).await?;
     let Some(load) = load else { return readers.run(started, None, progress).await };
-    let (started, sent) = (Instant::now(), Arc::new(SendTimes::new(plan)));
+    let started = Instant::now();
+    let sent = Arc::new(SendTimes::new(plan));
     let hidden = ProgressBar::hidden();
     let load = load.run(Some(Arc::clone(&sent)), &hidden);
     let (_, read) = tokio::try_join!(load, readers.run(started, Some(sent), progress))?;

@@ -82,7 +82,8 @@ pub(super) async fn read_back(client: &Client, name: &DeploymentName) -> Result<
     for topic in &consumer.sources {
         for consumed in read(client, topic).await? {
             found.outcomes.inputs += 1;
-            let (topic, key) = (topic.to_string(), key(&consumed.record));
+            let topic = topic.to_string();
+            let key = key(&consumed.record);
             let input =
                 Input { topic, partition: consumed.partition, offset: consumed.offset, key };
             found.inputs.entry(delivery_id(&consumed.record)).or_insert(input);
@@ -107,7 +108,9 @@ impl Found {
         let mut dead_letters = DeadLetterPages::open(client, consumer).await?;
         while let Some(DeadLetterEntry { consumed, cause, status }) = dead_letters.next().await? {
             let source = cause.source;
-            let (topic, partition, offset) = (source.topic, source.partition, source.offset);
+            let topic = source.topic;
+            let partition = source.partition;
+            let offset = source.offset;
             let input = Input { topic, partition, offset, key: key(&consumed.record) };
             if status == DeadLetterStatus::Redriven {
                 self.outcomes.redriven += 1;
@@ -130,7 +133,8 @@ impl Found {
             ensure!(seen.insert((id.clone(), &output.record.value)), "{id} has a duplicate output");
             let input = self.inputs.get(&id).with_context(|| format!("{id} was never sent"))?;
             if self.done.insert(id.clone()) {
-                let (input, is_redriven) = (input.clone(), self.redriven.contains(&id));
+                let input = input.clone();
+                let is_redriven = self.redriven.contains(&id);
                 self.handled.push(Handled { input, at: output.append_ts, is_redriven });
             }
         }

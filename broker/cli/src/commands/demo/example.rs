@@ -49,7 +49,8 @@ impl Example {
             let found = project.modules.iter().find(|module| module.world == Some(world)).cloned();
             found.with_context(|| format!("{} has no {world}", dir.display()))
         };
-        let (router, consumer) = (module(World::Router)?, module(World::Consumer)?);
+        let router = module(World::Router)?;
+        let consumer = module(World::Consumer)?;
         let input = project.input.as_ref().with_context(|| format!("{DIR} has no input"))?;
         let input = ProjectInput::new(input)?;
         Ok(Self { dir, router, consumer, input })
@@ -105,7 +106,8 @@ fn for_repository(record: &Record, number: usize) -> Record {
         header.value = [&header.value[..], format!("-{number:02}").as_bytes()].concat().into();
     }
     if let (Some(key), Some(value)) = (&record.key, &record.value) {
-        let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+        let key = String::from_utf8_lossy(key);
+        let value = String::from_utf8_lossy(value);
         let renamed = format!("{key}-{number:02}");
         let value = value.replace(&format!("\"{key}\""), &format!("\"{renamed}\""));
         (record.key, record.value) = (Some(renamed.into()), Some(value.into()));

@@ -50,7 +50,8 @@ enum Event {
 /// Deploys the modules, feeds them and shows what they do, until an error occurs.
 pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
     let client = session.client().await?;
-    let (dir, started) = (project.dir.clone(), Clock::machine().now());
+    let dir = project.dir.clone();
+    let started = Clock::machine().now();
     let mut input = project.input.as_ref().map(ProjectInput::new).transpose()?;
     let mut names = deploy_all(session, project.modules, &Flags::default()).await?;
     cli::run_setup(&project.setup, session).await?;

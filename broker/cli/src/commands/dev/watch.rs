@@ -47,7 +47,8 @@ fn files(dir: &Path) -> Files {
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             let name = name.to_string_lossy();
             // This doesn't follow links.
             let Ok(metadata) = entry.metadata() else { continue };

@@ -42,7 +42,8 @@ struct Statuses {
 impl DeadLetterPages {
     pub(crate) async fn open(client: &Client, deployment: &DeploymentDescription) -> Result<Self> {
         let records = open(client, deployment.settings.dlq.clone()).await?;
-        let (deployment, admin) = (deployment.name.clone(), client.admin());
+        let deployment = deployment.name.clone();
+        let admin = client.admin();
         Ok(Self { deployment, admin, records, statuses: BTreeMap::new() })
     }
 

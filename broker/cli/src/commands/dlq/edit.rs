@@ -56,7 +56,8 @@ impl Args {
                 )));
             }
         };
-        let (name, edited_from) = (self.name, Offset(self.offset));
+        let name = self.name;
+        let edited_from = Offset(self.offset);
         let edit = DeadLetterEdit { name, partition, offset: edited_from };
         let offset = admin.edit_dead_letter(edit, value).await?;
         let topic = topic.name.as_str();

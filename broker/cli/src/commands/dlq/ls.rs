@@ -31,8 +31,9 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
                 *reasons.entry(dead_letter.reason).or_insert(0) += 1;
             }
         }
-        let (deployment, topic, open) =
-            (deployment.name, deployment.settings.dlq, reasons.values().sum());
+        let topic = deployment.settings.dlq;
+        let deployment = deployment.name;
+        let open = reasons.values().sum();
         let texts: Vec<_> = reasons.iter().map(|(why, count)| format!("{count} {why}")).collect();
         rows.push(vec![
             deployment.to_string(),

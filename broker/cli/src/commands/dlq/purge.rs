@@ -40,7 +40,8 @@ impl Args {
         let admin = session.admin().await?;
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
         let progress = terminal::counter("dead letters purged");
-        let (mut purged, mut not_open) = (0, 0);
+        let mut purged = 0;
+        let mut not_open = 0;
         while let Some((partition, dead_letters)) = selection.next().await? {
             let offsets: Vec<Offset> = dead_letters.iter().map(|summary| summary.offset).collect();
             for chunk in offsets.chunks(DEAD_LETTERS_MAX) {

@@ -78,9 +78,14 @@ struct Work {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, rate, dry_run } = self;
-        let (admin, is_named) = (session.admin().await?, filter.has_offsets());
+        let admin = session.admin().await?;
+        let is_named = filter.has_offsets();
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
-        let (redriven, not_open, skipped, left, reasons) = (0, 0, 0, 0, BTreeMap::new());
+        let redriven = 0;
+        let not_open = 0;
+        let skipped = 0;
+        let left = 0;
+        let reasons = BTreeMap::new();
         let report =
             Report { deployment: name, redriven, not_open, skipped, left, reasons, dry_run };
         let mut work = Work {
@@ -133,12 +138,14 @@ impl Work {
         partition: u32,
         dead_letters: Vec<DeadLetterSummary>,
     ) -> Result<Vec<DeadLetterSummary>> {
-        let (mut waiting, mut full) = (Vec::new(), HashSet::<(String, u32)>::new());
+        let mut waiting = Vec::new();
+        let mut full = HashSet::<(String, u32)>::new();
         let lane =
             |summary: &DeadLetterSummary| (summary.source.topic.clone(), summary.source.partition);
         let mut dead_letters = dead_letters.into_iter().peekable();
         while dead_letters.peek().is_some() {
-            let (max, mut chunk) = (self.rate.due(DEAD_LETTERS_MAX).await, Vec::new());
+            let max = self.rate.due(DEAD_LETTERS_MAX).await;
+            let mut chunk = Vec::new();
             while chunk.len() < max
                 && let Some(dead_letter) = dead_letters.next()
             {
@@ -146,7 +153,8 @@ impl Work {
                 to.push(dead_letter);
             }
             let marked = self.request(partition, &chunk).await?;
-            let (no_room, busy) = (offsets(&marked.no_room), offsets(&marked.busy));
+            let no_room = offsets(&marked.no_room);
+            let busy = offsets(&marked.busy);
             for dead_letter in chunk {
                 if no_room.contains(&dead_letter.offset) {
                     full.insert(lane(&dead_letter));
@@ -167,7 +175,8 @@ impl Work {
         if chunk.is_empty() {
             return Ok(DeadLettersMarked::default());
         }
-        let (admin, name) = (&self.admin, &self.report.deployment);
+        let admin = &self.admin;
+        let name = &self.report.deployment;
         let offsets: Vec<Offset> = chunk.iter().map(|dead_letter| dead_letter.offset).collect();
         let marked = retry_conflicts(async || {
             admin.redrive(name.clone(), partition, offsets.clone(), self.report.dry_run).await

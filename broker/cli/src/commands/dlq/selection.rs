@@ -75,7 +75,8 @@ impl Selection {
         while let Some((partition, mut range)) = self.rest.pop_front() {
             let mut dead_letters = Vec::new();
             while dead_letters.len() < BATCH_MAX && range.start < range.end {
-                let (name, offset) = (self.name.clone(), range.start);
+                let name = self.name.clone();
+                let offset = range.start;
                 let page = self.admin.dead_letters(name, partition, range.clone(), PAGE_MAX);
                 let page = page.await?;
                 ensure!(
@@ -122,7 +123,8 @@ impl Selection {
 }
 
 fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Range<Offset>)>> {
-    let (name, count) = (&topic.name, topic.partitions.len());
+    let name = &topic.name;
+    let count = topic.partitions.len();
     let partitions = match filter.partition {
         Some(requested) => {
             let found =

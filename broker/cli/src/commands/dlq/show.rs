@@ -53,7 +53,8 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
         let record = PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status);
         return output.json(&record);
     }
-    let (at, source) = (format_time(cause.last_failed_ts), &cause.source);
+    let at = format_time(cause.last_failed_ts);
+    let source = &cause.source;
     let status = match status {
         DeadLetterStatus::Open => String::new(),
         status => format!("{}: ", status.as_str()),
@@ -80,7 +81,8 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
 fn later_failure(entry: &str) -> String {
     let Some(later) = LaterFailure::parse(entry) else { return entry.to_owned() };
     let LaterFailure { failed_ts, reason, deployment, version, attempts, detail, .. } = later;
-    let (at, attempts) = (format_time(failed_ts), counted(attempts, "attempt"));
+    let at = format_time(failed_ts);
+    let attempts = counted(attempts, "attempt");
     let why = if detail.is_empty() { String::new() } else { format!(": {detail}") };
     format!("failed again {at} by {deployment} version {version}: {reason} after {attempts}{why}")
 }

@@ -85,7 +85,8 @@ fn show(session: &mut Session, entry: &DumpedEntry, topics: &[String]) -> Result
 fn show_batch(session: &mut Session, batch: &DumpedBatch, topic: &str) -> Result<()> {
     let partition = batch.partition.index;
     let Some(records) = records_of(batch) else {
-        let (base, end) = (batch.envelope.base_offset, batch.envelope.end_offset());
+        let base = batch.envelope.base_offset;
+        let end = batch.envelope.end_offset();
         return session.output.text(format_args!("  {topic}/{partition} {base} to {end}: corrupt"));
     };
     for ConsumedRecord { offset, record, .. } in records {

@@ -320,7 +320,8 @@ pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
 pub(crate) fn format_changes(changed: &[SettingChange]) -> String {
     let mut text = String::new();
     for SettingChange { setting, before, after } in changed {
-        let (before, after) = (format_value(before.as_deref()), format_value(after.as_deref()));
+        let before = format_value(before.as_deref());
+        let after = format_value(after.as_deref());
         text.push_str(&format!("\n  {}: {before} -> {after}", escaped(setting)));
     }
     text
@@ -390,12 +391,15 @@ mod tests {
     #[test]
     fn module_path_is_found_in_any_argument_position() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, file) = (dir.path().join("m"), dir.path().join("m.wasm"));
+        let file = dir.path().join("m.wasm");
+        let dir = dir.path().join("m");
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(dir.join("logmill.toml"), "").unwrap();
         std::fs::write(&file, "").unwrap();
-        let (dir, file) = (dir.to_str().unwrap(), file.to_str().unwrap());
-        let (a, b) = (&["a"][..], &["a", "b"][..]);
+        let dir = dir.to_str().unwrap();
+        let file = file.to_str().unwrap();
+        let a = &["a"][..];
+        let b = &["a", "b"][..];
         for (line, name, path, on) in [
             (format!("{dir} --on a b"), None, dir, b),
             (format!("n {dir} --on a --on b"), Some("n"), dir, b),

@@ -37,7 +37,9 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     let state = deployment.display_state();
     let state =
         deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
-    let (name, world, version) = (&deployment.name, deployment.world, deployment.active_version);
+    let name = &deployment.name;
+    let world = deployment.world;
+    let version = deployment.active_version;
     output.show(deployment, format_args!("{name}, a {world}, version {version}, {state}"))?;
     for (name, value) in settings(deployment) {
         if !value.is_empty() {

@@ -89,7 +89,8 @@ pub(crate) fn show(
         (Some(topic), ..) => format!(" {topic}"),
         _ => String::new(),
     };
-    let (at, level) = (format_time(line.ts), line.level.as_str());
+    let at = format_time(line.ts);
+    let level = line.level.as_str();
     let text = format!("{at} {level:<5} {deployment}{position}: {}", line.text);
     output.show(&NamedLine { deployment, line }, text)
 }

@@ -46,7 +46,8 @@ impl Args {
         confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
-        let (world, state) = (deployment.world, deployment.state.as_str());
+        let world = deployment.world;
+        let state = deployment.state.as_str();
         confirm.require(&format!("{what}; it is a {world}, {state}"))?;
         let request = ResetRequest {
             name,

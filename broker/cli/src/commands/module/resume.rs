@@ -53,7 +53,8 @@ impl Args {
         } else {
             admin.resume(self.name.clone()).await?;
         }
-        let (mut lost, mut corrupt) = (Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut corrupt = Vec::new();
         let lanes = admin.deployment(self.name.clone()).await?.lanes;
         let all = lanes.len();
         for LaneDescription { topic, partition, state, waiting, lost: offsets, .. } in lanes {
@@ -72,7 +73,8 @@ impl Args {
             }
         }
         let halted = lost.len() + corrupt.len();
-        let (resumed, is_halted) = (&self.name, halted > 0 && halted == all);
+        let resumed = &self.name;
+        let is_halted = halted > 0 && halted == all;
         show(&mut session.output, &Resumed { resumed, skipped, lost, corrupt, is_halted })
     }
 }

@@ -55,7 +55,8 @@ impl Args {
             Commands::Get { key, lanes } => (Some(key), lanes),
             Commands::Ls { lanes } => (None, lanes),
         };
-        let (admin, name) = (session.admin().await?, self.name.clone());
+        let admin = session.admin().await?;
+        let name = self.name.clone();
         let mut query = StateQuery { topic, partition, key, ..StateQuery::all(self.name) };
         loop {
             let page = admin.module_state(query.clone()).await?;
@@ -78,6 +79,8 @@ impl Args {
 fn show(output: &mut Output, entry: &StateEntry, is_list: bool) -> Result<()> {
     let StateEntry { place, value } = entry;
     let value = if is_list { record_text::excerpt_of(value) } else { record_text::text(value) };
-    let (topic, partition, key) = (&place.topic, place.partition, terminal::escaped(&place.key));
+    let topic = &place.topic;
+    let partition = place.partition;
+    let key = terminal::escaped(&place.key);
     output.show(&StateJson::from(entry), format_args!("{topic}/{partition}  {key}  {value}"))
 }

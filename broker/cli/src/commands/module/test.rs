@@ -175,7 +175,8 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     let found: BTreeMap<u64, ExpectedLine<'_>> = found.collect();
     let each = time.checked_div(u32::try_from(records.saturating_sub(1)).unwrap_or(u32::MAX));
     let each = each.unwrap_or_default();
-    let (each_us, slowest_us) = (each.as_micros() as u64, slowest.as_micros() as u64);
+    let each_us = each.as_micros() as u64;
+    let slowest_us = slowest.as_micros() as u64;
     let Some(path) = &module.expect else {
         output.show(
             &json!({"name": name, "records": records, "us": each_us, "slowest_us": slowest_us, "memory_bytes": memory}),
@@ -194,7 +195,8 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         return Ok(0);
     }
     let found = found.into_iter().map(|(line, result)| Ok((line, serde_json::to_value(result)?)));
-    let (found, expected) = (found.collect::<Result<BTreeMap<_, Value>>>()?, expected(path)?);
+    let found = found.collect::<Result<BTreeMap<_, Value>>>()?;
+    let expected = expected(path)?;
     let lines = found.keys().chain(expected.keys()).collect::<std::collections::BTreeSet<_>>();
     let differ: Vec<_> =
         lines.into_iter().filter(|line| found.get(*line) != expected.get(*line)).collect();

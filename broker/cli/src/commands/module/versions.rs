@@ -40,7 +40,8 @@ pub(super) async fn diff(
     let changes = admin.compare_versions(name.clone(), from, to).await?;
     for change in &changes {
         let SettingChange { setting, before, after } = change;
-        let (before, after) = (format_value(before.as_deref()), format_value(after.as_deref()));
+        let before = format_value(before.as_deref());
+        let after = format_value(after.as_deref());
         output.show(change, format_args!("{setting}: {before} -> {after}"))?;
     }
     if changes.is_empty() {
@@ -69,8 +70,8 @@ pub(super) async fn limits(
     change: LimitsChange,
 ) -> Result<()> {
     let limits = admin.set_limits(name.clone(), change).await?;
-    let (memory, deadline) =
-        (format_bytes(limits.memory_bytes), format_duration(limits.deadline_ms));
+    let memory = format_bytes(limits.memory_bytes);
+    let deadline = format_duration(limits.deadline_ms);
     let state = format_bytes(limits.max_state_bytes);
     output.show(
         &limits,

@@ -100,7 +100,8 @@ async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Optio
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let (stdin, value) = (child.stdin.take(), job.record.value.clone().unwrap_or_default());
+    let stdin = child.stdin.take();
+    let value = job.record.value.clone().unwrap_or_default();
     let write = async {
         if let Some(mut stdin) = stdin {
             // A command need not read it.
@@ -121,7 +122,8 @@ async fn run_command(command: &[String], job: &LeasedRecord) -> io::Result<Optio
 
 /// Forwards a command's stderr and returns its tail.
 async fn forward_stderr(stderr: Option<ChildStderr>) -> Vec<u8> {
-    let (mut end, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut end = Vec::new();
+    let mut buffer = [0; 4096];
     let Some(mut stderr) = stderr else { return end };
     while let Ok(read @ 1..) = stderr.read(&mut buffer).await {
         // Our stderr may be closed.

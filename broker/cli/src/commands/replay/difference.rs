@@ -108,7 +108,9 @@ mod tests {
     }
 
     fn shown(before: ReplayOutcome, after: ReplayOutcome) -> Vec<String> {
-        let (topic, partition, offset) = ("in".parse().unwrap(), 0, Offset(7));
+        let topic = "in".parse().unwrap();
+        let partition = 0;
+        let offset = Offset(7);
         lines(&ReplayDifference { topic, partition, offset, before, after })
     }
 

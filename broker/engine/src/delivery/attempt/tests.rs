@@ -13,7 +13,9 @@ fn policy(max_attempts: u32) -> DeliveryPolicy {
 
 /// A record with the given number of failed attempts and crashes.
 fn record(attempts: u32, crashes: u32) -> ParkedRecord {
-    let (first_failed_ts, last_failed_ts, retry_at) = (Timestamp(10), Timestamp(20), Timestamp(30));
+    let first_failed_ts = Timestamp(10);
+    let last_failed_ts = Timestamp(20);
+    let retry_at = Timestamp(30);
     let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts, retry_at };
     let failed = (attempts > 0).then_some(failed);
     ParkedRecord { failed: failed.map(Box::new), crashes, ..RecordInfo { key: 1, bytes: 1 }.into() }
@@ -95,7 +97,8 @@ fn each_result_is_counted_once() {
 
 #[test]
 fn a_postponed_record_keeps_its_attempts_and_their_times() {
-    let (first_failed_ts, last_failed_ts) = (Timestamp(3), Timestamp(4));
+    let first_failed_ts = Timestamp(3);
+    let last_failed_ts = Timestamp(4);
     let failed =
         FailedAttempts { attempts: 2, first_failed_ts, last_failed_ts, retry_at: Timestamp(5) };
     let later = postponed(Some(Box::new(failed.clone())), Timestamp(10), 7);

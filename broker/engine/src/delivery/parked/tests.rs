@@ -7,7 +7,8 @@ use super::super::RecordInfo;
 use super::*;
 
 fn failed(retry_at: u64) -> Option<FailedAttempts> {
-    let (at, retry_at) = (Timestamp(1), Timestamp(retry_at));
+    let at = Timestamp(1);
+    let retry_at = Timestamp(retry_at);
     Some(FailedAttempts { attempts: 1, first_failed_ts: at, last_failed_ts: at, retry_at })
 }
 
@@ -92,7 +93,8 @@ proptest! {
         ops in proptest::collection::vec(op(), 0..60),
         now in 0..20_u64,
     ) {
-        let (mut queue, mut model) = (ParkedQueue::new(Order::Key), BTreeMap::new());
+        let mut queue = ParkedQueue::new(Order::Key);
+        let mut model = BTreeMap::new();
         for op in ops {
             match op {
                 Op::Insert(offset, key, due) => {

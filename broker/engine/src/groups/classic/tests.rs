@@ -81,7 +81,8 @@ fn members_that_expire_or_do_not_rejoin_are_removed() {
 
 #[test]
 fn a_static_member_keeps_its_assignment_over_a_restart_and_fences_the_other() {
-    let (mut group, now) = (Classic::default(), Instant::now());
+    let mut group = Classic::default();
+    let now = Instant::now();
     let as_instance = |member: &str| Join { instance: Some("i".to_owned()), ..request(member) };
     group.join(now, as_instance(""), None, |_| "a".to_owned()).unwrap();
     let now = now + FIRST_JOIN_WAIT;
@@ -101,7 +102,8 @@ fn a_static_member_keeps_its_assignment_over_a_restart_and_fences_the_other() {
 
 #[test]
 fn a_static_leader_that_rejoins_reassigns_and_a_dead_one_is_replaced() {
-    let (mut group, now) = (Classic::default(), Instant::now());
+    let mut group = Classic::default();
+    let now = Instant::now();
     let as_instance = |member: &str, instance: &str| Join {
         instance: Some(instance.to_owned()),
         rebalance: SESSION / 2,
@@ -155,7 +157,8 @@ proptest! {
     #[test]
     fn only_the_newest_generation_commits(steps in prop::collection::vec((0..4_usize, 0..5_u8, 0..2500_u64), 1..80)) {
         const IDS: [&str; 4] = ["a", "b", "c", "d"];
-        let (mut group, mut now) = (Classic::default(), Instant::now());
+        let mut group = Classic::default();
+        let mut now = Instant::now();
         let mut generations = [0; 4];
         for (number, what, ms) in steps {
             now += MS * u32::try_from(ms).unwrap();

@@ -118,7 +118,8 @@ impl ReadClaims {
 
 /// The claim at this offset, if it is in this batch.
 pub(crate) fn claim_at(stored: &StoredBatch, position: Offset) -> Result<ClaimRecord, Error> {
-    let (partition, offset) = (stored.partition, stored.envelope.base_offset);
+    let partition = stored.partition;
+    let offset = stored.envelope.base_offset;
     let unreadable = |source| Error::UnreadableState { partition, offset, source };
     let record =
         stored.record_at(position).map_err(unreadable)?.ok_or_else(|| missing(position))?;

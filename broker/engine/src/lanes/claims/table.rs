@@ -117,7 +117,8 @@ impl Table {
         // Never 0, which stands for a missing claim.
         let time = (self.since.ms_until(time) + 1).min(TIME_MAX);
         self.claims.set(number, key.0 | u128::from(time));
-        let (claims, shard) = (&self.claims, &mut self.index[key.shard()]);
+        let claims = &self.claims;
+        let shard = &mut self.index[key.shard()];
         let key_at = |low: &u32| Fingerprint::from_claim(claims.at_low(*low));
         // Replaces an older claim of the key, if there is one.
         shard
@@ -137,7 +138,8 @@ impl Table {
     }
 
     fn drop_oldest(&mut self, claim: u128) {
-        let (key, low) = (Fingerprint::from_claim(claim), lower_half(self.claims.begin()));
+        let key = Fingerprint::from_claim(claim);
+        let low = lower_half(self.claims.begin());
         // The entry is missing if the key was claimed again.
         if let Ok(entry) = self.index[key.shard()].find_entry(key.hash(), |slot| *slot == low) {
             entry.remove();

@@ -28,7 +28,8 @@ fn try_claim(keys: &mut HeldKeys, key: &'static str, offset: u64, now: Timestamp
 #[test]
 fn a_key_is_held_for_its_record_until_that_is_settled() {
     let claims = claims(10);
-    let (mut a, mut b) = (lane(&claims, 0), lane(&claims, 1));
+    let mut a = lane(&claims, 0);
+    let mut b = lane(&claims, 1);
     assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::First);
     assert_eq!(try_claim(&mut a, "k", 7, NOW), ClaimLookup::Own);
     assert_eq!(try_claim(&mut a, "k", 8, NOW), ClaimLookup::Earlier(Offset(7)));

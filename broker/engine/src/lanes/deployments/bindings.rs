@@ -26,7 +26,8 @@ impl Deployments {
                 by_source.entry(source).or_default().push((name, &version.settings));
             }
         }
-        let (mut found, mut topics) = (Bindings::default(), vec![topic]);
+        let mut found = Bindings::default();
+        let mut topics = vec![topic];
         while let Some(topic) = topics.pop() {
             let Some(bindings) = by_source.remove(topic) else { continue };
             let mut ready = Vec::with_capacity(bindings.len());

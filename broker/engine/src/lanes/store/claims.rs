@@ -55,7 +55,8 @@ impl ClaimBuffer {
         source: PartitionId,
     ) -> Self {
         let held = HeldKeys::none(Arc::clone(&claims), source);
-        let (offset, now) = (Offset::ZERO, Timestamp::ZERO);
+        let offset = Offset::ZERO;
+        let now = Timestamp::ZERO;
         Self { claimants, topic, source, held, offset, now, wait: None, claims }
     }
 
@@ -88,7 +89,8 @@ impl ClaimBuffer {
             }
             ClaimLookup::First | ClaimLookup::Own => Claim::First,
             ClaimLookup::Earlier(offset) => {
-                let (topic, partition) = (self.topic.to_string(), self.source.index);
+                let topic = self.topic.to_string();
+                let partition = self.source.index;
                 Claim::Seen(RecordSource { topic, partition, offset })
             }
             ClaimLookup::Seen(position) => match self.claimants.record_of(position) {

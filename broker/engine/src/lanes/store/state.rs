@@ -97,7 +97,8 @@ impl StateBuffer {
         value: Option<Bytes>,
     ) -> Result<(), StateLimitExceeded> {
         let count = |value: Option<&Bytes>| value.map_or(0, |value| cost(key, value));
-        let (before, after) = (count(self.get(key).as_ref()), count(value.as_ref()));
+        let before = count(self.get(key).as_ref());
+        let after = count(value.as_ref());
         if before == 0 && after == 0 {
             return Ok(());
         }

@@ -249,7 +249,8 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
         let offset = message.offset.unwrap().0;
         counted.fetch_add(1, Ordering::Relaxed);
         if offset < RUN_RECORDS as u64 {
-            let (after_ms, reason) = (Some(1_000_000), "later".into());
+            let after_ms = Some(1_000_000);
+            let reason = "later".into();
             return Ok(Called::Verdict(Verdict::Retry(RetryRequest { after_ms, reason })));
         }
         state.lock().claim(&offset.to_string()).unwrap();

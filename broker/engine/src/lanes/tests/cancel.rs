@@ -10,8 +10,10 @@ use super::*;
 async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committed() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(4).await;
-    let (cancel, calls) = (CancelFlag::default(), Arc::new(AtomicU32::new(0)));
-    let (canceled, counted) = (cancel.clone(), Arc::clone(&calls));
+    let cancel = CancelFlag::default();
+    let calls = Arc::new(AtomicU32::new(0));
+    let canceled = cancel.clone();
+    let counted = Arc::clone(&calls);
     let handlers = claiming(move |_, message| {
         assert_eq!(message.attempt, 1);
         counted.fetch_add(1, Ordering::Relaxed);
@@ -43,7 +45,8 @@ async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committe
 async fn a_stopped_lane_does_not_wait_for_a_worker() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(1).await;
-    let (pool, busy) = (&bench.services.pool, Arc::new(AtomicUsize::new(0)));
+    let pool = &bench.services.pool;
+    let busy = Arc::new(AtomicUsize::new(0));
     let mut others = Vec::new();
     let cores = std::thread::available_parallelism().unwrap().get();
     for _ in 0..cores {

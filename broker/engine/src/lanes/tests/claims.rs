@@ -203,7 +203,8 @@ async fn each_key_has_its_effect_once_over_two_lanes_and_across_power_cuts() {
 
 /// A module whose first record holds its claim until the test decides how it ends.
 fn held() -> (Arc<dyn HandlerFactory>, Receiver<LaneId>, SyncSender<bool>) {
-    let ((claims, claimed), (go, ends)) = (sync_channel(16), sync_channel(1));
+    let (claims, claimed) = sync_channel(16);
+    let (go, ends) = sync_channel(1);
     let ends = Mutex::new(ends);
     let handlers = claiming(move |state, message| {
         assert_eq!(message.attempt, 1, "waiting costs no attempt");
@@ -285,7 +286,8 @@ async fn lanes_that_claim_two_keys_in_opposite_orders_do_not_deadlock() {
 }
 
 async fn check_window(is_cut: bool) {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let open = || Bench::open_at(&storage, Clock::new(Box::new(mock_clock.clone()))).declared();
     let module = claiming(|_, message| Ok(emit(text(message))));
     let mut bench = open();
@@ -320,7 +322,8 @@ async fn a_window_is_exact_after_power_cuts() {
 #[tokio::test]
 async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction() {
     const MONTH_MS: u64 = 30 * 24 * 60 * 60 * 1000;
-    let (storage, mock_clock) = (MemoryStore::default(), MockClock::new());
+    let storage = MemoryStore::default();
+    let mock_clock = MockClock::new();
     mock_clock.set_ahead(MONTH_MS);
     let clock = Clock::new(Box::new(mock_clock.clone()));
     let bench = Bench::open_at(&storage, clock.clone()).declared();
@@ -344,7 +347,8 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
 
 #[tokio::test]
 async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
-    let (storage, mock_clock) = (MemoryStore::default(), MockClock::new());
+    let storage = MemoryStore::default();
+    let mock_clock = MockClock::new();
     let bench = Bench::open_at(&storage, Clock::new(Box::new(mock_clock.clone()))).declared();
     bench.deployment_store.set_claims(Arc::new(Claims::with_capacity(
         LANE.deployment,

@@ -46,7 +46,8 @@ impl Input {
     }
 
     fn outcome(&self) -> Outcome {
-        let (mut attempts, mut outputs) = (Vec::new(), 0);
+        let mut attempts = Vec::new();
+        let mut outputs = 0;
         for attempt in 1..=MAX_ATTEMPTS {
             let failed = |reason| {
                 if attempt == MAX_ATTEMPTS {
@@ -126,7 +127,8 @@ impl Handler for Model {
             Response::Drop => Verdict::Drop("dull".into()),
             Response::Reject => Verdict::DeadLetter("bad".into()),
             Response::Retry(ms) => {
-                let (after_ms, reason) = (Some(ms), "later".into());
+                let after_ms = Some(ms);
+                let reason = "later".into();
                 Verdict::Retry(RetryRequest { after_ms, reason })
             }
             Response::Err => return failed(FailureReason::Error, false),
@@ -139,7 +141,8 @@ impl Handler for Model {
 impl Model {
     /// Whether a later record has to wait for an earlier one.
     fn waits(&self, later: usize, earlier: usize) -> bool {
-        let (later, earlier) = (self.inputs[later].key, self.inputs[earlier].key);
+        let later = self.inputs[later].key;
+        let earlier = self.inputs[earlier].key;
         self.order == Order::Partition || (later.is_some() && later == earlier)
     }
 

@@ -15,7 +15,8 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     let cursor = CursorsRecord::Cursor(LANE, Some(cursor));
     bench.append(PartitionId::CURSORS, &[cursor.encode(), parked_record.encode()]).await;
     let mut lane = bench.lane(module);
-    let (left, new) = (Offset(0)..Offset(1), Offset(1)..Offset(1));
+    let left = Offset(0)..Offset(1);
+    let new = Offset(1)..Offset(1);
     lane.poison = PoisonCheck::new(vec![InFlightRanges { left, new }]);
     lane
 }

@@ -150,7 +150,8 @@ struct Silent;
 
 impl Handler for Silent {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let (offset, state) = (message.offset.unwrap().0, call.state.unwrap());
+        let offset = message.offset.unwrap().0;
+        let state = call.state.unwrap();
         if offset >= 10 {
             state.lock().set(&offset.to_string(), "1".into()).unwrap();
         }

@@ -17,7 +17,8 @@ struct Counting {
 impl Handler for Counting {
     fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
         let offset = message.offset.expect("a consumer sees offsets").0;
-        let (key, state) = (key_of(offset), call.state.expect("a consumer has state"));
+        let key = key_of(offset);
+        let state = call.state.expect("a consumer has state");
         let count = count(&state, &key) + 1;
         state.lock().set(&key, count.to_string().into()).unwrap();
         match (offset % 7, message.attempt) {

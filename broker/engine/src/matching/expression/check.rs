@@ -73,7 +73,8 @@ struct Check {
 
 impl Check {
     fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Invalid> {
-        let (id, depth) = (node.id, depth + 1);
+        let id = node.id;
+        let depth = depth + 1;
         let invalid = |why: &str| Err(Invalid { id, why: why.to_owned() });
         if depth > EXPRESSION_DEPTH_MAX {
             return invalid("expression is nested too deeply");

@@ -114,7 +114,8 @@ fn an_invalid_expression_is_rejected_with_position_and_reason() {
 #[test]
 fn a_hostile_expression_is_rejected_or_terminates_quickly() {
     let items = vec!["1"; 100_000].join(",");
-    let (list, text) = (format!("[{items}]"), format!("\"{}\"", "a".repeat(1_000_000)));
+    let list = format!("[{items}]");
+    let text = format!("\"{}\"", "a".repeat(1_000_000));
     let batches = [batch(Some("k"), &list, &[]), batch(Some("k"), &text, &[])];
     let ones = vec!["1"; 200].join(",");
     let hostile = [

@@ -122,7 +122,8 @@ mod tests {
 
     /// Runs jobs of these lengths on one core for a second. Returns each payer's milliseconds.
     fn simulate(jobs: &[(&'static str, u32)]) -> HashMap<&'static str, u32> {
-        let (mut queue, mut used) = (FairQueue::new(), HashMap::new());
+        let mut queue = FairQueue::new();
+        let mut used = HashMap::new();
         jobs.iter().for_each(|(payer, length)| queue.push(payer, (*length, *length)));
         let mut now = 0;
         while now < 1000 {

@@ -20,7 +20,8 @@ fn cursors(revision: u64) -> Commit {
 
 fn append(storage: &FaultyStorage, commits: impl IntoIterator<Item = Commit>) {
     let (opened, recovered_state) = storage.open_log().unwrap();
-    let (mut validator, mut journal) = (recovered_state.validator, opened.writer);
+    let mut validator = recovered_state.validator;
+    let mut journal = opened.writer;
     for commit in commits {
         let sequenced = validator.propose(commit, Timestamp(2_000)).unwrap();
         journal.append(sequenced.entry, Box::new(|_| {})).unwrap();
@@ -53,7 +54,8 @@ fn save_snapshot(storage: &FaultyStorage) {
 /// The recovered state as text, and how many bytes the start read.
 fn state(storage: &FaultyStorage) -> (String, u64) {
     let (_opened, RecoveredState { views, read_bytes, .. }) = storage.open_log().unwrap();
-    let (catalog, cursors) = (views.catalog.snapshot(), views.cursors.snapshot());
+    let catalog = views.catalog.snapshot();
+    let cursors = views.cursors.snapshot();
     let catalog: Vec<_> = catalog.records().collect();
     (format!("{catalog:?} {cursors:?}"), read_bytes)
 }

@@ -41,7 +41,8 @@ impl PartitionReplay<'_> {
             }
         };
         let Some(outputs) = compare(&before, &after) else { return Ok(()) };
-        let (topic, partition) = (&self.source.topic, self.range.source.index);
+        let topic = &self.source.topic;
+        let partition = self.range.source.index;
         let record = RecordSource { topic: topic.to_string(), partition, offset };
         count_difference(&mut self.counts, before.decision, after.decision, outputs, record);
         let is_full = self.job.differences.fetch_add(1, Ordering::Relaxed)
@@ -55,10 +56,12 @@ impl PartitionReplay<'_> {
             (None, Some(first)) => self.recorded_outcome(offset, &first)?,
             (None, None) => return Ok(()),
         };
-        let (topic, after) = (topic.clone(), shown(handled));
+        let topic = topic.clone();
+        let after = shown(handled);
         let difference = ReplayDifference { topic, partition, offset, before, after };
         self.job.difference_bytes.fetch_add(difference.bytes(), Ordering::Relaxed);
-        let (id, source) = (self.job.id, self.range.source);
+        let id = self.job.id;
+        let source = self.range.source;
         let difference = ReplaysRecord::Difference(id, source, offset, Some(Box::new(difference)));
         self.unsent.differences.push(difference);
         Ok(())
@@ -70,7 +73,8 @@ impl PartitionReplay<'_> {
         offset: Offset,
         first: &RecordedOutcome,
     ) -> Result<ReplayOutcome, Error> {
-        let (mut writes, mut lost) = (Vec::new(), 0_usize);
+        let mut writes = Vec::new();
+        let mut lost = 0_usize;
         if first.outputs > 0 && first.decision == Decision::Done {
             for (topic, partition, written) in self.job.wait(self.outputs_of(offset, first.at))? {
                 let record = match written {
@@ -86,7 +90,8 @@ impl PartitionReplay<'_> {
             }
         }
         let missing = (lost > 0).then(|| format!("{lost} of its outputs were removed"));
-        let (verdict, detail) = (first.decision.into(), None);
+        let verdict = first.decision.into();
+        let detail = None;
         Ok(limited(ReplayOutcome { verdict, detail, outputs: writes, missing }))
     }
 
@@ -131,7 +136,8 @@ fn shown(handled: &Handled) -> ReplayOutcome {
     let outputs =
         handled.outputs.iter().map(|write| ReplayOutput::new(write.topic.clone(), &write.record));
     let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());
-    let (verdict, outputs) = (handled.decision.into(), outputs.collect());
+    let verdict = handled.decision.into();
+    let outputs = outputs.collect();
     limited(ReplayOutcome { verdict, detail, outputs, missing: None })
 }
 

@@ -29,7 +29,8 @@ impl PartitionReplay<'_> {
         open: Vec<RecordPosition>,
     ) -> Result<(), Error> {
         let Handled { decision, outputs, dead_letter, failures, .. } = handled;
-        let (is_live, job) = (self.is_live(), self.job);
+        let is_live = self.is_live();
+        let job = self.job;
         match decision {
             Decision::Done | Decision::Dropped => self.unsent.dead_letters.extend(open),
             // Its dead letter is still there.
@@ -37,7 +38,8 @@ impl PartitionReplay<'_> {
             _ => {}
         }
         let catalog = job.services.views.catalog();
-        let (mut partitions, mut hash) = (Vec::new(), OutputsHash::default());
+        let mut partitions = Vec::new();
+        let mut hash = OutputsHash::default();
         for write in outputs.into_iter().chain(dead_letter) {
             hash.add(&write);
             self.unsent.bytes += write.record.value.as_ref().map_or(0, |value| value.len());
@@ -54,12 +56,14 @@ impl PartitionReplay<'_> {
                     ..write
                 },
             };
-            let (deployment, outputs) = (job.record.deployment, &mut self.unsent.outputs);
+            let deployment = job.record.deployment;
+            let outputs = &mut self.unsent.outputs;
             let added = outputs.add_output(deployment, &catalog, &write, offset.0);
             partitions.push(added.map_err(|TopicMissing(topic)| Error::UnknownTopic(topic))?);
         }
         if is_live {
-            let (source, now) = (self.range.source, job.services.clock.now());
+            let source = self.range.source;
+            let now = job.services.clock.now();
             let version = job.record.version.number;
             let decisions = self.unsent.decisions.get_or_insert_with(|| DecisionsRecord {
                 replay: Some(job.id.0),
@@ -104,7 +108,8 @@ impl PartitionReplay<'_> {
     }
 
     pub(super) fn commit(&mut self) -> Result<(), Error> {
-        let (job, source) = (self.job, self.range.source);
+        let job = self.job;
+        let source = self.range.source;
         job.check()?;
         let progress = ReplayProgressRecord {
             revision: self.durable.as_ref().map_or(0, |progress| progress.revision) + 1,
@@ -138,7 +143,8 @@ impl PartitionReplay<'_> {
             };
             if !unsent.dead_letters.iter().all(is_open) {
                 // The deployment is handling one of them, so resume from the durable state.
-                let (partition, end) = (PartitionId::DEAD_LETTERS, dead_letters.end());
+                let partition = PartitionId::DEAD_LETTERS;
+                let end = dead_letters.end();
                 return Err(Rejection::EndMoved { partition, end }.into());
             }
             let marking = dead_letters.mark(unsent.dead_letters, DeadLetterStatus::Redriven)?;

@@ -47,7 +47,8 @@ impl Engine {
         before: &DeadLetterEntry,
         record: &Record,
     ) -> Result<Offset, Error> {
-        let (position, mut conflict) = (dlq.position(offset), Error::ShuttingDown);
+        let position = dlq.position(offset);
+        let mut conflict = Error::ShuttingDown;
         let batch = RecordBatch::from_records([record])?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
@@ -92,7 +93,8 @@ impl Dlq {
     }
 
     fn not_editable(&self, offset: Offset, why: &str) -> Error {
-        let (topic, partition) = (&self.topic, self.partition.index);
+        let topic = &self.topic;
+        let partition = self.partition.index;
         Error::LettersRejected(format!("cannot edit offset {offset} of {topic}/{partition}: {why}"))
     }
 }

@@ -31,7 +31,8 @@ impl Engine {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let found = dlq.find(self.services(), wanted, |_| ()).await?;
-        let (mut marked, mut dead_letters) = (DeadLettersMarked::default(), Vec::new());
+        let mut marked = DeadLettersMarked::default();
+        let mut dead_letters = Vec::new();
         for (offset, found) in found {
             match found {
                 // A dead letter that cannot be read can still be purged.

@@ -52,8 +52,8 @@ impl Engine {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let found = dlq.find(self.services(), wanted, RedriveInfo::from).await?;
-        let (mut marked, mut by_lane) =
-            (DeadLettersMarked::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut marked = DeadLettersMarked::default();
+        let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
             match self.candidate(&dlq, offset, found) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
@@ -100,7 +100,8 @@ impl Engine {
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.
     fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, String> {
-        let (services, source) = (self.services(), &provenance.source);
+        let services = self.services();
+        let source = &provenance.source;
         if source.topic == HttpOutput::TOPIC {
             let lane = services.views.requests_lane(dlq.deployment.id).map(|(lane, _)| lane);
             return lane
@@ -114,21 +115,24 @@ impl Engine {
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };
         let Some(cursor) = services.views.cursor(lane) else {
-            let (topic, name) = (&source.topic, &dlq.name);
+            let topic = &source.topic;
+            let name = &dlq.name;
             return Err(format!("topic {topic} is no longer a source of {name}"));
         };
         if let Some(why) = services.quarantine.lane(lane) {
             return Err(why.to_owned());
         }
         if services.lost(lane, &cursor).is_some() {
-            let (topic, partition) = (&source.topic, source.partition);
+            let topic = &source.topic;
+            let partition = source.partition;
             return Err(format!(
                 "the lane on {topic}/{partition} is lost; resume it with `logmill module resume {} --skip-lost`",
                 dlq.name
             ));
         }
         if source.offset >= services.log.end_offset(partition) {
-            let (topic, partition) = (&source.topic, source.partition);
+            let topic = &source.topic;
+            let partition = source.partition;
             return Err(format!(
                 "its source was an earlier {topic}/{partition}, which was deleted"
             ));

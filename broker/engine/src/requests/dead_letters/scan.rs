@@ -36,7 +36,8 @@ impl Engine {
         let to = range.end.min(end);
         let max = usize::try_from(max).unwrap_or(usize::MAX).min(DEAD_LETTERS_PAGE_MAX);
         let mut next = range.start.max(services.log.start_offset(dlq.partition));
-        let (mut page, mut bytes) = (DeadLettersPage::default(), 0);
+        let mut page = DeadLettersPage::default();
+        let mut bytes = 0;
         while next < to && page.dead_letters.len() < max && bytes < SCAN_BYTES_MAX {
             let batches = match services.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
@@ -85,7 +86,8 @@ impl Engine {
         let services = self.services();
         let partitions = catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids());
         let open = partitions.map(|id| {
-            let (start, end) = (services.log.start_offset(id), services.log.end_offset(id));
+            let start = services.log.start_offset(id);
+            let end = services.log.end_offset(id);
             let readable = services.log.outside_losses(id, start..end).into_iter();
             let dead_letters = services.views.dead_letters();
             let open = readable.map(|range| {

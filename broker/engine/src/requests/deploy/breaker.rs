@@ -42,7 +42,9 @@ impl Engine {
     async fn pause_requested(&self, request: &PauseRequest) -> Result<(), Error> {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
-        let (engine, version, reason) = (self.clone(), request.version, request.reason.clone());
+        let engine = self.clone();
+        let version = request.version;
+        let reason = request.reason.clone();
         run_to_completion(async move { engine.apply_pause(&name, version, reason).await }).await
     }
 

@@ -185,7 +185,8 @@ impl Engine {
             let (cursor, skipped) = match self.services().views.cursor(*lane) {
                 Some(cursor) => (cursor, 0),
                 None => {
-                    let (source, next) = (lane.source, start_offset(lane.source)?);
+                    let source = lane.source;
+                    let next = start_offset(lane.source)?;
                     change.start_lane(*lane, next);
                     let log = &self.services().log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);

@@ -49,10 +49,12 @@ impl Engine {
             (DesiredState::Running, ModuleStatus::Compiling) => (DeploymentStatus::Compiling, None),
             (DesiredState::Running, _) => (DeploymentStatus::Running, None),
         };
-        let (is_running, now) = (state == DeploymentStatus::Running, self.now());
+        let is_running = state == DeploymentStatus::Running;
+        let now = self.now();
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
-        let (mut counts, mut lanes) = (Counts::default(), Vec::new());
+        let mut counts = Counts::default();
+        let mut lanes = Vec::new();
         for (lane, cursor) in self.services().views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };

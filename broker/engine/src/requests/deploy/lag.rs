@@ -24,11 +24,15 @@ pub struct Lag {
 impl Engine {
     /// The lag of each consumer. May read from disk for each lane.
     pub async fn lags(&self) -> Vec<Lag> {
-        let (services, mut lags) = (self.services(), Vec::new());
-        let (catalog, now) = (services.views.catalog(), services.clock.now());
+        let services = self.services();
+        let mut lags = Vec::new();
+        let catalog = services.views.catalog();
+        let now = services.clock.now();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let runs = record.state == DesiredState::Running;
-            let (records, parked, age_ms) = (0, 0, Some(0));
+            let records = 0;
+            let parked = 0;
+            let age_ms = Some(0);
             let mut lag = Lag { name: name.clone(), runs, records, parked, age_ms };
             for (lane, cursor) in services.views.lanes_of(record.id) {
                 lag.records += services.lag(lane, &cursor);

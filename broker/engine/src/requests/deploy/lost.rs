@@ -15,7 +15,8 @@ impl Services {
     /// The offsets that a lane has lost, if its cursor is before the partition's start. A cursor that may be
     /// outdated proves nothing.
     pub(crate) fn lost(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
-        let (from, to) = (cursor.low_watermark(), self.log.start_offset(lane.source));
+        let from = cursor.low_watermark();
+        let to = self.log.start_offset(lane.source);
         let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
         is_lost.then_some(LostOffsets { from, to })
     }
@@ -44,7 +45,8 @@ impl Engine {
         &self,
         name: &DeploymentName,
     ) -> Result<Vec<SkippedLane>, Error> {
-        let (engine, name) = (self.clone(), name.clone());
+        let engine = self.clone();
+        let name = name.clone();
         run_to_completion(async move { engine.apply_skip_lost(&name).await }).await
     }
 
@@ -81,7 +83,8 @@ impl Engine {
     ) -> Result<(CatalogChange, Vec<SkippedLane>), Error> {
         let unknown = || Error::UnknownDeployment(name.clone());
         let record = catalog.deployment(name).ok_or_else(unknown)?;
-        let (mut change, mut skipped) = (CatalogChange::default(), Vec::new());
+        let mut change = CatalogChange::default();
+        let mut skipped = Vec::new();
         if record.state != DesiredState::Running {
             let running = DeploymentRecord { state: DesiredState::Running, ..(**record).clone() };
             change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(running)));
@@ -95,7 +98,8 @@ impl Engine {
                 break;
             }
             change.skip(lane, &cursor, lost);
-            let (topic, partition) = (topic.clone(), lane.source.index);
+            let topic = topic.clone();
+            let partition = lane.source.index;
             skipped.push(SkippedLane { topic, partition, lost });
         }
         Ok((change, skipped))

@@ -41,7 +41,8 @@ impl Previous {
             (_, requested) => requested,
         };
         if state_name(&record.state) != state_name(&state) {
-            let (before, after) = (state_name(&record.state), state_name(&state));
+            let before = state_name(&record.state);
+            let after = state_name(&state);
             changed.push(SettingChange {
                 setting: "state".to_owned(),
                 before: Some(before.to_owned()),

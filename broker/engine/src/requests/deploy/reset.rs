@@ -51,7 +51,8 @@ impl Engine {
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let moves = self.plan_moves(request).await?;
         self.confirm_resending(request, &moves)?;
-        let (mut moved, mut batch) = (Vec::new(), Vec::<Move>::new());
+        let mut moved = Vec::new();
+        let mut batch = Vec::<Move>::new();
         let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
         if request.forget_state {
             self.forget_state(&request.name, &lanes).await?;
@@ -162,7 +163,8 @@ impl Engine {
                 return Err(Error::Quarantined(why.to_owned()));
             }
             let to = self.services().position(lane.source, *to).await?;
-            let (topic, from) = (source.clone(), cursor.low_watermark());
+            let topic = source.clone();
+            let from = cursor.low_watermark();
             let moved = MovedLane { topic, partition: index, from, to };
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);

@@ -122,7 +122,8 @@ impl Page {
             return Room::None;
         }
         self.bytes += cost(key, value);
-        let (topic, partition) = (lane.topic.clone(), lane.partition);
+        let topic = lane.topic.clone();
+        let partition = lane.partition;
         let place = StateKey { topic, partition, key: key.to_owned() };
         self.entries.push(StateEntry { place, value: value.clone() });
         Room::Some

@@ -71,7 +71,8 @@ impl Engine {
         to: Option<u32>,
         confirmed: bool,
     ) -> Result<Deployed, Error> {
-        let (engine, name) = (self.clone(), name.clone());
+        let engine = self.clone();
+        let name = name.clone();
         let principal = principal.clone();
         run_to_completion(
             async move { engine.apply_rollback(&principal, &name, to, confirmed).await },
@@ -130,11 +131,13 @@ impl Engine {
         catalog: &CatalogCopy,
     ) -> Result<(CatalogChange, Deployed), Error> {
         let record = catalog.existing(name)?;
-        let (target, mut change) = (version(catalog, name, to)?, CatalogChange::default());
+        let target = version(catalog, name, to)?;
+        let mut change = CatalogChange::default();
         let before = version(catalog, name, record.active_version)?;
         let records_before =
             self.end_version(name, record, catalog, &target.settings.on, &mut change);
-        let (active_version, state) = (to, DesiredState::Running);
+        let active_version = to;
+        let state = DesiredState::Running;
         let activated =
             DeploymentRecord { active_version, state, records_before, ..(**record).clone() };
         change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(activated)));
@@ -234,14 +237,16 @@ impl Engine {
         name: &DeploymentName,
         requested: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
-        let (engine, name) = (self.clone(), name.clone());
+        let engine = self.clone();
+        let name = name.clone();
         let principal = principal.clone();
         let change = async move {
             let _quota = engine.lock_quota(&principal).await;
             engine.try_limits(&name, requested).await?;
             let _control = engine.deployments().control.lock(&name).await;
             let plan = |catalog: &CatalogCopy| {
-                let (record, mut change) = (catalog.existing(&name)?, CatalogChange::default());
+                let record = catalog.existing(&name)?;
+                let mut change = CatalogChange::default();
                 let limits = record.limits.changed(requested);
                 check_limits(&limits, record.world, &name, catalog)?;
                 principal.check_quotas(catalog, &name, limits.memory_bytes)?;

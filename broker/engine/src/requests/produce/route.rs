@@ -57,7 +57,8 @@ impl<'a> Route<'a> {
         let mut outputs = BatchAccumulator::default();
         let started = Instant::now();
         for (append, Produce { partition, batch, .. }) in (0..).zip(batches) {
-            let (records, crc) = (batch.decompressed(BATCH_BYTES_MAX)?, batch.crc());
+            let records = batch.decompressed(BATCH_BYTES_MAX)?;
+            let crc = batch.crc();
             let append = routes.has_keys.then_some(append);
             let route = Self { services, topic, partition: *partition, append, records, crc };
             let mut routers = routes.routers.iter();
@@ -129,7 +130,8 @@ impl<'a> Route<'a> {
         started: Instant,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
-        let (now, active) = (self.services.clock.now(), &router.active);
+        let now = self.services.clock.now();
+        let active = &router.active;
         let name = &router.deployment;
         let failed = |index, failure: Failure| {
             rejected(name, index, failure.reason.as_str(), failure.detail)
@@ -201,7 +203,8 @@ impl<'a> Route<'a> {
 }
 
 fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -> Error {
-    let (deployment, reason) = (router.clone(), reason.to_owned());
+    let deployment = router.clone();
+    let reason = reason.to_owned();
     Error::RouterRejected { deployment, index, reason, detail }
 }
 

@@ -41,7 +41,8 @@ impl TracedProduce {
                 with_records(batch.clone(), |records| Ok(traced_records(&records))).await?;
             traced.push((*partition, records));
         }
-        let (tracer, topic) = (Arc::clone(tracer), topic.clone());
+        let tracer = Arc::clone(tracer);
+        let topic = topic.clone();
         Ok(Some(Self { tracer, topic, batches: traced, started }))
     }
 

@@ -153,7 +153,8 @@ impl Model {
 }
 
 async fn play(steps: Vec<Step>) {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let mut model = Model::default();
     let mut bench = Bench::open(&storage, &mock_clock);
     bench.set(model.policy).await;
@@ -204,7 +205,8 @@ proptest! {
 
 #[tokio::test]
 async fn offsets_continue_after_everything_has_expired_and_the_broker_restarts() {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let bench = Bench::open(&storage, &mock_clock);
     bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
     for _ in 0..5 {
@@ -224,7 +226,8 @@ async fn offsets_continue_after_everything_has_expired_and_the_broker_restarts()
 
 #[tokio::test]
 async fn a_record_exactly_as_old_as_the_limit_is_kept() {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let bench = Bench::open(&storage, &mock_clock);
     bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
     bench.produce(10).await;
@@ -239,7 +242,8 @@ async fn a_record_exactly_as_old_as_the_limit_is_kept() {
 
 #[tokio::test]
 async fn size_limit_removes_nothing_with_on_full_reject_or_once_lifted() {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let bench = Bench::open(&storage, &mock_clock);
     let limit = TopicPolicy { retention_bytes: Some(1), ..TopicPolicy::default() };
     bench.set(TopicPolicy { on_full: OnFull::Reject, ..limit }).await;
@@ -261,7 +265,8 @@ async fn size_limit_removes_nothing_with_on_full_reject_or_once_lifted() {
 
 #[tokio::test]
 async fn ages_are_checked_periodically_and_at_once_when_the_limit_changes() {
-    let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
     let bench = Bench::open(&storage, &mock_clock);
     let keep = |ms| TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() };
     bench.set(keep(100_000)).await;
@@ -304,7 +309,8 @@ fn consumer(window_ms: u64) -> [Record; 2] {
         http: Default::default(),
         built_in: None,
     };
-    let (digest, created_ts) = (ModuleDigest([7; 32]), Timestamp(0));
+    let digest = ModuleDigest([7; 32]);
+    let created_ts = Timestamp(0);
     let deployment = DeploymentRecord {
         id: DeploymentId(3),
         world: World::Consumer,
@@ -327,7 +333,8 @@ fn consumer(window_ms: u64) -> [Record; 2] {
 #[test]
 fn claims_older_than_their_window_are_removed_permanently() {
     run(async {
-        let (storage, mock_clock) = (FaultyStorage::new(), MockClock::new());
+        let storage = FaultyStorage::new();
+        let mock_clock = MockClock::new();
         let claims = PartitionId::claims_of(DeploymentId(3)).unwrap();
         let bench = Bench::open(&storage, &mock_clock);
         bench.append(PartitionId::CATALOG, &consumer(10_000)).await;

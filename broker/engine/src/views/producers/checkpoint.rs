@@ -85,7 +85,9 @@ impl Producers {
 
 impl Producer {
     pub(super) fn record(&self) -> ProducerRecord {
-        let (epoch, name, registered_ts) = (self.epoch, self.name.clone(), self.registered);
+        let epoch = self.epoch;
+        let name = self.name.clone();
+        let registered_ts = self.registered;
         ProducerRecord { epoch, name, registered_ts }
     }
 }

@@ -62,7 +62,8 @@ impl Producers {
         let Some(producer) = self.by_id.get(&stamp.id) else { return };
         let sequences = producer.partitions.get(&partition);
         let epoch = sequences.map_or(producer.epoch, |sequences| sequences.epoch);
-        let (first, next) = (stamp.first_sequence, sequences.map_or(0, Sequences::next));
+        let first = stamp.first_sequence;
+        let next = sequences.map_or(0, Sequences::next);
         if stamp.epoch > epoch || stamp.epoch == epoch && (first >= next || is_next(first, next)) {
             self.append(partition, stamp, sequenced(stamp, envelope));
         }

@@ -60,7 +60,9 @@ fn the_last_sixteen_batches_are_known_with_their_offsets() {
         assert_eq!((batch.base_offset, batch.csn), (Offset((n + 1) * 1000), Csn(n + 1)));
     }
     for n in 0..4 {
-        let (producer, partition, sequence) = (1, partition(0), n * 2);
+        let producer = 1;
+        let partition = partition(0);
+        let sequence = n * 2;
         assert_eq!(check(n), Err(Rejection::ExpiredDuplicate { producer, partition, sequence }));
     }
     assert_eq!(check(20), Ok(SequenceCheck::Next));
@@ -315,8 +317,12 @@ proptest! {
     fn the_table_agrees_with_the_model_also_after_restarts(
         steps in prop::collection::vec(any_step(), 1..300),
     ) {
-        let (mut table, mut model, mut disk) = (Producers::default(), Model::default(), Disk::default());
-        let (mut csn, mut time, mut ids) = (0_u64, 1_u64, 1_u64);
+        let mut table = Producers::default();
+        let mut model = Model::default();
+        let mut disk = Disk::default();
+        let mut csn = 0_u64;
+        let mut time = 1_u64;
+        let mut ids = 1_u64;
         for step in steps {
             match step {
                 Step::Register(name) => {

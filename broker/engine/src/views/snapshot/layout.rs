@@ -82,7 +82,8 @@ impl Snapshot {
         }
         bytes.advance(CHECKED_FROM);
         let cluster = ClusterId(bytes.split_to(16)[..].try_into().ok()?);
-        let (partitions, reserved) = (bytes.get_u32_le(), bytes.get_u32_le());
+        let partitions = bytes.get_u32_le();
+        let reserved = bytes.get_u32_le();
         if reserved != 0 || (partitions as usize).checked_mul(PARTITION_BYTES)? > bytes.len() {
             return None;
         }
@@ -113,11 +114,13 @@ impl PartitionSnapshot {
             return None;
         }
         let partition = PartitionId::new(TopicId(bytes.get_u64_le()), bytes.get_u32_le());
-        let (crc, csn) = (bytes.get_u32_le(), Csn(bytes.get_u64_le()));
+        let crc = bytes.get_u32_le();
+        let csn = Csn(bytes.get_u64_le());
         let crc = (crc != 0).then_some(crc);
         let newest = (csn > Csn::ZERO).then_some(EntryId { csn, crc });
         let next = Offset(bytes.get_u64_le());
-        let (batches, reserved) = (bytes.get_u32_le(), bytes.get_u32_le());
+        let batches = bytes.get_u32_le();
+        let reserved = bytes.get_u32_le();
         if reserved != 0 || (batches as usize).checked_mul(BATCH_HEAD_BYTES)? > bytes.len() {
             return None;
         }
@@ -130,7 +133,8 @@ fn batch(bytes: &mut Bytes) -> Option<RecordBatch> {
     if bytes.len() < BATCH_HEAD_BYTES {
         return None;
     }
-    let (length, crc) = (bytes.get_u32_le() as usize, bytes.get_u32_le());
+    let length = bytes.get_u32_le() as usize;
+    let crc = bytes.get_u32_le();
     (length <= bytes.len())
         .then(|| bytes.split_to(length))
         .and_then(|bytes| RecordBatch::check(bytes, crc).ok())

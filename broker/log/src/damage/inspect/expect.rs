@@ -101,7 +101,8 @@ mod tests {
     use super::*;
 
     fn topic(offset: u64) -> CatalogRecord {
-        let (id, policy) = (TopicId(TopicId::FIRST_USER + offset), TopicPolicy::default());
+        let id = TopicId(TopicId::FIRST_USER + offset);
+        let policy = TopicPolicy::default();
         let topic = TopicRecord {
             id,
             partitions: 1,

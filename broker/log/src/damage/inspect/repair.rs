@@ -78,7 +78,8 @@ fn record(opened: Opened, corruptions: &[Corruption]) -> Result<(), Error> {
 
 /// The records, in as few batches as possible.
 fn batches(records: impl Iterator<Item = SegmentsRecord>) -> Vec<RecordBatch> {
-    let (mut batches, mut builder) = (Vec::new(), BatchBuilder::default());
+    let mut batches = Vec::new();
+    let mut builder = BatchBuilder::default();
     for record in records.map(|record| record.encode()) {
         if builder.push(&record).is_err() {
             batches.push(std::mem::take(&mut builder).seal());

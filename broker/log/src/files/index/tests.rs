@@ -102,7 +102,8 @@ proptest! {
     #[test]
     fn an_index_decodes_as_encoded(entries in entries()) {
         let mut builder = IndexBuilder::default();
-        let (mut ends, mut position) = ([5_u64; 4], 4096);
+        let mut ends = [5_u64; 4];
+        let mut position = 4096;
         for (n, (index, records, bytes)) in entries.iter().enumerate() {
             let end = &mut ends[*index as usize];
             let location = EntryLocation { position, bytes: bytes + 200 };

@@ -49,8 +49,8 @@ impl Head {
             return Err("its padding is not zero".to_owned());
         }
         let stored = |(row, batch): (&Row, Checked)| {
-            let (Row { partition, envelope }, batch) =
-                (*row, batch.map_err(|error| error.to_string())?);
+            let Row { partition, envelope } = *row;
+            let batch = batch.map_err(|error| error.to_string())?;
             Ok(StoredBatch { partition, envelope, batch })
         };
         self.checked(entry).map(stored).collect()

@@ -47,7 +47,8 @@ impl Current {
         visible: &VisibleLog,
     ) {
         let FileHeader { salt, first, .. } = self.log_file.header;
-        let (prev_crc, end) = (self.before.entry_crc, self.file.position());
+        let prev_crc = self.before.entry_crc;
+        let end = self.file.position();
         let seal = Seal { reason, prev_crc, newest, end };
         let (summary, bytes) = std::mem::take(&mut self.index).finish(salt, first, seal);
         index_file::write(storage, &self.log_file.path, &bytes);

@@ -78,14 +78,16 @@ impl State {
         if let Some(active) = &self.active {
             newer = active.index.bytes;
             if newer >= bytes {
-                let (range, base) = (active.range(&active.index.points), active.index.base);
+                let range = active.range(&active.index.points);
+                let base = active.index.base;
                 return RetainedFrom::In { range, base, spare_bytes: newer - bytes };
             }
         }
         for span in self.spans.iter().rev() {
             newer += span.bytes;
             if newer >= bytes {
-                let (range, base) = (FileRange::from(span), span.base);
+                let range = FileRange::from(span);
+                let base = span.base;
                 return RetainedFrom::In { range, base, spare_bytes: newer - bytes };
             }
         }

@@ -242,7 +242,8 @@ impl Disk {
         }
         self.names.remove(from);
         self.names.insert(to.to_owned(), inode);
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         self.changes.push(NameChange::Rename { from, to, inode });
         Ok(())
     }

@@ -53,7 +53,9 @@ pub(super) struct PartitionQueue {
 
 impl Part {
     pub(super) fn new(partition: u32, batch: RecordBatch) -> Self {
-        let (response, first_sequence, expected_end) = (AckCell::default(), None, None);
+        let response = AckCell::default();
+        let first_sequence = None;
+        let expected_end = None;
         Self { partition, batch, response, first_sequence, expected_end, is_accumulated: false }
     }
 

@@ -75,7 +75,8 @@ impl Queue {
         mut batch: InFlightBatch,
         error: Error,
     ) -> Result<(), StreamFailure> {
-        let (code, was_sent_before) = (error.code(), batch.tries > 1);
+        let code = error.code();
+        let was_sent_before = batch.tries > 1;
         if code == Some(ErrorCode::SequenceGap)
             && let Some(partition) = batch.only_partition()
             && self.queues[partition as usize].rewinding
@@ -221,7 +222,8 @@ impl Queue {
     /// Fails everything that is left. Unsent batches had no effect; the outcome of in-flight ones
     /// is unknown.
     pub(in super::super) fn fail(&mut self, error: &Error) {
-        let (unsent, in_flight) = (error.for_unsent(), error.for_in_flight());
+        let unsent = error.for_unsent();
+        let in_flight = error.for_in_flight();
         let unknown = Error::OutcomeUnknown { reason: error.to_string() };
         for batch in std::mem::take(&mut self.sent).into_values() {
             batch.fail(if batch.tries > 1 { &unknown } else { &in_flight });

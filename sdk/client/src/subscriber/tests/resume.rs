@@ -102,7 +102,8 @@ async fn partitions_that_are_read_round_robin_resume() {
         assert_eq!(first.message::<SubscribeOpen>().topic_id, Some(TOPIC_ID));
         first.reject(Fault::new(ErrorCode::FilterNotReady, "it is compiling")).await;
         peer.close(0, "");
-        let (peer, mut served) = (broker.accept_client().await, Vec::new());
+        let peer = broker.accept_client().await;
+        let mut served = Vec::new();
         for _ in 0..PARTITIONS {
             let (mut stream, open) = peer.subscriber(0, 3).await;
             stream.send(&Frame::Data(data(0, &values(0..3)))).await;

@@ -133,7 +133,8 @@ impl Flags {
 
     /// Rejects flags that do not apply to the module's world.
     pub(super) fn check_fit(&self, world: World) -> Result<()> {
-        let (is_consumer, is_router) = (world == World::Consumer, world == World::Router);
+        let is_consumer = world == World::Consumer;
+        let is_router = world == World::Router;
         let misfits = [
             ("--out", !self.out.is_empty() && !is_consumer && !is_router),
             ("--from", self.from.is_some() && !is_consumer),
@@ -257,7 +258,8 @@ mod tests {
     use crate::test_args::parse;
 
     fn request(line: &str, file: &Deploy) -> DeployRequest {
-        let (name, world) = ("triage".parse().unwrap(), Some(World::Consumer));
+        let name = "triage".parse().unwrap();
+        let world = Some(World::Consumer);
         parse::<Flags>(line).unwrap().request(name, ModuleDigest([7; 32]), world, file).unwrap()
     }
 

@@ -91,7 +91,8 @@ proptest! {
         steps in prop::collection::vec((0..12_u64, 0..40_u64, 0..3_usize), 1..400),
     ) {
         let mut table = table(7);
-        let (mut known, mut now) = (HashMap::<u64, (Timestamp, Offset)>::new(), SINCE);
+        let mut known = HashMap::<u64, (Timestamp, Offset)>::new();
+        let mut now = SINCE;
         let mut next = Offset(7);
         for (number, ms, expired) in steps {
             now = now.plus_ms(ms);

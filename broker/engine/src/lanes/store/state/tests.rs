@@ -146,7 +146,8 @@ proptest! {
     #[test]
     fn a_lane_keeps_committed_changes(steps in steps()) {
         let lane = lane(&[]);
-        let (mut ahead, mut in_flight) = (StateAhead::default(), VecDeque::new());
+        let mut ahead = StateAhead::default();
+        let mut in_flight = VecDeque::new();
         let next_run = |ahead: &StateAhead| StateBuffer::new(Arc::clone(&lane), ahead.clone());
         let mut buffer = next_run(&ahead);
         let (mut durable, mut run, mut call) = <[BTreeMap<String, Bytes>; 3]>::default().into();
@@ -155,7 +156,8 @@ proptest! {
         for step in steps {
             match step {
                 Step::Change(key, value) => {
-                    let (key, value) = (key.to_string(), value.map(|len| Bytes::from(vec![0; len])));
+                    let key = key.to_string();
+                    let value = value.map(|len| Bytes::from(vec![0; len]));
                     buffer.change(&key, value.clone()).unwrap();
                     match value {
                         Some(value) => call.insert(key, value),

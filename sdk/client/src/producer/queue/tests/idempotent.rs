@@ -25,7 +25,8 @@ impl Model {
     fn judge(&mut self, rejection: Option<u32>) {
         let Some(frame) = self.frames.pop_front() else { return };
         let part = only(&frame);
-        let (partition, first) = (part.partition, part.first_sequence.unwrap());
+        let partition = part.partition;
+        let first = part.first_sequence.unwrap();
         let next = self.next.entry(partition).or_default();
         let count = u64::from(part.batch.record_count());
         let rejected = |code| Err(Error::from(Fault::new(code, "refused")));
@@ -110,7 +111,8 @@ proptest! {
         steps in prop::collection::vec(step(), 0..250),
     ) {
         let options = ProducerOptions { batch_bytes: 70, in_flight: 40, ..options() };
-        let (mut queue, mut broker) = (Queue::new(2, &options), Model::default());
+        let mut queue = Queue::new(2, &options);
+        let mut broker = Model::default();
         let mut pushed: Vec<(Target, DeliveryHandle)> = Vec::new();
         for step in steps {
             match step {
