@@ -3,11 +3,7 @@
 //!
 //! `LOGMILL_SEED` repeats a run as far as timing allows; `LOGMILL_SOAK` runs more rounds, for that
 //! many seconds.
-#![expect(
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "all of this is tests, which fail by panicking"
-)]
+#![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod crash {
     mod claims;

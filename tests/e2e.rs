@@ -1,9 +1,5 @@
 //! End-to-end tests: a real broker, the real command line, real modules.
-#![expect(
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "all of this is tests, which fail by panicking"
-)]
+#![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod e2e {
     mod acceptance;

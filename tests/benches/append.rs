@@ -5,16 +5,16 @@
 //! cargo bench -p logmill-benches --bench append
 //! ```
 //!
-//! Log and disk take turns of some milliseconds, so both run under the same load. The disk writes
-//! chunks with an `fdatasync` after each: chunks of a batch's size, and chunks of the size that the
-//! log wrote per sync. It prints the median and range of ten samples.
-//! Times are per batch of 64 records of 1 KiB. `LOGMILL_BENCH_DIR` selects the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! The log and the disk alternate every few milliseconds, so both run under the same load. The disk
+//! writes chunks with an `fdatasync` after each: chunks of a batch's size, and chunks of the size
+//! that the log wrote per sync. Prints the median and range of ten samples. Times are per batch of
+//! 64 records of 1 KiB. `LOGMILL_BENCH_DIR` selects the disk.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::Duration;
 
-use logmill_benches::measure::{self, OpenLog, Producing, RawDisk};
+use logmill_benches::measure::{self, OpenLog, ProduceOptions, RawDisk};
 use logmill_engine::Engine;
 use logmill_log::{Log as _, Stats};
 use logmill_model::RecordBatch;
@@ -23,31 +23,31 @@ use tokio::runtime::Runtime;
 const PARTITIONS: u32 = 16;
 const RECORDS: usize = 64;
 const RECORD_BYTES: usize = 1024;
-/// Unacknowledged batches at a time: 4 MiB.
-const MANY: u64 = 64;
+/// Maximum number of unacknowledged batches: 4 MiB.
+const IN_FLIGHT_MAX: u64 = 64;
 const SAMPLES: usize = 10;
 /// Batches per sample: 128 MiB.
 const BATCHES: u64 = 2048;
 
-/// Batches that are appended before the disk's turn.
-const fn turn(in_flight: u64) -> u64 {
+/// Number of batches to append before switching to the raw disk.
+const fn batches_per_round(in_flight: u64) -> u64 {
     if in_flight == 1 { 16 } else { 4 * in_flight }
 }
 
 /// Makes batches durable.
-trait Door {
+trait Appender {
     fn in_flight(&self) -> u64;
     fn append(&mut self, batches: u64) -> Duration;
     fn stats(&self) -> Stats;
 }
 
-struct LogDoor<'a> {
+struct LogAppender<'a> {
     log: OpenLog,
     batch: &'a RecordBatch,
     in_flight: u64,
 }
 
-impl Door for LogDoor<'_> {
+impl Appender for LogAppender<'_> {
     fn in_flight(&self) -> u64 {
         self.in_flight
     }
@@ -61,21 +61,21 @@ impl Door for LogDoor<'_> {
     }
 }
 
-struct EngineDoor<'a> {
+struct EngineAppender<'a> {
     runtime: &'a Runtime,
     engine: Engine,
     batch: &'a RecordBatch,
     in_flight: u64,
 }
 
-impl Door for EngineDoor<'_> {
+impl Appender for EngineAppender<'_> {
     fn in_flight(&self) -> u64 {
         self.in_flight
     }
 
     fn append(&mut self, batches: u64) -> Duration {
-        let how = Producing { partitions: PARTITIONS, batches, in_flight: self.in_flight };
-        self.runtime.block_on(measure::produce(&self.engine, self.batch, how))
+        let options = ProduceOptions { partitions: PARTITIONS, batches, in_flight: self.in_flight };
+        self.runtime.block_on(measure::produce(&self.engine, self.batch, options))
     }
 
     fn stats(&self) -> Stats {
@@ -87,49 +87,49 @@ impl Door for EngineDoor<'_> {
 #[derive(Default)]
 struct Ratios {
     /// Compared with the disk writing chunks of a batch.
-    of_batches: Vec<f64>,
+    vs_batch_writes: Vec<f64>,
     /// Compared with the disk writing chunks of a sync.
-    of_syncs: Vec<f64>,
+    vs_sync_writes: Vec<f64>,
     sync_bytes: Vec<f64>,
     batch_micros: Vec<f64>,
 }
 
 impl Ratios {
-    fn sample(&mut self, door: &mut dyn Door, batch: &[u8]) {
+    fn sample(&mut self, appender: &mut dyn Appender, batch: &[u8]) {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let mut disk = RawDisk::new(dir.path());
         let [mut took, mut by_batches, mut by_syncs] = [Duration::ZERO; 3];
-        let before = door.stats();
+        let before = appender.stats();
         let mut left = BATCHES;
         while left > 0 {
-            let turn = left.min(turn(door.in_flight()));
-            took += door.append(turn);
-            by_batches += disk.write(batch, turn);
-            let sync_bytes = mean_sync(before, door.stats());
+            let batches = left.min(batches_per_round(appender.in_flight()));
+            took += appender.append(batches);
+            by_batches += disk.write(batch, batches);
+            let sync_bytes = mean_sync(before, appender.stats());
             let chunk: Vec<u8> = batch.iter().copied().cycle().take(sync_bytes).collect();
-            let bytes = turn as f64 * batch.len() as f64;
+            let bytes = batches as f64 * batch.len() as f64;
             let chunks = (bytes / sync_bytes as f64).ceil();
             // The last chunk is complete.
             by_syncs +=
                 disk.write(&chunk, chunks as u64).mul_f64(bytes / (chunks * sync_bytes as f64));
-            left -= turn;
+            left -= batches;
         }
-        self.of_batches.push(by_batches.as_secs_f64() / took.as_secs_f64());
-        self.of_syncs.push(by_syncs.as_secs_f64() / took.as_secs_f64());
-        self.sync_bytes.push(mean_sync(before, door.stats()) as f64 / 1024.0);
+        self.vs_batch_writes.push(by_batches.as_secs_f64() / took.as_secs_f64());
+        self.vs_sync_writes.push(by_syncs.as_secs_f64() / took.as_secs_f64());
+        self.sync_bytes.push(mean_sync(before, appender.stats()) as f64 / 1024.0);
         self.batch_micros.push(took.as_secs_f64() * 1e6 / BATCHES as f64);
     }
 
     fn print(&self, name: &str) {
         let mut out = std::io::stdout().lock();
-        for (what, values) in [
+        for (label, values) in [
             ("µs per batch", &self.batch_micros),
-            ("of the disk, a batch and an fdatasync each", &self.of_batches),
-            ("of the disk, as much to an fdatasync as the log", &self.of_syncs),
+            ("of the disk, a batch and an fdatasync each", &self.vs_batch_writes),
+            ("of the disk, as much to an fdatasync as the log", &self.vs_sync_writes),
             ("KiB to an fdatasync", &self.sync_bytes),
         ] {
-            let [middle, low, high] = measure::middle(values);
-            writeln!(out, "{name}: {middle:.2} ({low:.2} to {high:.2}) {what}").unwrap();
+            let [median, low, high] = measure::median_and_range(values);
+            writeln!(out, "{name}: {median:.2} ({low:.2} to {high:.2}) {label}").unwrap();
         }
         writeln!(out).unwrap();
     }
@@ -144,7 +144,7 @@ fn bench_log(batch: &RecordBatch, name: &str, in_flight: u64) {
     for _ in 0..SAMPLES {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let (log, _) = OpenLog::new(dir.path(), PARTITIONS);
-        ratios.sample(&mut LogDoor { log, batch, in_flight }, batch.bytes());
+        ratios.sample(&mut LogAppender { log, batch, in_flight }, batch.bytes());
     }
     ratios.print(name);
 }
@@ -156,9 +156,9 @@ fn bench_engine(batch: &RecordBatch, name: &str, in_flight: u64) {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let engine = runtime.block_on(measure::engine(dir.path()));
         runtime.block_on(measure::create_topic(&engine, PARTITIONS));
-        let mut door = EngineDoor { runtime: &runtime, engine, batch, in_flight };
-        ratios.sample(&mut door, batch.bytes());
-        runtime.block_on(door.engine.shutdown()).unwrap();
+        let mut appender = EngineAppender { runtime: &runtime, engine, batch, in_flight };
+        ratios.sample(&mut appender, batch.bytes());
+        runtime.block_on(appender.engine.shutdown()).unwrap();
     }
     ratios.print(name);
 }
@@ -167,6 +167,6 @@ fn main() {
     let batch = measure::batch(RECORDS, RECORD_BYTES);
     bench_log(&batch, "log, one at a time", 1);
     bench_engine(&batch, "engine, one at a time", 1);
-    bench_log(&batch, "log, many in flight", MANY);
-    bench_engine(&batch, "engine, many in flight", MANY);
+    bench_log(&batch, "log, many in flight", IN_FLIGHT_MAX);
+    bench_engine(&batch, "engine, many in flight", IN_FLIGHT_MAX);
 }

@@ -1,15 +1,15 @@
-//! How much it costs a lane to claim a key for each record, with ten million claimed keys.
+//! Cost of claiming a key for each record, with ten million claimed keys.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench claims
 //! ```
 //!
-//! Two deployments of a module that drops all records read a topic each; one of them declares
-//! `idempotency = key`. First, each handles `LOGMILL_BENCH_KEYS` records (10 million by default):
-//! the difference in memory growth is what the keys take. Then both take turns with as many records
-//! with new keys. Only the lane is timed: the records exist before it is resumed.
-//! `LOGMILL_BENCH_DIR` selects the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! Two deployments of a module that drops all records read one topic each; one of them declares
+//! `idempotency = key`. First, each processes `LOGMILL_BENCH_KEYS` records (10 million by default):
+//! the difference in memory growth is the memory used by the keys. Then they alternate, processing
+//! equal numbers of records with new keys. Only the lane is timed: the records exist before it is
+//! resumed. `LOGMILL_BENCH_DIR` selects the disk.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -29,23 +29,23 @@ const BATCH: u64 = 512;
 const IN_FLIGHT: usize = 64;
 /// Maximum number of pending records while filling.
 const FILL: u64 = 400_000;
-/// Records per turn.
-const TURN: u64 = 150_000;
-/// The total stays below a deployment's limit of keys.
-const TURNS: usize = 5;
-const BAR_RATIO: f64 = 0.7;
-const BAR_BYTES: u64 = 250_000_000;
+/// Records per round.
+const ROUND_RECORDS: u64 = 150_000;
+/// The total stays below a deployment's key limit.
+const ROUNDS: usize = 5;
+const TARGET_RATIO: f64 = 0.7;
+const TARGET_BYTES: u64 = 250_000_000;
 
 /// A deployment with its own topic.
-struct Side {
+struct Fixture {
     engine: Engine,
     name: DeploymentName,
     topic: TopicName,
     /// Number of produced records, and the next one's key.
-    given: u64,
+    produced: u64,
 }
 
-impl Side {
+impl Fixture {
     async fn new(
         engine: &Engine,
         name: &str,
@@ -63,17 +63,16 @@ impl Side {
             ..DeployRequest::new(DeploymentName::clone(&name), digest)
         };
         engine.deploy(&Principal::Operator, request).await.unwrap();
-        Self { engine: engine.clone(), name, topic, given: 0 }
+        Self { engine: engine.clone(), name, topic, produced: 0 }
     }
 
-    /// Produces more records.
-    async fn give(&mut self, records: u64) {
+    async fn produce(&mut self, records: u64) {
         let mut acks = VecDeque::new();
         for _ in 0..records.div_ceil(BATCH) {
             let batch = self.batch();
             acks.push_back(self.engine.produce(&self.topic, 0, batch).await.unwrap());
             if acks.len() > IN_FLIGHT {
-                acks.pop_front().expect("there are some").await.unwrap();
+                acks.pop_front().expect("acks is not empty").await.unwrap();
             }
         }
         for ack in acks {
@@ -81,42 +80,42 @@ impl Side {
         }
     }
 
-    /// Handles records until this many were produced in total; returns how many bytes the process
-    /// grew by.
+    /// Produces and processes records up to this total. Returns the process's memory growth in
+    /// bytes.
     async fn fill(&mut self, records: u64) -> u64 {
         let before = measure::memory().0;
-        while self.given < records {
-            self.give(FILL.min(records - self.given)).await;
+        while self.produced < records {
+            self.produce(FILL.min(records - self.produced)).await;
             self.handle().await;
         }
         measure::memory().0.saturating_sub(before)
     }
 
     fn batch(&mut self) -> RecordBatch {
-        let first = self.given;
-        self.given += BATCH;
+        let first = self.produced;
+        self.produced += BATCH;
         let record = |number: u64| Record {
             key: Some(format!("key-{number:016x}").into()),
             value: Some(Bytes::from_static(b"0 drop")),
             ..Record::default()
         };
-        RecordBatch::from_records(&(first..self.given).map(record).collect::<Vec<_>>()).unwrap()
+        RecordBatch::from_records(&(first..self.produced).map(record).collect::<Vec<_>>()).unwrap()
     }
 
-    /// Handles all pending records; returns the time.
+    /// Processes all pending records and returns the elapsed time.
     async fn handle(&self) -> Duration {
         self.engine.resume(&self.name).await.unwrap();
         let started = Instant::now();
-        let mut looks = tokio::time::interval(Duration::from_millis(2));
+        let mut ticks = tokio::time::interval(Duration::from_millis(2));
         let counts = loop {
-            looks.tick().await;
+            ticks.tick().await;
             let found = self.engine.describe_deployment(&self.name).unwrap();
             if found.lanes[0].lag == 0 {
                 break found.counts;
             }
         };
         let took = started.elapsed();
-        assert_eq!((counts.dropped, counts.duplicates), (self.given, 0));
+        assert_eq!((counts.dropped, counts.duplicates), (self.produced, 0));
         self.engine.pause(&self.name).await.unwrap();
         took
     }
@@ -133,47 +132,47 @@ async fn run(component: &Path, dir: &Path) {
     let keys = measure::setting("LOGMILL_BENCH_KEYS", 10_000_000);
     let engine = measure::engine(dir).await;
     let uploaded = engine.upload_module(std::fs::read(component).unwrap().into()).await.unwrap();
-    let mut plain = Side::new(&engine, "plain", uploaded.digest, None).await;
+    let mut plain = Fixture::new(&engine, "plain", uploaded.digest, None).await;
     let mut claiming =
-        Side::new(&engine, "claiming", uploaded.digest, Some(Idempotency::Key)).await;
+        Fixture::new(&engine, "claiming", uploaded.digest, Some(Idempotency::Key)).await;
     let mut out = std::io::stdout().lock();
     // All caches are full, so further growth comes from the records.
-    plain.fill(4 * TURN).await;
-    let [without, with] = [plain.fill(4 * TURN + keys).await, claiming.fill(keys).await];
+    plain.fill(4 * ROUND_RECORDS).await;
+    let [without, with] = [plain.fill(4 * ROUND_RECORDS + keys).await, claiming.fill(keys).await];
     let taken = with.saturating_sub(without);
-    let holds = if taken < BAR_BYTES { "under" } else { "OVER" };
+    let verdict = if taken < TARGET_BYTES { "under" } else { "OVER" };
     let mb = |bytes: u64| bytes as f64 / 1e6;
     writeln!(
         out,
-        "{} keys take {:.0} MB, {:.1} bytes each, {holds} the bar of {:.0} MB; as many records without keys {:.0} MB",
-        claiming.given,
+        "{} keys take {:.0} MB, {:.1} bytes each, {verdict} the bar of {:.0} MB; as many records without keys {:.0} MB",
+        claiming.produced,
         mb(taken),
-        taken as f64 / claiming.given as f64,
-        mb(BAR_BYTES),
+        taken as f64 / claiming.produced as f64,
+        mb(TARGET_BYTES),
         mb(without)
     )
     .unwrap();
     let mut ratios = Vec::new();
-    for turn in 1..=TURNS {
-        plain.give(TURN).await;
-        claiming.give(TURN).await;
+    for round in 1..=ROUNDS {
+        plain.produce(ROUND_RECORDS).await;
+        claiming.produce(ROUND_RECORDS).await;
         let [without, with] = [plain.handle().await, claiming.handle().await];
-        let rate = |took: Duration| TURN as f64 / took.as_secs_f64();
+        let rate = |took: Duration| ROUND_RECORDS as f64 / took.as_secs_f64();
         ratios.push(rate(with) / rate(without));
         writeln!(
             out,
-            "turn {turn}: {:.0} records/s without keys, {:.0} with",
+            "round {round}: {:.0} records/s without keys, {:.0} with",
             rate(without),
             rate(with)
         )
         .unwrap();
     }
     engine.shutdown().await.unwrap();
-    let [middle, low, high] = measure::middle(&ratios);
-    let holds = if middle >= BAR_RATIO { "over" } else { "UNDER" };
+    let [median, low, high] = measure::median_and_range(&ratios);
+    let verdict = if median >= TARGET_RATIO { "over" } else { "UNDER" };
     writeln!(
         out,
-        "with keys {middle:.2} ({low:.2} to {high:.2}) of without, {holds} the bar of {BAR_RATIO}"
+        "with keys {median:.2} ({low:.2} to {high:.2}) of without, {verdict} the bar of {TARGET_RATIO}"
     )
     .unwrap();
 }

@@ -4,12 +4,12 @@
 //! cargo bench -p logmill-benches --bench clean
 //! ```
 //!
-//! The records of 51 of 100 partitions expire immediately. So each file is just over half dead when
-//! it is sealed, and the unthrottled cleaner rewrites the rest of it once: the most work that
-//! appends can cause. The time includes rewriting everything. The raw disk takes turns writing as
-//! many batches, as in the bench `append`. `LOGMILL_BENCH_BYTES` sets how much is appended per turn
-//! (1 GiB by default), `LOGMILL_BENCH_TURNS` the number of turns, and `LOGMILL_BENCH_DIR` the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! The records of 51 of 100 partitions expire immediately, so each file is just over half dead when
+//! it is sealed, and the unthrottled cleaner rewrites the rest of it once. This is the worst case.
+//! The time includes all rewriting. The raw disk writes as many batches after each round, as in the
+//! `append` benchmark. `LOGMILL_BENCH_BYTES` sets the bytes per round (1 GiB by default),
+//! `LOGMILL_BENCH_TURNS` the number of rounds, and `LOGMILL_BENCH_DIR` the disk.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,66 +22,66 @@ use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Csn, PartitionId, Record, RecordBatch, Timestamp};
 
 const PARTITIONS: u32 = 100;
-/// The first ones expire immediately.
+/// Number of partitions whose records expire immediately.
 const SHORT_LIVED: u32 = 51;
 const IN_FLIGHT: u64 = 64;
-/// How long the cleaner waits if it has nothing to do.
+/// How long the cleaner sleeps when idle.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The result of a turn.
-struct Turn {
+/// The result of a round.
+struct Round {
     took: Duration,
     cleaned: Report,
     backlog_bytes_max: u64,
     sync_bytes: usize,
 }
 
-/// Requests for durability, and where to report it.
+/// Records to commit, and a channel that is notified when they are durable.
 type Proposal = (Vec<Record>, SyncSender<()>);
 
 fn main() {
     let bytes = measure::setting("LOGMILL_BENCH_BYTES", 1 << 30);
-    let turns = measure::setting("LOGMILL_BENCH_TURNS", 5);
+    let rounds = measure::setting("LOGMILL_BENCH_TURNS", 5);
     let batch = measure::batch(64, 1024);
     let batches = bytes / batch.bytes().len() as u64;
     let mut out = std::io::stdout().lock();
-    let mut of_batches = Vec::new();
-    let mut of_syncs = Vec::new();
-    for _ in 0..turns {
-        let turn = turn(&batch, batches);
+    let mut vs_batch_writes = Vec::new();
+    let mut vs_sync_writes = Vec::new();
+    for _ in 0..rounds {
+        let round = run_round(&batch, batches);
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let mut disk = RawDisk::new(dir.path());
         let by_batches = disk.write(batch.bytes(), batches);
-        let chunk: Vec<u8> = batch.bytes().iter().copied().cycle().take(turn.sync_bytes).collect();
+        let chunk: Vec<u8> = batch.bytes().iter().copied().cycle().take(round.sync_bytes).collect();
         let by_syncs =
             disk.write(&chunk, (batches * batch.bytes().len() as u64).div_ceil(chunk.len() as u64));
-        of_batches.push(by_batches.as_secs_f64() / turn.took.as_secs_f64());
-        of_syncs.push(by_syncs.as_secs_f64() / turn.took.as_secs_f64());
+        vs_batch_writes.push(by_batches.as_secs_f64() / round.took.as_secs_f64());
+        vs_sync_writes.push(by_syncs.as_secs_f64() / round.took.as_secs_f64());
         let mb = |bytes: u64| bytes as f64 / 1e6;
-        let Report { files, bytes: dropped, segment_bytes } = turn.cleaned;
+        let Report { files, bytes: dropped, segment_bytes } = round.cleaned;
         writeln!(
             out,
             "{:.0} MB in {:.2?}: {files} files of {:.0} MB became {:.0} MB, at most {:.0} MB waited",
             mb(bytes),
-            turn.took,
+            round.took,
             mb(dropped),
             mb(segment_bytes),
-            mb(turn.backlog_bytes_max)
+            mb(round.backlog_bytes_max)
         )
         .unwrap();
     }
-    for (what, values) in [
-        ("of the disk, a batch and an fdatasync each", &of_batches),
-        ("of the disk, as much to an fdatasync as the log", &of_syncs),
+    for (label, values) in [
+        ("of the disk, a batch and an fdatasync each", &vs_batch_writes),
+        ("of the disk, as much to an fdatasync as the log", &vs_sync_writes),
     ] {
-        let [middle, low, high] = measure::middle(values);
-        writeln!(out, "while all is rewritten: {middle:.2} ({low:.2} to {high:.2}) {what}")
+        let [median, low, high] = measure::median_and_range(values);
+        writeln!(out, "while all is rewritten: {median:.2} ({low:.2} to {high:.2}) {label}")
             .unwrap();
     }
 }
 
 /// Appends batches while the cleaner works, and waits until it is finished.
-fn turn(batch: &RecordBatch, batches: u64) -> Turn {
+fn run_round(batch: &RecordBatch, batches: u64) -> Round {
     let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
     let (mut log, cleaner) = OpenLog::new(dir.path(), PARTITIONS);
     let (propose, proposals) = sync_channel(1);
@@ -90,23 +90,23 @@ fn turn(batch: &RecordBatch, batches: u64) -> Turn {
         let cleaning = scope.spawn(|| clean(cleaner, propose, &all_appended));
         let started = Instant::now();
         let mut appended = 0;
-        log.append_and(batch, batches, IN_FLIGHT, &mut |log| {
+        log.append_with(batch, batches, IN_FLIGHT, &mut |log| {
             appended += 1;
             if appended % u64::from(PARTITIONS) == 0 {
                 trim(log);
             }
-            while let Ok(proposal) = proposals.try_recv() {
-                commit(log, proposal);
+            while let Ok((records, done)) = proposals.try_recv() {
+                commit(log, &records, done);
             }
         });
         trim(&log);
         all_appended.store(true, Ordering::Release);
-        answer_all(&mut log, &proposals);
+        commit_all(&mut log, &proposals);
         let (cleaned, backlog_bytes_max) = cleaning.join().unwrap();
         let took = started.elapsed();
         let stats = log.log.stats();
         let sync_bytes = usize::try_from(stats.bytes / stats.syncs).unwrap();
-        Turn { took, cleaned, backlog_bytes_max, sync_bytes }
+        Round { took, cleaned, backlog_bytes_max, sync_bytes }
     })
 }
 
@@ -116,14 +116,14 @@ fn trim(log: &OpenLog) {
     }
 }
 
-fn answer_all(log: &mut OpenLog, proposals: &Receiver<Proposal>) {
-    while let Ok(proposal) = proposals.recv() {
-        commit(log, proposal);
+fn commit_all(log: &mut OpenLog, proposals: &Receiver<Proposal>) {
+    while let Ok((records, done)) = proposals.recv() {
+        commit(log, &records, done);
     }
 }
 
-fn commit(log: &mut OpenLog, (records, done): Proposal) {
-    log.commit(PartitionId::SEGMENTS, RecordBatch::from_records(&records).unwrap(), done);
+fn commit(log: &mut OpenLog, records: &[Record], done: SyncSender<()>) {
+    log.commit(PartitionId::SEGMENTS, RecordBatch::from_records(records).unwrap(), done);
 }
 
 /// Cleans until everything is appended and nothing is left to clean.

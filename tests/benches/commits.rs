@@ -1,9 +1,9 @@
-//! How fast commits become durable on an object store that takes some time for each write.
+//! Commit latency and throughput on an object store with simulated write latency.
 //!
-//! `cargo bench -p logmill-benches --bench commits` prints for each latency of the store: the time to a durable commit at 2,000
-//! records of 1 KB a second, and the most bytes a second in batches of 64 of them.
+//! `cargo bench -p logmill-benches --bench commits` prints, for each store latency, the commit
+//! latency at 2,000 records of 1 KB per second, and the peak throughput with batches of 64 records.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark fails by a panic")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -24,7 +24,7 @@ use tokio::time::sleep_until;
 
 const RECORD_BYTES: usize = 1000;
 const SECONDS: u64 = 5;
-/// As many bytes as the broker has in flight at most.
+/// The broker's limit on in-flight bytes.
 const IN_FLIGHT: usize = 32 << 20;
 
 struct Commits {
@@ -34,7 +34,7 @@ struct Commits {
 }
 
 impl Commits {
-    /// Appends a batch of so many records. The receiver gets the time until it was durable.
+    /// Appends a batch of `records` records. The receiver yields the commit latency.
     fn append(&mut self, records: usize) -> Receiver<Duration> {
         let value = vec![7; RECORD_BYTES];
         let record = Record { value: Some(value.into()), ..Record::default() };
@@ -93,7 +93,8 @@ fn latency(runtime: &Runtime, commits: &mut Commits) -> (Duration, Duration) {
             commits.append(1)
         })
         .collect();
-    let mut times: Vec<Duration> = waiting.into_iter().map(|it| it.recv().unwrap()).collect();
+    let mut times: Vec<Duration> =
+        waiting.into_iter().map(|pending| pending.recv().unwrap()).collect();
     times.sort_unstable();
     (times[times.len() / 2], times[times.len() * 99 / 100])
 }
@@ -112,7 +113,7 @@ fn bytes_per_second(commits: &mut Commits) -> f64 {
         }
     }
     let rate = done as f64 / begin.elapsed().as_secs_f64();
-    waiting.into_iter().for_each(|it| assert!(it.recv().is_ok()));
+    waiting.into_iter().for_each(|pending| assert!(pending.recv().is_ok()));
     rate
 }
 

@@ -1,9 +1,9 @@
-//! How long 100 members of a group need to share 1000 partitions, and what idle Kafka connections cost.
+//! Time to assign 1000 partitions to a group of 100 members, and memory per idle Kafka connection.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench groups
 //! ```
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -36,8 +36,8 @@ async fn main() {
     let admin = broker.admin().await;
     until("the group is stable", async || {
         let group = admin.group("mailers".parse().unwrap()).await.ok()?;
-        let shares = group.members.iter().map(|it| it.partitions.len());
-        let is_even = group.members.len() == MEMBERS && shares.clone().all(|it| it == 10);
+        let assigned = group.members.iter().map(|member| member.partitions.len());
+        let is_even = group.members.len() == MEMBERS && assigned.clone().all(|count| count == 10);
         (is_even && group.state == GroupState::Stable).then_some(())
     })
     .await;

@@ -1,12 +1,12 @@
-//! How fast single records are produced over HTTP, next to as many connections over QUIC.
+//! Throughput of single records over HTTP, compared with as many connections over QUIC.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench http
 //! ```
 //!
-//! Both use one broker in turn, `LOGMILL_BENCH_RUNS` times (5), with one record in flight on each connection. Prints the
-//! medians and their ratio.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! The two alternate on one broker, `LOGMILL_BENCH_RUNS` times (5), with one record in flight per
+//! connection. Prints the medians and their ratio.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::Instant;
@@ -18,18 +18,18 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
-/// Connections, and the records of all of them.
+/// Number of connections and total number of records.
 const CASES: [(usize, usize); 3] = [(1, 5_000), (50, 60_000), (200, 100_000)];
 const SIZE: usize = 100;
 
-async fn quic(broker: &Broker, (connections, records): (usize, usize)) -> f64 {
+async fn quic(broker: &Broker, connections: usize, records: usize) -> f64 {
     let line = format!(
         "bench produce --connections {connections} --in-flight 1 --records {records} --batch 1 --size {SIZE}"
     );
     broker.json::<serde_json::Value>(&line).await["records_per_s"].as_f64().unwrap()
 }
 
-async fn http(broker: &Broker, (connections, records): (usize, usize)) -> f64 {
+async fn http(broker: &Broker, connections: usize, records: usize) -> f64 {
     let address = broker.connection().http.clone().unwrap();
     let token = broker.token();
     let value = "x".repeat(SIZE);
@@ -47,15 +47,15 @@ async fn http(broker: &Broker, (connections, records): (usize, usize)) -> f64 {
     for mut stream in open {
         let request = request.clone();
         clients.spawn(async move {
-            let mut answer = Vec::with_capacity(1024);
+            let mut response = Vec::with_capacity(1024);
             for _ in 0..records / connections {
                 stream.write_all(request.as_bytes()).await.unwrap();
-                answer.clear();
+                response.clear();
                 // Only the end of the body has a brace.
-                while !answer.ends_with(b"}") {
-                    assert!(stream.read_buf(&mut answer).await.unwrap() > 0);
+                while !response.ends_with(b"}") {
+                    assert!(stream.read_buf(&mut response).await.unwrap() > 0);
                 }
-                assert!(answer.starts_with(b"HTTP/1.1 200"));
+                assert!(response.starts_with(b"HTTP/1.1 200"));
             }
         });
     }
@@ -68,16 +68,17 @@ async fn main() {
     let runs = measure::setting("LOGMILL_BENCH_RUNS", 5);
     let mut out = std::io::stdout().lock();
     writeln!(out, "connections   QUIC records/s   HTTP records/s   ratio").unwrap();
-    for case in CASES {
+    for (connections, records) in CASES {
         let broker = Broker::start_on(PROGRAM, &DataDir::new()).await;
         broker.create_topic("t", 1).await;
         let mut over_quic = Vec::new();
         let mut over_http = Vec::new();
         for _ in 0..runs {
-            over_quic.push(quic(&broker, case).await);
-            over_http.push(http(&broker, case).await);
+            over_quic.push(quic(&broker, connections, records).await);
+            over_http.push(http(&broker, connections, records).await);
         }
-        let [quic, http] = [over_quic, over_http].map(|rates| measure::middle(&rates)[0]);
-        writeln!(out, "{:11}   {quic:14.0}   {http:14.0}   {:5.2}", case.0, http / quic).unwrap();
+        let [quic, http] = [over_quic, over_http].map(|rates| measure::median_and_range(&rates)[0]);
+        writeln!(out, "{connections:11}   {quic:14.0}   {http:14.0}   {:5.2}", http / quic)
+            .unwrap();
     }
 }

@@ -6,19 +6,19 @@
 //!
 //! `LOGMILL_BENCH_BYTES` sets how much is written (2 GiB by default), in batches of 16 KiB, with
 //! 4096 in flight: the engine's limit in bytes. `LOGMILL_BENCH_DIR` selects the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 
-use logmill_benches::measure::{self, Producing};
+use logmill_benches::measure::{self, ProduceOptions};
 use logmill_log::Settings;
 
 const PARTITIONS: u32 = 1000;
 const IN_FLIGHT: u64 = 4096;
 const STEPS: u64 = 8;
-const BAR_BYTES: u64 = 300_000_000;
+const TARGET_BYTES: u64 = 300_000_000;
 
-/// The idle program.
+/// Memory of the idle process.
 const PROGRAM_BYTES: u64 = 10_000_000;
 /// Per partition, in the active file and the 16 files before it, which 2 GiB fill.
 const PARTITION_BYTES: u64 = 400 + 300 + 16 * 2 * 64;
@@ -43,23 +43,24 @@ async fn main() {
     let mb = |bytes: u64| bytes as f64 / 1e6;
     writeln!(out, "before the first write: {:.0} MB", mb(measure::memory().0)).unwrap();
     for step in 1..=STEPS {
-        let how = Producing { partitions: PARTITIONS, batches, in_flight: IN_FLIGHT };
-        let took = measure::produce(&engine, &batch, how).await;
+        let options = ProduceOptions { partitions: PARTITIONS, batches, in_flight: IN_FLIGHT };
+        let took = measure::produce(&engine, &batch, options).await;
         let written = batches * batch.bytes().len() as u64;
         let rate = mb(written) / took.as_secs_f64();
-        let (now, most) = measure::memory();
+        let (now, peak) = measure::memory();
         writeln!(
             out,
             "after {:.0} MB in {PARTITIONS} partitions, at {rate:.0} MB/s: {:.0} MB, at most {:.0} MB",
             mb(step * written),
             mb(now),
-            mb(most)
+            mb(peak)
         )
         .unwrap();
     }
     engine.shutdown().await.unwrap();
-    let (_, most) = measure::memory();
-    let holds = if most < BAR_BYTES { "under" } else { "OVER" };
+    let (_, peak) = measure::memory();
+    let verdict = if peak < TARGET_BYTES { "under" } else { "OVER" };
     writeln!(out, "planned, without what the allocator holds: {:.0} MB", mb(planned)).unwrap();
-    writeln!(out, "{holds} the bar: at most {:.0} MB of {:.0}", mb(most), mb(BAR_BYTES)).unwrap();
+    writeln!(out, "{verdict} the bar: at most {:.0} MB of {:.0}", mb(peak), mb(TARGET_BYTES))
+        .unwrap();
 }

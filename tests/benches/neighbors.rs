@@ -1,13 +1,14 @@
-//! How well a client is served while others take all they can get.
+//! Latency and throughput of a client while noisy neighbors overload the broker.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench neighbors
 //! ```
 //!
-//! A client sends single records through a small consumer, at a quarter of the rate that it reaches alone: before, during and
-//! after each attack. Attackers have the lowest priority. Medians of five rounds, each with a new broker.
-//! `LOGMILL_BENCH_ATTACK` selects one attack by its number, `LOGMILL_BENCH_ROUNDS` changes the rounds.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! A client sends single records through a small consumer at a quarter of its peak rate: before,
+//! during and after each attack. Attackers run at the lowest priority. Prints the medians of five
+//! rounds, each with a new broker. `LOGMILL_BENCH_ATTACK` selects one attack by number, and
+//! `LOGMILL_BENCH_ROUNDS` sets the number of rounds.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::path::Path;
@@ -22,11 +23,11 @@ use tokio::task::JoinSet;
 
 const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 /// How long each measurement lasts.
-const LASTS: Duration = Duration::from_secs(1);
-/// How long after the attack everything is measured again.
+const MEASURE_TIME: Duration = Duration::from_secs(1);
+/// Delay between the end of the attack and the last measurement.
 const RECOVERY: Duration = Duration::from_secs(2);
 
-/// Names the broker's connection file to a process that attacks.
+/// Passes the path of the broker's connection file to the attacker process.
 const ATTACKED: &str = "LOGMILL_BENCH_ATTACKED";
 
 fn main() {
@@ -52,7 +53,7 @@ fn main() {
         let rounds: Vec<Vec<f64>> = (0..rounds).map(|_| runtime.block_on(round(number))).collect();
         let medians = (0..rounds[0].len()).map(|column| {
             let values: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
-            measure::middle(&values)[0]
+            measure::median_and_range(&values)[0]
         });
         for (median, width) in medians.zip([10, 6, 9, 7, 7, 9, 7, 7, 8, 7]) {
             let digits = usize::from(width < 10 && median < 100.0);
@@ -64,7 +65,7 @@ fn main() {
     }
 }
 
-/// Attacks until its input is closed. Without an attack, it only computes, to show what that costs on this machine.
+/// Attacks until stdin is closed. With no attack, only burns CPU, as a baseline for this machine.
 async fn attack(attack: Option<Attack>, connection_file: &Path) {
     let mut _attacking = JoinSet::new();
     match attack {
@@ -92,10 +93,10 @@ async fn round(number: usize) -> Vec<f64> {
     if let Some(attack) = attack {
         attack.prepare(&broker).await;
     }
-    neighbor.send_steadily(None, LASTS / 2).await;
-    let (_, peak) = neighbor.send_steadily(None, LASTS).await;
+    neighbor.send_steadily(None, MEASURE_TIME / 2).await;
+    let (_, peak) = neighbor.send_steadily(None, MEASURE_TIME).await;
     let rate = Some(peak / 4.0);
-    let before = neighbor.send_steadily(rate, LASTS).await;
+    let before = neighbor.send_steadily(rate, MEASURE_TIME).await;
     let mut attacker = Command::new(std::env::current_exe().unwrap())
         .env("LOGMILL_BENCH_ATTACK", number.to_string())
         .env(ATTACKED, &broker.connection().path)
@@ -105,7 +106,7 @@ async fn round(number: usize) -> Vec<f64> {
         .unwrap();
     attacker.stdout.take().unwrap().read_u8().await.unwrap();
     pause(Duration::from_secs(1)).await;
-    let during = neighbor.send_steadily(rate, LASTS).await;
+    let during = neighbor.send_steadily(rate, MEASURE_TIME).await;
     let pauses = neighbor.pause_consumer(20).await;
     drop(attacker.stdin.take());
     attacker.wait().await.unwrap();
@@ -113,12 +114,12 @@ async fn round(number: usize) -> Vec<f64> {
         attack.end(&broker).await;
     }
     pause(RECOVERY).await;
-    let after = neighbor.send_steadily(rate, LASTS).await;
-    let p99 = |of: &[Duration]| of[of.len() * 99 / 100].as_secs_f64() * 1000.0;
+    let after = neighbor.send_steadily(rate, MEASURE_TIME).await;
+    let p99 = |sorted: &[Duration]| sorted[sorted.len() * 99 / 100].as_secs_f64() * 1000.0;
     let all = [before.0, during.0, after.0];
     let mut columns = vec![peak / 4.0, during.1 / before.1 * 100.0];
-    columns.extend(all.iter().map(|it| p99(&it.acks)));
-    columns.extend(all.iter().map(|it| p99(&it.outputs)));
+    columns.extend(all.iter().map(|phase| p99(&phase.acks)));
+    columns.extend(all.iter().map(|phase| p99(&phase.outputs)));
     columns.extend([p99(&pauses), broker.peak_memory() as f64 / 1e6]);
     columns
 }

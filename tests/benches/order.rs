@@ -6,9 +6,9 @@
 //!
 //! A lane handles `LOGMILL_BENCH_RECORDS` records (500,000 by default) with 10,000 keys: once
 //! without failures, and once with one key in a hundred always failing, with the default backoff.
-//! Measures the time until all records of the other keys have their outcome. Both runs are repeated
-//! in turn, `LOGMILL_BENCH_RUNS` times (3). `LOGMILL_BENCH_DIR` selects the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! Measures the time until all records of the other keys have an outcome. The two runs alternate
+//! `LOGMILL_BENCH_RUNS` times (3). `LOGMILL_BENCH_DIR` selects the disk.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -24,14 +24,14 @@ const KEYS: u64 = 10_000;
 /// One key in this many fails.
 const FAILING: u64 = 100;
 const PER_BATCH: u64 = 500;
-const BAR: f64 = 0.9;
+const TARGET_RATIO: f64 = 0.9;
 
 fn record(number: u64, fails: bool) -> Record {
     let key = number * 7919 % KEYS;
-    let what = if fails && key.is_multiple_of(FAILING) { "fail" } else { "none" };
+    let verb = if fails && key.is_multiple_of(FAILING) { "fail" } else { "none" };
     Record {
         key: Some(format!("key-{key}").into()),
-        value: Some(format!("{number} {what}").into()),
+        value: Some(format!("{number} {verb}").into()),
         ..Record::default()
     }
 }
@@ -56,7 +56,7 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
     let engine = measure::engine(dir.path()).await;
     produce(&engine, records, fails).await;
-    let healthy = (0..records).filter(|it| record(*it, fails).value.unwrap().ends_with(b"none"));
+    let healthy = (0..records).filter(|nth| record(*nth, fails).value.unwrap().ends_with(b"none"));
     let healthy = healthy.count() as u64;
     let module = engine.upload_module(component.to_vec().into()).await.unwrap();
     let name: DeploymentName = "bench".parse().unwrap();
@@ -112,6 +112,6 @@ async fn main() {
         )
         .unwrap();
     }
-    let [middle, least, most] = measure::middle(&ratios);
-    writeln!(out, "ratio {middle:.2} ({least:.2} to {most:.2}); the bar is {BAR}").unwrap();
+    let [median, min, max] = measure::median_and_range(&ratios);
+    writeln!(out, "ratio {median:.2} ({min:.2} to {max:.2}); the bar is {TARGET_RATIO}").unwrap();
 }

@@ -1,10 +1,10 @@
-//! How many records a webhook sends each second to a receiver on the same machine, and how long after its commit a
-//! record arrives at half that load.
+//! Throughput of a webhook to a receiver on the same machine, and latency from commit to arrival at
+//! half that load.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench outbox
 //! ```
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 
 const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
 const RECORDS: usize = 50_000;
-/// Records each second while latency is measured: few, and half the load that is wanted.
+/// Records per second while latency is measured: a light load, and half the target load.
 const RATES: [u32; 2] = [250, 2_500];
 const SECONDS: u32 = 5;
 
@@ -34,20 +34,22 @@ async fn main() {
     let started = Instant::now();
     produce(&client, RECORDS).await;
     let mut arrived = receiver.ledger.subscribe();
-    within("all records arrive", arrived.wait_for(|it| it.len() >= RECORDS)).await.unwrap();
+    within("all records arrive", arrived.wait_for(|requests| requests.len() >= RECORDS))
+        .await
+        .unwrap();
     let per_s = RECORDS as f64 / started.elapsed().as_secs_f64();
     writeln!(out, "{per_s:.0} requests/s").unwrap();
     for rate in RATES {
-        let waits = waits(&client, &receiver, rate).await;
-        let part = |part: f64| waits[(waits.len() as f64 * part) as usize];
-        let p50 = part(0.5);
-        let p99 = part(0.99);
+        let latencies = latencies(&client, &receiver, rate).await;
+        let quantile = |fraction: f64| latencies[(latencies.len() as f64 * fraction) as usize];
+        let p50 = quantile(0.5);
+        let p99 = quantile(0.99);
         writeln!(out, "at {rate}/s, from ack to arrival: p50 {p50:?}, p99 {p99:?}").unwrap();
     }
 }
 
-/// How long after its ack each record arrives, in order.
-async fn waits(client: &Client, receiver: &Receiver, rate: u32) -> Vec<Duration> {
+/// Latency from ack to arrival of each record, sorted.
+async fn latencies(client: &Client, receiver: &Receiver, rate: u32) -> Vec<Duration> {
     receiver.ledger.send_replace(Default::default());
     let acked = Arc::new(Mutex::new(Vec::new()));
     let mut interval = tokio::time::interval(Duration::from_secs(1) / rate);
@@ -67,12 +69,12 @@ async fn waits(client: &Client, receiver: &Receiver, rate: u32) -> Vec<Duration>
         at[request.body.parse::<usize>().unwrap()].get_or_insert(request.at);
     }
     let acked = acked.lock().await;
-    let waits = acked
+    let latencies = acked
         .iter()
         .filter_map(|(id, acked)| Some(at[*id as usize]?.saturating_duration_since(*acked)));
-    let mut waits: Vec<Duration> = waits.collect();
-    waits.sort_unstable();
-    waits
+    let mut latencies: Vec<Duration> = latencies.collect();
+    latencies.sort_unstable();
+    latencies
 }
 
 async fn produce(client: &Client, count: usize) {

@@ -4,9 +4,10 @@
 //! cargo bench -p logmill-benches --bench pipe
 //! ```
 //!
-//! Each case runs on the pipe and with `logmill bench produce` in turn, `LOGMILL_BENCH_RUNS` times (5). Prints the
-//! medians and their ratio. `LOGMILL_BENCH_DIR` selects the disk, and `LOGMILL_BENCH_CASES` the first cases only.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! Each case alternates between the pipe and `logmill bench produce`, `LOGMILL_BENCH_RUNS` times
+//! (5). Prints the medians and their ratio. `LOGMILL_BENCH_DIR` selects the disk, and
+//! `LOGMILL_BENCH_CASES` limits the number of cases.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::path::Path;
@@ -25,7 +26,7 @@ use tokio::task::JoinSet;
 
 /// The size of an ack.
 const ACK: usize = 32;
-/// Before each chunk: its CRC-32C.
+/// The size of the CRC-32C that precedes each chunk.
 const CRC: usize = 4;
 
 #[derive(Clone, Copy)]
@@ -65,7 +66,7 @@ struct Rate {
 /// A chunk to be made durable.
 type Job = (Bytes, oneshot::Sender<()>);
 
-/// Writes all chunks that are waiting, syncs once, and answers.
+/// Group commit: writes all pending chunks, syncs once, and acks them.
 fn write_groups(dir: &Path, jobs: &Receiver<Job>) {
     let mut disk = RawDisk::new(dir);
     while let Ok(first) = jobs.recv() {
@@ -87,21 +88,21 @@ async fn serve(endpoint: RawEndpoint, chunk: usize, jobs: SyncSender<Job>) {
         let jobs = jobs.clone();
         streams.spawn(async move {
             let (send, receive) = connection.quic.accept_bi().await.unwrap();
-            answer(send, receive, chunk, jobs).await;
+            serve_stream(send, receive, chunk, jobs).await;
             connection.quic.closed().await;
         });
     }
 }
 
-/// Checks each chunk, and answers when it is durable, in order.
-async fn answer(
+/// Verifies each chunk and acks it, in order, once it is durable.
+async fn serve_stream(
     mut send: SendStream,
     mut receive: RecvStream,
     chunk: usize,
     jobs: SyncSender<Job>,
 ) {
     let (queue, mut durable) = tokio::sync::mpsc::channel::<oneshot::Receiver<()>>(1024);
-    let answering = tokio::spawn(async move {
+    let acking = tokio::spawn(async move {
         while let Some(first) = durable.recv().await {
             let _ = first.await;
             let mut acks = vec![0; ACK];
@@ -117,7 +118,7 @@ async fn answer(
         }
     });
     let mut buffer = BytesMut::new();
-    // An error: the client has all acks, and has disconnected.
+    // An error means that the client has received all acks and disconnected.
     while let Ok(Some(read)) = receive.read_chunk(1 << 20, true).await {
         buffer.extend_from_slice(&read.bytes);
         while buffer.len() >= CRC + chunk {
@@ -130,7 +131,7 @@ async fn answer(
         }
     }
     drop(queue);
-    answering.await.unwrap();
+    acking.await.unwrap();
 }
 
 async fn pipe(case: Case, dir: &Path) -> Rate {
@@ -142,8 +143,8 @@ async fn pipe(case: Case, dir: &Path) -> Rate {
     let trust = Trust::Fingerprint(endpoint.fingerprint().parse().unwrap());
     let options = ConnectOptions::new(endpoint.address().to_string(), trust, "");
     let (jobs, queue) = sync_channel(4096);
-    let of_disk = dir.to_owned();
-    let writer = std::thread::spawn(move || write_groups(&of_disk, &queue));
+    let disk_dir = dir.to_owned();
+    let writer = std::thread::spawn(move || write_groups(&disk_dir, &queue));
     let server = tokio::spawn(serve(endpoint, chunk, jobs));
     let mut open = Vec::new();
     for _ in 0..case.connections {
@@ -183,8 +184,8 @@ async fn pipe(case: Case, dir: &Path) -> Rate {
     let mut closing = JoinSet::new();
     let mut elapsed = Duration::ZERO;
     while let Some(done) = clients.join_next().await {
-        let (of_client, connection) = done.unwrap();
-        latencies.extend(of_client);
+        let (client_latencies, connection) = done.unwrap();
+        latencies.extend(client_latencies);
         elapsed = started.elapsed();
         closing.spawn(connection.close());
     }
@@ -236,11 +237,13 @@ async fn main() {
             let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
             brokers.push(broker(case, dir.path()));
         }
-        let median = |rates: &[Rate], of: fn(&Rate) -> f64| {
-            measure::middle(&rates.iter().map(of).collect::<Vec<_>>())[0]
+        let median = |rates: &[Rate], field: fn(&Rate) -> f64| {
+            measure::median_and_range(&rates.iter().map(field).collect::<Vec<_>>())[0]
         };
-        let [pipe, broker] = [&pipes, &brokers].map(|it| median(it, |rate| rate.records_per_s));
-        let [pipe_us, broker_us] = [&pipes, &brokers].map(|it| median(it, |rate| rate.p50_us));
+        let [pipe, broker] =
+            [&pipes, &brokers].map(|rates| median(rates, |rate| rate.records_per_s));
+        let [pipe_us, broker_us] =
+            [&pipes, &brokers].map(|rates| median(rates, |rate| rate.p50_us));
         let Case { connections, in_flight, batch, size, .. } = case;
         writeln!(out, "{connections:11}  {in_flight:9}  {batch:5}  {size:4}   {pipe:14.0}  {pipe_us:6.0}   {broker:16.0}  {broker_us:6.0}   {:5.2}", broker / pipe).unwrap();
     }

@@ -1,4 +1,4 @@
-//! How fast workers lease and answer records, and what a leased record costs.
+//! How fast workers lease and ack records, and the cost of a leased record.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench queue
@@ -6,7 +6,7 @@
 //!
 //! Batches: 8 workers lease 100 records at a time, and ack them with the request for the next. Single: 50 workers with
 //! one record each, next to 50 producers with one record in flight; the two alternate.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -31,14 +31,14 @@ async fn main() {
         let name = format!("batches-{round}");
         fill(&broker, &name, QUEUED).await;
         let started = Instant::now();
-        let done = work(&broker, &name, (8, 100), Duration::from_secs(60)).await;
+        let done = work(&broker, &name, 8, 100, Duration::from_secs(60)).await;
         let rate = done as f64 / started.elapsed().as_secs_f64();
         writeln!(out, "round {round}: 8 workers, 100 at a time: {rate:.0} records/s").unwrap();
         let name = format!("single-{round}");
         fill(&broker, &name, QUEUED / 2).await;
         let produced = produce_single(&broker, &format!("produced-{round}")).await;
         let started = Instant::now();
-        let done = work(&broker, &name, (SINGLE, 1), SINGLE_TIME).await;
+        let done = work(&broker, &name, SINGLE, 1, SINGLE_TIME).await;
         let produced = produced / SINGLE_TIME.as_secs_f64();
         let rate = done as f64 / started.elapsed().as_secs_f64();
         let ratio = rate / produced;
@@ -48,19 +48,19 @@ async fn main() {
     broker.terminate().await;
 }
 
-/// What records cost that are leased in tens.
+/// Measures the memory and log bytes per record when leasing ten records at a time.
 async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
     fill(broker, "cost", LEASED).await;
     let client = broker.client().await;
     let poll = || QueuePoll { max: 10, ..QueuePoll::new("cost".parse().unwrap()) };
-    // Once before, so that the queue has read its source.
+    // Warm up, so that the queue has read its source.
     client.admin().poll_queue(poll()).await.unwrap();
     let status = client.admin().status().await.unwrap();
     let before = (logmill_tests::memory_of(broker.id()).0, status.journal_bytes);
     let mut leased = 10;
     while leased < LEASED {
         let reply = client.admin().poll_queue(poll()).await.unwrap();
-        leased += reply.records.map_or(0, |it| u32::try_from(it.leases.len()).unwrap());
+        leased += reply.records.map_or(0, |batch| u32::try_from(batch.leases.len()).unwrap());
     }
     let status = client.admin().status().await.unwrap();
     let after = (logmill_tests::memory_of(broker.id()).0, status.journal_bytes);
@@ -76,7 +76,7 @@ async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
     .unwrap();
 }
 
-/// A queue with so many records of 100 bytes.
+/// Creates a queue with `records` records of 100 bytes.
 async fn fill(broker: &Broker, name: &str, records: u32) {
     broker.run(&format!("queue create {name} --on {name}")).await.ok();
     let producer = broker.client().await.producer(name.parse().unwrap()).await.unwrap();
@@ -88,14 +88,10 @@ async fn fill(broker: &Broker, name: &str, records: u32) {
     producer.flush().await.unwrap();
 }
 
-/// How many records workers handle until there are no more, or the time is over.
-async fn work(
-    broker: &Broker,
-    queue: &str,
-    (workers, records): (usize, u32),
-    time: Duration,
-) -> u64 {
-    let until = Instant::now() + time;
+/// Runs workers until the queue is empty or `time` elapses. Returns the number of records
+/// processed.
+async fn work(broker: &Broker, queue: &str, workers: usize, records: u32, time: Duration) -> u64 {
+    let deadline = Instant::now() + time;
     let mut working = JoinSet::new();
     for _ in 0..workers {
         let client = broker.client().await;
@@ -103,13 +99,13 @@ async fn work(
         working.spawn(async move {
             let mut done = 0;
             let mut answers = Vec::new();
-            while Instant::now() < until {
+            while Instant::now() < deadline {
                 let poll = QueuePoll { answers, max: records, ..QueuePoll::new(queue.clone()) };
                 let reply = client.admin().poll_queue(poll).await.unwrap();
                 let Some(records) = reply.records else { break };
                 let leased = LeasedRecord::decode_all(records).unwrap();
                 done += leased.len() as u64;
-                answers = leased.iter().map(|it| (it.lease, Disposition::Ack)).collect();
+                answers = leased.iter().map(|record| (record.lease, Disposition::Ack)).collect();
             }
             done
         });
@@ -119,7 +115,7 @@ async fn work(
 
 async fn produce_single(broker: &Broker, topic: &str) -> f64 {
     broker.create_topic(topic, 1).await;
-    let until = Instant::now() + SINGLE_TIME;
+    let deadline = Instant::now() + SINGLE_TIME;
     let mut producing = JoinSet::new();
     for _ in 0..SINGLE {
         let client: Client = broker.client().await;
@@ -128,7 +124,7 @@ async fn produce_single(broker: &Broker, topic: &str) -> f64 {
             let producer = client.producer(topic).await.unwrap();
             let record = Record { value: Some(vec![b'x'; 100].into()), ..Record::default() };
             let mut produced = 0_u32;
-            while Instant::now() < until {
+            while Instant::now() < deadline {
                 producer.send(record.clone()).await.unwrap().wait().await.unwrap();
                 produced += 1;
             }

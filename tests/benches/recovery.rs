@@ -9,14 +9,14 @@
 //! directory: first with nothing in the page cache, then with everything in it, after some more
 //! writes and another kill. This is done with batches of 16 KiB, and with commits of a single
 //! record of 1 KiB. `LOGMILL_BENCH_DIR` selects the disk.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use logmill_benches::measure::{self, Producing};
+use logmill_benches::measure::{self, ProduceOptions};
 use logmill_model::RecordBatch;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Runtime;
@@ -27,17 +27,17 @@ const MORE_BYTES: u64 = 64 << 20;
 /// The argument that starts the process which fills the directory.
 const FILL: &str = "fill-and-die";
 
-/// The content of a directory.
-struct Kind {
+/// A workload that fills the directory.
+struct Workload {
     name: &'static str,
     /// Records per batch.
     records: usize,
-    bar: Duration,
+    target: Duration,
 }
 
-const KINDS: [Kind; 2] = [
-    Kind { name: "batches of 16 KiB", records: 16, bar: Duration::from_secs(2) },
-    Kind { name: "single records", records: 1, bar: Duration::from_secs(10) },
+const WORKLOADS: [Workload; 2] = [
+    Workload { name: "batches of 16 KiB", records: 16, target: Duration::from_secs(2) },
+    Workload { name: "single records", records: 1, target: Duration::from_secs(10) },
 ];
 
 fn main() {
@@ -49,31 +49,31 @@ fn main() {
         Runtime::new().unwrap().block_on(fill_and_die(dir.into(), batch, bytes.parse().unwrap()));
     }
     let bytes = measure::setting("LOGMILL_BENCH_BYTES", 256 << 20);
-    for kind in &KINDS {
-        measure_kind(kind, bytes);
+    for workload in &WORKLOADS {
+        measure_workload(workload, bytes);
     }
 }
 
-fn measure_kind(kind: &Kind, bytes: u64) {
+fn measure_workload(workload: &Workload, bytes: u64) {
     let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
     let mut out = std::io::stdout().lock();
-    let mut open = |what: &str| {
+    let mut open = |cache_state: &str| {
         let (took, last_csn) = Runtime::new().unwrap().block_on(open(dir.path()));
-        let held: u64 = logmill_tests::files(dir.path()).iter().map(|it| length(it)).sum();
-        let holds = if took < kind.bar { "under" } else { "OVER" };
+        let held: u64 = logmill_tests::files(dir.path()).iter().map(|path| length(path)).sum();
+        let verdict = if took < workload.target { "under" } else { "OVER" };
         writeln!(
             out,
-            "{}, {:.2} GiB, {last_csn} commits, {what}: ready in {took:.2?}, {holds} {:.0?}",
-            kind.name,
+            "{}, {:.2} GiB, {last_csn} commits, {cache_state}: ready in {took:.2?}, {verdict} {:.0?}",
+            workload.name,
             held as f64 / (1 << 30) as f64,
-            kind.bar
+            workload.target
         )
         .unwrap();
     };
-    fill(dir.path(), kind, bytes);
-    measure::forget_cached(dir.path());
+    fill(dir.path(), workload, bytes);
+    measure::evict_page_cache(dir.path());
     open("page cache cold");
-    fill(dir.path(), kind, MORE_BYTES);
+    fill(dir.path(), workload, MORE_BYTES);
     for path in logmill_tests::files(dir.path()) {
         std::io::copy(&mut std::fs::File::open(path).unwrap(), &mut std::io::sink()).unwrap();
     }
@@ -85,21 +85,21 @@ fn length(path: &Path) -> u64 {
 }
 
 /// Fills the directory in another process that kills itself.
-fn fill(dir: &Path, kind: &Kind, bytes: u64) {
+fn fill(dir: &Path, workload: &Workload, bytes: u64) {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.arg(FILL).arg(dir).arg(kind.records.to_string()).arg(bytes.to_string());
+    child.arg(FILL).arg(dir).arg(workload.records.to_string()).arg(bytes.to_string());
     let exit = child.status().unwrap();
-    assert!(!exit.success(), "it was to be killed, and ended with {exit}");
+    assert!(!exit.success(), "expected the process to be killed, got {exit}");
 }
 
 async fn fill_and_die(dir: PathBuf, batch: RecordBatch, bytes: u64) {
     let engine = measure::engine(&dir).await;
     measure::create_topic(&engine, PARTITIONS).await;
     let batches = bytes / batch.bytes().len() as u64;
-    let how = Producing { partitions: PARTITIONS, batches, in_flight: IN_FLIGHT };
-    measure::produce(&engine, &batch, how).await;
+    let options = ProduceOptions { partitions: PARTITIONS, batches, in_flight: IN_FLIGHT };
+    measure::produce(&engine, &batch, options).await;
     // The process dies during writes.
-    let endless = Producing { batches: u64::MAX / 2, ..how };
+    let endless = ProduceOptions { batches: u64::MAX / 2, ..options };
     let dying = async {
         let written = engine.durable_csn().0 + IN_FLIGHT;
         while engine.durable_csn().0 < written {
@@ -115,7 +115,7 @@ async fn open(dir: &Path) -> (Duration, u64) {
     let engine = measure::engine(dir).await;
     let took = started.elapsed();
     let last_csn = engine.recovered().last_csn.0;
-    assert!(engine.recovered().unclean, "it was killed");
+    assert!(engine.recovered().unclean, "expected an unclean shutdown");
     engine.shutdown().await.unwrap();
     (took, last_csn)
 }

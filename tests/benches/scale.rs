@@ -1,13 +1,15 @@
-//! How throughput and latency change with the size of everything.
+//! How throughput and latency scale with record size, batch size, connections, partitions,
+//! deployments and log length.
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench scale | python3 tests/benches/plot.py
 //! ```
 //!
-//! Prints a line of JSON for each point, of which the script makes `tests/benches/README.md` and its plots.
-//! Record sizes, batches and connections are measured by `logmill bench produce`, the others with the engine in
-//! this process. `LOGMILL_BENCH_DIR` selects the disk; with `LOGMILL_BENCH_LENGTH`, only the length of the log changes.
-#![expect(clippy::unwrap_used, reason = "a bench fails as a test does")]
+//! Prints one JSON line per data point, from which the script generates `tests/benches/README.md`
+//! and its plots. Record size, batch size and connections use `logmill bench produce`; the others
+//! use an in-process engine. `LOGMILL_BENCH_DIR` selects the disk. With `LOGMILL_BENCH_LENGTH`,
+//! only the log length is varied.
+#![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -23,13 +25,13 @@ use tokio::task::JoinSet;
 const IN_FLIGHT: u64 = 64;
 
 fn print(curve: &str, x: u64, records_per_s: f64, p99: Option<Duration>) {
-    let p99_us = p99.map(|it| it.as_micros() as u64);
+    let p99_us = p99.map(|latency| latency.as_micros() as u64);
     let records_per_s = records_per_s.round();
     let point = serde_json::json!({"curve": curve, "x": x, "records_per_s": records_per_s, "p99_us": p99_us});
     writeln!(std::io::stdout().lock(), "{point}").unwrap();
 }
 
-/// Over the network, with one setting that differs from the others.
+/// Varies one flag of `logmill bench produce` over the network.
 fn over_quic(curve: &str, flag: &str, values: &[u64], records: fn(u64) -> u64, others: &[&str]) {
     for value in values {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
@@ -43,7 +45,7 @@ fn over_quic(curve: &str, flag: &str, values: &[u64], records: fn(u64) -> u64, o
     }
 }
 
-/// Produces batches to the partitions in turn. Returns the records per second and the 99th percentile.
+/// Produces batches round-robin to the partitions. Returns records per second and the p99 latency.
 async fn produce(
     engine: &Engine,
     batch: &RecordBatch,
@@ -81,7 +83,7 @@ async fn partitions() {
         let dir = measure::dir(env!("CARGO_TARGET_TMPDIR"));
         let engine = measure::engine(dir.path()).await;
         measure::create_topic(&engine, partitions).await;
-        // Each partition exists before it is measured.
+        // Warm up, so that every partition exists before the measurement.
         produce(&engine, &batch, partitions, partitions.into()).await;
         let (rate, p99) = produce(&engine, &batch, partitions, 20_000).await;
         print("partitions", partitions.into(), rate, Some(p99));
@@ -108,7 +110,7 @@ async fn log_length() {
     engine.shutdown().await.unwrap();
 }
 
-/// How many records all consumers of a topic handle together.
+/// Measures the combined throughput of all consumers of a topic.
 async fn deployments() {
     const RECORDS: u64 = 1_000_000;
     let component = std::fs::read(guest("scripted").await).unwrap();
@@ -126,7 +128,7 @@ async fn deployments() {
         produce(&engine, &batch, 1, each / 1000).await;
         let module = engine.upload_module(component.clone().into()).await.unwrap();
         let names: Vec<DeploymentName> =
-            (0..deployments).map(|it| format!("consumer-{it}").parse().unwrap()).collect();
+            (0..deployments).map(|nth| format!("consumer-{nth}").parse().unwrap()).collect();
         for name in &names {
             let request = DeployRequest {
                 world: Some(World::Consumer),

@@ -1,5 +1,4 @@
-//! Each idempotency key has its effect once, however often it is sent and whenever the broker is
-//! killed.
+//! Each idempotency key takes effect exactly once, despite duplicates and broker kills.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +12,11 @@ use crate::crash::rebuild::{assert_same_state, rebuilt};
 const PARTITIONS: u64 = 3;
 /// Number of keys per round.
 const KEYS: u64 = 60;
-/// One declares the header with the key; the module of the other claims it.
+/// One deployment declares the key header; the other's module claims the key itself.
 const DEPLOYMENTS: [(&str, &str); 2] = [("declared", "--idempotency header:id"), ("claimed", "")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_key_has_its_effect_once_although_it_is_sent_up_to_three_times() {
+async fn each_key_takes_effect_once_despite_duplicates_and_kills() {
     let component = guest("stateful").await;
     let mut rng = Rng::new();
     let data = DataDir::new();
@@ -39,7 +38,7 @@ async fn each_key_has_its_effect_once_although_it_is_sent_up_to_three_times() {
         let before = settled(&broker.describe("declared").await.counts);
         let handled = before + rng.between(0, 2 * KEYS);
         let sending = send(&broker, round, &mut rng);
-        let working = broker.described("declared", |it| settled(&it.counts) >= handled);
+        let working = broker.described("declared", |status| settled(&status.counts) >= handled);
         // The kill interrupts both.
         tokio::join!(sending, async {
             let _ = tokio::time::timeout(Duration::from_millis(2000), working).await;
@@ -48,11 +47,11 @@ async fn each_key_has_its_effect_once_although_it_is_sent_up_to_three_times() {
     }
     let broker = Broker::start_on(PROGRAM, &data).await;
     check_all(&broker).await;
-    // A broker that only has the log has the same claims.
+    // A broker rebuilt from the log alone has the same claims.
     let names = DEPLOYMENTS.map(|(name, _)| name);
     let both = rebuilt(broker, &names).await;
     for broker in &both {
-        send_again(broker).await;
+        resend_all(broker).await;
     }
     assert_same_state(&both, &names).await;
     for broker in &both {
@@ -85,18 +84,18 @@ async fn send(broker: &Broker, round: u64, rng: &mut Rng) {
             lines[rng.between(0, PARTITIONS - 1) as usize].push_str(&format!("{record}\n"));
         }
     }
-    let produce = |(partition, lines): (usize, String)| async move {
+    let produce = |partition: usize, lines: String| async move {
         let partition = partition.to_string();
         let args =
             ["produce", "in", "--partition", &partition, "--file", "-", "--format", "record"];
         broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
     };
     let [first, second, third] = lines.try_into().expect("one per partition");
-    tokio::join!(produce((0, first)), produce((1, second)), produce((2, third)));
+    tokio::join!(produce(0, first), produce(1, second), produce(2, third));
 }
 
 /// Sends every key once more.
-async fn send_again(broker: &Broker) {
+async fn resend_all(broker: &Broker) {
     let mut lines = BTreeMap::new();
     for input in read_all(&broker.client().await, "in").await {
         let value = text(&input.record);
@@ -122,7 +121,7 @@ async fn check(broker: &Broker, name: &str, counts: Counts) {
         let words: Vec<&str> = text(&input.record).split(' ').collect();
         let (outputs, dead_letters) = expected.entry(words[0].to_owned()).or_default();
         match words.get(3) {
-            // A dead letter claims nothing, so each record becomes one.
+            // Dead-lettering does not claim the key, so every duplicate is dead-lettered too.
             Some(&"reject") => *dead_letters += 1,
             Some(&"drop") => {}
             _ => *outputs = 1,

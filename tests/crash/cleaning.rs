@@ -1,5 +1,5 @@
-//! Acknowledged batches survive kills, exactly once and unaltered, while the journal rolls over,
-//! expires, and is dropped and rewritten. Unanswered batches are stored once or not at all.
+//! Acknowledged batches survive kills, exactly once and unaltered, while journal files roll over,
+//! expire, and are dropped and rewritten. Unacknowledged batches are stored at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::crash::sweep::{TOPIC, journal_files, large};
 
 const PRODUCERS: u64 = 4;
 const PARTITIONS: u32 = 3;
-/// Batch numbers of a round start at its number times this.
+/// Stride between the first batch numbers of consecutive rounds.
 const ROUND: u64 = 1 << 20;
 /// A few large records fill such a file.
 const SMALL_FILES: &str = "journal_file_bytes = \"1MiB\"\nretention_interval_ms = 20\n";
@@ -29,7 +29,7 @@ fn setup(data: &DataDir) -> Setup {
     Setup { config: Some(SMALL_FILES.to_owned()), ..Setup::on(data) }
 }
 
-async fn make_topics(broker: &Broker) {
+async fn create_topics(broker: &Broker) {
     broker.create_topic(TOPIC, PARTITIONS).await;
     let create = ["topic", "create", SHORT, "--retention-bytes", "300KiB"];
     broker.logmill(&create).await.ok();
@@ -37,22 +37,22 @@ async fn make_topics(broker: &Broker) {
 }
 
 /// A topic with one partition, whose record at offset N is the Nth large one.
-struct Large {
+struct LargeTopic {
     topic: &'static str,
     /// Number of acknowledged records; at most one more is in flight.
     acked: u64,
 }
 
 /// A task that sends large records.
-struct Sending {
+struct SendTask {
     client: Client,
     acked: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
-impl Large {
+impl LargeTopic {
     /// Checks the topic's records against the acknowledged ones, and continues after them.
-    async fn check(&mut self, broker: &Broker, holds: impl Fn(u64, &[ConsumedRecord])) {
+    async fn check(&mut self, broker: &Broker, invariant: impl Fn(u64, &[ConsumedRecord])) {
         let client = broker.client().await;
         let topic = self.topic.parse().unwrap();
         let end = client.admin().topic(topic).await.unwrap().partitions[0].end.0;
@@ -60,19 +60,19 @@ impl Large {
         let acked = self.acked;
         assert!((acked..=acked + 1).contains(&end), "{topic} ends at {end}, {acked} were acked");
         let read = read_all(&client, topic).await;
-        for it in &read {
-            let (key, value) = large(usize::try_from(it.offset.0).unwrap());
-            let found = (it.record.key.as_deref(), it.record.value.as_deref());
+        for stored in &read {
+            let (key, value) = large(usize::try_from(stored.offset.0).unwrap());
+            let found = (stored.record.key.as_deref(), stored.record.value.as_deref());
             let is_same = found == (Some(key.as_bytes()), Some(&value[..]));
-            assert!(is_same, "{topic} {} is altered", it.offset);
+            assert!(is_same, "{topic} {} is altered", stored.offset);
         }
-        assert!(read.is_sorted_by(|a, b| a.offset < b.offset), "each is stored once");
-        assert_eq!(read.last().map_or(0, |it| it.offset.0 + 1), end, "the newest of {topic}");
-        holds(end, &read);
+        assert!(read.is_sorted_by(|a, b| a.offset < b.offset), "duplicate or unordered offsets");
+        assert_eq!(read.last().map_or(0, |last| last.offset.0 + 1), end, "last offset of {topic}");
+        invariant(end, &read);
         self.acked = end;
     }
 
-    async fn send(&self, broker: &Broker) -> Sending {
+    async fn send(&self, broker: &Broker) -> SendTask {
         let client = broker.client().await;
         let producer = client.producer(self.topic.parse().unwrap()).await.unwrap();
         let begin = self.acked;
@@ -88,30 +88,30 @@ impl Large {
                 counted.store(nth + 1, Ordering::Relaxed);
             }
         });
-        Sending { client, acked, task }
+        SendTask { client, acked, task }
     }
 }
 
-impl Sending {
-    /// Number of acknowledged records, once the broker is gone.
-    async fn end(self) -> u64 {
+impl SendTask {
+    /// Returns the number of acknowledged records. Call after the broker has exited.
+    async fn finish(self) -> u64 {
         self.client.close().await;
         self.task.await.unwrap();
         self.acked.load(Ordering::Relaxed)
     }
 }
 
-/// There are no gaps.
-fn is_dense(_: u64, read: &[ConsumedRecord]) {
-    let offsets = read.iter().map(|it| it.offset.0);
-    assert!(offsets.zip(read.first().map_or(0, |it| it.offset.0)..).all(|(a, b)| a == b));
+/// Asserts that the offsets have no gaps.
+fn assert_no_gaps(_: u64, read: &[ConsumedRecord]) {
+    let offsets = read.iter().map(|stored| stored.offset.0);
+    assert!(offsets.zip(read.first().map_or(0, |first| first.offset.0)..).all(|(a, b)| a == b));
 }
 
-/// The last record of each key exists.
-fn has_last_values(end: u64, read: &[ConsumedRecord]) {
+/// Asserts that the latest record of each key exists.
+fn assert_latest_values(end: u64, read: &[ConsumedRecord]) {
     let key = |nth: u64| large(usize::try_from(nth).unwrap()).0;
     let found: BTreeMap<String, u64> =
-        read.iter().map(|it| (key(it.offset.0), it.offset.0)).collect();
+        read.iter().map(|stored| (key(stored.offset.0), stored.offset.0)).collect();
     let expected: BTreeMap<String, u64> =
         (end.saturating_sub(12)..end).map(|nth| (key(nth), nth)).collect();
     assert_eq!(found, expected);
@@ -122,7 +122,7 @@ async fn acked_batches_survive_kills_while_files_are_rolled_over_dropped_and_cle
     let mut rng = Rng::new();
     let data = DataDir::new();
     let mut ledger = Ledger::default();
-    let [mut short, mut compacted] = [SHORT, COMPACTED].map(|topic| Large { topic, acked: 0 });
+    let [mut short, mut compacted] = [SHORT, COMPACTED].map(|topic| LargeTopic { topic, acked: 0 });
     let mut kills = 0;
     let mut files = BTreeSet::new();
     for round in rounds(5) {
@@ -133,40 +133,40 @@ async fn acked_batches_survive_kills_while_files_are_rolled_over_dropped_and_cle
         }
         let broker = Broker::start_with(PROGRAM, setup(&data)).await;
         if round == 0 {
-            make_topics(&broker).await;
+            create_topics(&broker).await;
         }
         files.extend(journal_files(data.path()));
         ledger.check(&broker.client().await, TOPIC).await;
-        short.check(&broker, is_dense).await;
-        compacted.check(&broker, has_last_values).await;
+        short.check(&broker, assert_no_gaps).await;
+        compacted.check(&broker, assert_latest_values).await;
         let load = Load::start(&broker, round, &mut rng).await;
-        let larges = [short.send(&broker).await, compacted.send(&broker).await];
+        let tasks = [short.send(&broker).await, compacted.send(&broker).await];
         load.until(rng.between(1, 200), rng.time_up_to(Duration::from_millis(600))).await;
         broker.kill().await;
         kills += 1;
-        load.end(&mut ledger).await;
-        let [short_sent, compacted_sent] = larges;
-        short.acked = short_sent.end().await;
-        compacted.acked = compacted_sent.end().await;
+        load.finish(&mut ledger).await;
+        let [short_sent, compacted_sent] = tasks;
+        short.acked = short_sent.finish().await;
+        compacted.acked = compacted_sent.finish().await;
     }
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     ledger.check_all(&broker.client().await, TOPIC).await;
-    short.check(&broker, is_dense).await;
-    compacted.check(&broker, has_last_values).await;
+    short.check(&broker, assert_no_gaps).await;
+    compacted.check(&broker, assert_latest_values).await;
     let (acked, unknown) = ledger.counts();
     let short = short.acked;
     let compacted = compacted.acked;
     eprintln!(
-        "{kills} kills; {acked} batches acked, {unknown} cut off; {short} and {compacted} large"
+        "{kills} kills; {acked} batches acked, {unknown} unacknowledged; {short} and {compacted} large"
     );
-    assert!(acked > 50 && unknown > 0, "{acked} acked, {unknown} cut off");
+    assert!(acked > 50 && unknown > 0, "{acked} acked, {unknown} unacknowledged");
     until("a file is cleaned", async || {
         (!files.is_subset(&journal_files(data.path()))).then_some(())
     })
     .await;
 }
 
-/// Producers that send until the broker is gone.
+/// Producers that send until the broker exits.
 struct Load {
     clients: Vec<Client>,
     producers: JoinSet<std::collections::HashMap<ledger::BatchId, ledger::Sent>>,
@@ -191,18 +191,18 @@ impl Load {
         Self { clients, producers, acked }
     }
 
-    /// Waits until this many batches are acked, and then a random time.
-    async fn until(&self, batches: u64, and_then: Duration) {
+    /// Waits until this many batches are acked, and then for `delay`.
+    async fn until(&self, batches: u64, delay: Duration) {
         until("some batches are acked", async || {
             (self.acked.load(Ordering::Relaxed) >= batches).then_some(())
         })
         .await;
         // The kill comes at a random moment of the load.
-        let _ = tokio::time::timeout(and_then, std::future::pending::<()>()).await;
+        let _ = tokio::time::timeout(delay, std::future::pending::<()>()).await;
     }
 
-    /// Adds what the producers sent to the ledger, once the broker is gone.
-    async fn end(mut self, ledger: &mut Ledger) {
+    /// Adds the sent batches to the ledger. Call after the broker has exited.
+    async fn finish(mut self, ledger: &mut Ledger) {
         for client in self.clients {
             // Otherwise the client would wait for the next broker.
             client.close().await;

@@ -1,5 +1,5 @@
-//! Each of many inputs has exactly one outcome although the brokers of a cluster are killed and frozen, and
-//! their store is restarted.
+//! Every input has exactly one outcome while a cluster's brokers are killed and frozen, and its
+//! object store is restarted.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use crate::PROGRAM;
 
 const INPUTS: u64 = 20_000;
 const INPUTS_PER_SECOND: u64 = 500;
-/// How long the brokers work between two disturbances, at most.
-const CALM: Duration = Duration::from_secs(6);
-/// Longer than an owner keeps its log in silence.
-const FROZEN: Duration = Duration::from_secs(7);
+/// Maximum time between two faults.
+const FAULT_INTERVAL_MAX: Duration = Duration::from_secs(6);
+/// Longer than an unresponsive owner keeps its log.
+const FREEZE_TIME: Duration = Duration::from_secs(7);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_input_has_one_outcome_although_brokers_fail() {
+async fn every_input_has_one_outcome_despite_broker_failures() {
     every_input_has_one_outcome(ObjectStore::directory()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SeaweedFS and curl"]
-async fn every_input_has_one_outcome_although_brokers_and_their_store_fail() {
+async fn every_input_has_one_outcome_despite_broker_and_store_failures() {
     every_input_has_one_outcome(ObjectStore::s3().await).await;
 }
 
@@ -43,25 +43,25 @@ async fn every_input_has_one_outcome(store: ObjectStore) {
     broker.deploy("c", World::Consumer, &component, flags).await;
     let client = broker.client().await;
     let producing = tokio::spawn(produce(client.clone(), inputs.clone(), total, rng.fork()));
-    let mut disturbances = 0;
-    while !producing.is_finished() || disturbances < 4 {
-        pause(rng.time_up_to(CALM)).await;
+    let mut faults = 0;
+    while !producing.is_finished() || faults < 4 {
+        pause(rng.time_up_to(FAULT_INTERVAL_MAX)).await;
         // The first shard has the names and tokens, the second one the records.
         let owner = cluster.owner_of(rng.between(0, 1) as u16).await;
-        match disturbances % 4 {
+        match faults % 4 {
             0 | 2 => cluster.kill_and_restart(owner).await,
             1 => {
                 cluster.brokers[&owner].freeze();
-                pause(FROZEN).await;
+                pause(FREEZE_TIME).await;
                 cluster.brokers[&owner].thaw();
             }
             _ => cluster.store.restart().await,
         }
-        disturbances += 1;
+        faults += 1;
     }
     producing.await.unwrap();
     let admin = client.admin();
-    let began = Instant::now();
+    let started = Instant::now();
     until("all are handled", async || {
         let found = admin.deployment("c".parse().unwrap()).await.ok()?;
         let Counts { done, dropped, dead_lettered, .. } = found.counts;
@@ -69,7 +69,7 @@ async fn every_input_has_one_outcome(store: ObjectStore) {
         (is_done && found.state == DeploymentStatus::Running).then_some(())
     })
     .await;
-    eprintln!("{total} inputs, {disturbances} disturbances, {:?} to settle", began.elapsed());
+    eprintln!("{total} inputs, {faults} faults, {:?} to settle", started.elapsed());
     let summary = inputs.check(&cluster.brokers[&0], "c").await;
     assert_eq!((summary.acked as u64, summary.unknown), (total, 0));
 }
@@ -90,7 +90,7 @@ async fn produce(client: Client, inputs: Inputs, total: u64, mut rng: Rng) {
         let key = format!("k{}", rng.between(1, 2000));
         assert!(sender.send(id, &key, verb).await, "the producer failed");
         if id % 100 == 0 {
-            // About 2,000 a second, so that there is always something on its way.
+            // About 2,000 per second, so that records are always in flight.
             pause(Duration::from_millis(50)).await;
         }
     }

@@ -26,7 +26,7 @@ const VERBS: [Verb; 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_input_has_one_outcome_and_its_attempts_in_order_through_kills() {
+async fn each_input_has_one_outcome_and_ordered_attempts_across_kills() {
     let component = guest(SCRIPTED).await;
     let mut rng = Rng::new();
     let data = DataDir::new();
@@ -47,7 +47,7 @@ async fn each_input_has_one_outcome_and_its_attempts_in_order_through_kills() {
         let client = broker.client().await;
         let producer = client.producer("in".parse().unwrap()).await.unwrap();
         let sending = tokio::spawn(send(Sender::new(producer, &inputs), round, rng.fork()));
-        let working = broker.described("c", |it| settled(&it.counts) >= handled);
+        let working = broker.described("c", |status| settled(&status.counts) >= handled);
         // The kill interrupts both.
         let _ = tokio::time::timeout(Duration::from_millis(2000), working).await;
         broker.kill().await;
@@ -59,14 +59,14 @@ async fn each_input_has_one_outcome_and_its_attempts_in_order_through_kills() {
     broker.settled("c").await;
     let summary = inputs.check(&broker, "c").await;
     rebuilt(broker, &["c"]).await;
-    assert!(summary.acked as u64 > INPUTS, "there was load: {summary:?}");
+    assert!(summary.acked as u64 > INPUTS, "too little load: {summary:?}");
 }
 
 fn settled(counts: &Counts) -> u64 {
     counts.done + counts.dropped + counts.dead_lettered
 }
 
-/// Sends a round's inputs until the broker is gone.
+/// Sends a round's inputs until the broker exits.
 async fn send(mut sender: Sender, round: u64, mut rng: Rng) {
     for number in 0..INPUTS {
         let verb = VERBS[rng.between(0, 7) as usize];

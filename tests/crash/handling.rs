@@ -62,7 +62,8 @@ async fn work(broker: &Broker) {
             let Ok(found) = client.admin().deployment("c".parse().unwrap()).await else {
                 return broker.exited().await;
             };
-            if found.state == DeploymentStatus::Running && found.lanes.iter().all(|it| it.lag == 0)
+            if found.state == DeploymentStatus::Running
+                && found.lanes.iter().all(|lane| lane.lag == 0)
             {
                 return;
             }
@@ -75,10 +76,10 @@ async fn work(broker: &Broker) {
             () = broker.exited() => {}
         }
     };
-    within("the inputs are handled or the broker ends", either).await;
+    within("the inputs are handled or the broker exits", either).await;
 }
 
-/// An undisturbed broker finishes the work.
+/// Restarts the broker without faults and checks the outcomes.
 async fn finish(data: &DataDir, inputs: &Inputs) {
     let broker = Broker::start_on(PROGRAM, data).await;
     broker.run("module resume c").await;
@@ -106,17 +107,17 @@ async fn kill_at_any_step(order: &str, every: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_at_any_step_a_lane_in_partition_order_loses_and_repeats_nothing() {
+async fn a_kill_at_any_step_never_loses_or_duplicates_records_in_partition_order() {
     kill_at_any_step("partition", 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_at_any_step_a_lane_in_key_order_loses_and_repeats_nothing() {
+async fn a_kill_at_any_step_never_loses_or_duplicates_records_in_key_order() {
     kill_at_any_step("key", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_before_any_call_a_lane_loses_and_repeats_nothing() {
+async fn a_kill_before_any_call_never_loses_or_duplicates_records() {
     let (data, inputs) = prepared("key").await;
     let mut rng = Rng::new();
     let every = if soaks() { 1 } else { 4 };
@@ -129,7 +130,7 @@ async fn killed_before_any_call_a_lane_loses_and_repeats_nothing() {
             let setup = Setup { wrapper, ..Setup::on(&data) };
             let broker = Broker::start_with(PROGRAM, setup).await;
             work(&broker).await;
-            assert!(broker.has_exited(), "it ends before the call with {id}");
+            assert!(broker.has_exited(), "the broker must exit before the call for {id}");
             finish(&data, &inputs).await;
         }
     }

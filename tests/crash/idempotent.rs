@@ -1,5 +1,5 @@
-//! Batches are stored once although producers send them again, because acks are dropped,
-//! connections are lost, and the broker is killed.
+//! Batches are stored exactly once when producers retry after dropped acks, lost connections and
+//! broker kills.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -20,10 +20,10 @@ const PARTITIONS: u32 = 3;
 const IN_FLIGHT: usize = 16;
 
 /// A batch without an accepted ack.
-struct Open {
+struct PendingBatch {
     number: u64,
     /// Number of earlier batches in its partition.
-    place: u64,
+    index: u64,
     first_sequence: u64,
     batch: RecordBatch,
     /// The base offset in an ack that was dropped.
@@ -35,16 +35,16 @@ struct RetryingProducer {
     id: u64,
     identity: ProducerIdentity,
     rng: Rng,
-    /// Unanswered batches by partition, in order, and the next sequence of each partition.
-    open: BTreeMap<u32, Vec<Open>>,
+    /// Unacknowledged batches by partition, in order, and the next sequence of each partition.
+    pending: BTreeMap<u32, Vec<PendingBatch>>,
     next: BTreeMap<u32, u64>,
     /// Number of batches per partition.
-    places: BTreeMap<u32, u64>,
+    batch_counts: BTreeMap<u32, u64>,
     number: u64,
     acked: HashMap<ledger::BatchId, Sent>,
     dropped: u64,
     /// Number of acks marked as duplicates.
-    repeated: u64,
+    duplicates: u64,
 }
 
 async fn connect(broker: &Broker) -> RawConnection {
@@ -79,28 +79,31 @@ async fn produce_stream(connection: &RawConnection, identity: ProducerIdentity) 
 impl RetryingProducer {
     async fn new(broker: &Broker, id: u64, rng: Rng) -> Self {
         let identity = register(broker, &format!("p{id}")).await;
-        let (open, next, places) = Default::default();
-        let (acked, number, dropped, repeated) = Default::default();
-        Self { id, identity, rng, open, next, places, number, acked, dropped, repeated }
+        let (pending, next, batch_counts) = Default::default();
+        let (acked, number, dropped, duplicates) = Default::default();
+        Self { id, identity, rng, pending, next, batch_counts, number, acked, dropped, duplicates }
     }
 
-    /// Sends on one connection for this many answers, or until it is lost; returns whether it still
-    /// works.
-    async fn work(&mut self, broker: &Broker, answers: u64) -> bool {
+    /// Sends on one connection until it has received `acks` acks. Returns false if the connection
+    /// is lost.
+    async fn work(&mut self, broker: &Broker, acks: u64) -> bool {
         let connection = connect(broker).await;
         let mut stream = produce_stream(&connection, self.identity).await;
         let mut request = 0;
         let mut waiting = BTreeMap::new();
-        let open: Vec<(u32, u64)> =
-            self.open.iter().flat_map(|(to, all)| all.iter().map(|it| (*to, it.number))).collect();
-        for (partition, number) in open {
+        let pending: Vec<(u32, u64)> = self
+            .pending
+            .iter()
+            .flat_map(|(to, all)| all.iter().map(|batch| (*to, batch.number)))
+            .collect();
+        for (partition, number) in pending {
             request += 1;
             if !self.send(&mut stream, request, partition, number).await {
                 return false;
             }
             waiting.insert(request, (partition, number));
         }
-        for _ in 0..answers {
+        for _ in 0..acks {
             while waiting.len() < IN_FLIGHT {
                 let Some(partition) = self.add() else { break };
                 request += 1;
@@ -115,11 +118,12 @@ impl RetryingProducer {
                 Some(other) => panic!("{other:?}"),
                 None => return false,
             };
-            let (partition, number) = waiting.remove(&ack.request).expect("it was sent");
-            if self.take(partition, number, &ack) {
+            let (partition, number) =
+                waiting.remove(&ack.request).expect("ack for an unknown request");
+            if self.handle_ack(partition, number, &ack) {
                 continue;
             }
-            // The ack was dropped: send the batch again, after others.
+            // The ack was dropped, so retry the batch after the others in flight.
             request += 1;
             if !self.send(&mut stream, request, partition, number).await {
                 return false;
@@ -129,25 +133,25 @@ impl RetryingProducer {
         true
     }
 
-    /// Creates a batch for a random partition, unless the broker might forget an unanswered one
-    /// there.
+    /// Creates a batch for a random partition, unless that could push an unacknowledged batch out
+    /// of the broker's deduplication window.
     fn add(&mut self) -> Option<u32> {
         let partition = u32::try_from(self.rng.between(0, u64::from(PARTITIONS) - 1)).unwrap();
-        let place = self.places.entry(partition).or_default();
-        let oldest = self.open.get(&partition).and_then(|all| all.first());
-        if oldest.is_some_and(|oldest| *place - oldest.place >= IN_FLIGHT as u64) {
+        let index = self.batch_counts.entry(partition).or_default();
+        let oldest = self.pending.get(&partition).and_then(|all| all.first());
+        if oldest.is_some_and(|oldest| *index - oldest.index >= IN_FLIGHT as u64) {
             return None;
         }
-        *place += 1;
-        let place = *place - 1;
+        *index += 1;
+        let index = *index - 1;
         self.number += 1;
         let batch = ledger::batch((self.id, self.number));
         let next = self.next.entry(partition).or_default();
         let number = self.number;
         let first_sequence = *next;
         *next += u64::from(batch.record_count());
-        let open = Open { number, place, first_sequence, batch, dropped_ack: None };
-        self.open.entry(partition).or_default().push(open);
+        let pending = PendingBatch { number, index, first_sequence, batch, dropped_ack: None };
+        self.pending.entry(partition).or_default().push(pending);
         Some(partition)
     }
 
@@ -158,18 +162,18 @@ impl RetryingProducer {
         partition: u32,
         number: u64,
     ) -> bool {
-        let open = self.open[&partition].iter().find(|it| it.number == number).unwrap();
-        let first_sequence = Some(open.first_sequence);
-        let batch = AppendBatch { first_sequence, ..AppendBatch::new(partition, &open.batch) };
+        let pending = self.pending[&partition].iter().find(|batch| batch.number == number).unwrap();
+        let first_sequence = Some(pending.first_sequence);
+        let batch = AppendBatch { first_sequence, ..AppendBatch::new(partition, &pending.batch) };
         let frame = Frame::Append(Append { request, batches: vec![batch] });
         stream.send.write_all(&encoded(&frame)).await.is_ok()
     }
 
     /// Accepts or drops an ack. It must have the same offset as an earlier one for the batch.
-    fn take(&mut self, partition: u32, number: u64, ack: &Ack) -> bool {
-        let all = self.open.get_mut(&partition).unwrap();
-        let at = all.iter().position(|it| it.number == number).unwrap();
-        self.repeated += u64::from(ack.is_duplicate);
+    fn handle_ack(&mut self, partition: u32, number: u64, ack: &Ack) -> bool {
+        let all = self.pending.get_mut(&partition).unwrap();
+        let at = all.iter().position(|batch| batch.number == number).unwrap();
+        self.duplicates += u64::from(ack.is_duplicate);
         if let Some(dropped_ack) = all[at].dropped_ack {
             assert_eq!(ack.base_offset, dropped_ack, "a duplicate has the offset of the original");
             assert!(ack.is_duplicate);
@@ -190,17 +194,17 @@ impl RetryingProducer {
         let connection = connect(broker).await;
         let mut stream = produce_stream(&connection, self.identity).await;
         while let Some((partition, number)) =
-            self.open.iter().find_map(|(partition, all)| Some((*partition, all.first()?.number)))
+            self.pending.iter().find_map(|(partition, all)| Some((*partition, all.first()?.number)))
         {
             assert!(self.send(&mut stream, number, partition, number).await);
             let Some(Frame::Ack(ack)) = stream.next(Accepts::ACKS).await else { panic!("no ack") };
-            self.take(partition, number, &ack);
+            self.handle_ack(partition, number, &ack);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_batch_is_stored_once_although_acks_are_dropped_and_the_broker_is_killed() {
+async fn every_batch_is_stored_once_despite_dropped_acks_and_kills() {
     let mut rng = Rng::new();
     let data = DataDir::new();
     let mut ledger = Ledger::default();
@@ -216,12 +220,12 @@ async fn every_batch_is_stored_once_although_acks_are_dropped_and_the_broker_is_
         let moment = rng.time_up_to(Duration::from_millis(400));
         let load = async {
             loop {
-                let mut lives = true;
+                let mut is_alive = true;
                 for producer in &mut producers {
-                    let answers = producer.rng.between(1, 60);
-                    lives &= producer.work(&broker, answers).await;
+                    let acks = producer.rng.between(1, 60);
+                    is_alive &= producer.work(&broker, acks).await;
                 }
-                if !lives {
+                if !is_alive {
                     return;
                 }
             }
@@ -236,12 +240,12 @@ async fn every_batch_is_stored_once_although_acks_are_dropped_and_the_broker_is_
         ledger.add(std::mem::take(&mut producer.acked));
     }
     ledger.check_all(&broker.client().await, TOPIC).await;
-    let dropped: u64 = producers.iter().map(|it| it.dropped).sum();
-    let repeated: u64 = producers.iter().map(|it| it.repeated).sum();
+    let dropped: u64 = producers.iter().map(|producer| producer.dropped).sum();
+    let duplicates: u64 = producers.iter().map(|producer| producer.duplicates).sum();
     let (acked, unknown) = ledger.counts();
-    eprintln!("{acked} batches acked, {dropped} acks dropped, {repeated} duplicates");
+    eprintln!("{acked} batches acked, {dropped} acks dropped, {duplicates} duplicates");
     assert_eq!(unknown, 0);
-    assert!(acked > 100 && dropped > 10 && repeated >= dropped, "there was load");
+    assert!(acked > 100 && dropped > 10 && duplicates >= dropped, "too little load");
 
     // Registering the name again fences the previous producer.
     let older = &producers[0];
@@ -252,7 +256,7 @@ async fn every_batch_is_stored_once_although_acks_are_dropped_and_the_broker_is_
     let batch = AppendBatch { first_sequence, ..AppendBatch::new(0, &ledger::batch((9, 9))) };
     let frame = Frame::Append(Append { request: 1, batches: vec![batch] });
     stream.send.write_all(&encoded(&frame)).await.unwrap();
-    let answer = stream.next(Accepts::ACKS).await;
-    let Some(Frame::Fault(fault)) = answer else { panic!("{answer:?}") };
+    let response = stream.next(Accepts::ACKS).await;
+    let Some(Frame::Fault(fault)) = response else { panic!("{response:?}") };
     assert_eq!(fault.code, ErrorCode::Fenced);
 }

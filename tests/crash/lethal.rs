@@ -1,5 +1,5 @@
-//! A record that repeatedly ends the broker's process becomes a dead letter, and no other record
-//! does. A `kill` from outside counts against no record.
+//! A record that repeatedly crashes the broker is dead-lettered, and no other record is. An
+//! external `kill` does not count against any record.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
@@ -22,7 +22,7 @@ async fn start(data: &DataDir, variable: &str, text: &str) -> Result<Broker, Exi
     Broker::try_start(PROGRAM, Setup { wrapper, ..Setup::on(data) }).await
 }
 
-/// Whether all records have their outcome; false if a record ended the broker.
+/// Waits until all records have an outcome. Returns false if a record crashed the broker.
 async fn settles(broker: &Broker) -> bool {
     let settled = async {
         loop {
@@ -56,47 +56,48 @@ async fn run(order: &str) {
     broker.deploy("m", World::Consumer, &component, &flags).await;
     let producer = broker.client().await.producer("in".parse().unwrap()).await.unwrap();
     for id in 0..RECORDS {
-        let what = match LETHAL.iter().position(|it| *it == id) {
+        let verb = match LETHAL.iter().position(|lethal_id| *lethal_id == id) {
             Some(0) => "lethal",
             Some(_) => "lethal overflow",
             None => "done",
         };
-        let sent = producer.send(record(&format!("k{}", id % 5), format!("{id} {what}"))).await;
+        let sent = producer.send(record(&format!("k{}", id % 5), format!("{id} {verb}"))).await;
         sent.unwrap().wait().await.unwrap();
     }
-    // It ends before or after replying.
+    // The broker may crash before or after it responds.
     broker.run("module resume m").await;
     let mut exits = vec![broker.exit().await.0];
     let broker = loop {
         match start().await {
             Ok(broker)
-                if within("the records are handled or the broker ends", settles(&broker)).await =>
+                if within("the records are handled or the broker exits", settles(&broker))
+                    .await =>
             {
                 break broker;
             }
             Ok(broker) => exits.push(broker.exit().await.0),
-            // It may also end before it is ready.
+            // It may also crash before it is ready.
             Err(exit) => exits.push(exit),
         }
-        assert!(exits.len() < 20, "the broker keeps ending");
+        assert!(exits.len() < 20, "the broker keeps crashing");
     };
-    // Each lethal record ends the process once with others in flight, and then in isolation up to
-    // the limit.
-    let of_each = MAX_ATTEMPTS as usize + 1;
-    assert_eq!(exits.len(), LETHAL.len() * of_each);
+    // Each lethal record crashes the process once with others in flight, and then in isolation up
+    // to the attempt limit.
+    let exits_per_record = MAX_ATTEMPTS as usize + 1;
+    assert_eq!(exits.len(), LETHAL.len() * exits_per_record);
     // The broker does not handle these signals.
-    assert!(exits.iter().all(|it| it.status.signal() == Some(Signal::ABORT.as_raw())));
-    let overflows = exits.iter().filter(|it| it.stderr.contains("has overflowed its stack"));
-    assert_eq!(overflows.count(), of_each);
+    assert!(exits.iter().all(|exit| exit.status.signal() == Some(Signal::ABORT.as_raw())));
+    let overflows = exits.iter().filter(|exit| exit.stderr.contains("has overflowed its stack"));
+    assert_eq!(overflows.count(), exits_per_record);
     let counts = broker.settled("m").await.counts;
     assert_eq!((counts.done, counts.dead_lettered), (RECORDS as u64 - 2, 2));
     let dead_letters: Vec<Value> = broker.run("dlq show m -o json").await.ok().json();
     let found: BTreeMap<u64, (&str, u64)> = dead_letters
         .iter()
-        .map(|it| &it["dlq"])
-        .map(|it| {
-            let of = it["source"]["offset"].as_u64().unwrap();
-            (of, (it["reason"].as_str().unwrap(), it["attempts"].as_u64().unwrap()))
+        .map(|dead_letter| &dead_letter["dlq"])
+        .map(|dlq| {
+            let offset = dlq["source"]["offset"].as_u64().unwrap();
+            (offset, (dlq["reason"].as_str().unwrap(), dlq["attempts"].as_u64().unwrap()))
         })
         .collect();
     let expected = LETHAL.map(|id| (id as u64, ("crash", MAX_ATTEMPTS + 1)));
@@ -104,23 +105,23 @@ async fn run(order: &str) {
     let mut outputs: Vec<usize> = read_all(&broker.client().await, "out")
         .await
         .iter()
-        .map(|it| text(&it.record).split_once(' ').unwrap().0.parse().unwrap())
+        .map(|output| text(&output.record).split_once(' ').unwrap().0.parse().unwrap())
         .collect();
     if order == "partition" {
         assert!(outputs.is_sorted(), "{outputs:?}");
     }
     outputs.sort_unstable();
     let innocent: Vec<usize> = (0..RECORDS).filter(|id| !LETHAL.contains(id)).collect();
-    assert_eq!(outputs, innocent, "each once");
+    assert_eq!(outputs, innocent, "each record has exactly one output");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_records_that_end_the_process_are_dead_lettered_in_partition_order() {
+async fn only_records_that_crash_the_broker_are_dead_lettered_in_partition_order() {
     run("partition").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_records_that_end_the_process_are_dead_lettered_in_key_order() {
+async fn only_records_that_crash_the_broker_are_dead_lettered_in_key_order() {
     run("key").await;
 }
 

@@ -1,5 +1,5 @@
-//! Each request of a module is sent at least once, with one key, whenever the broker and the receiver are
-//! killed.
+//! Each HTTP request of a module is sent at least once, always with the same idempotency key,
+//! across kills of the broker and the receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const KEYS: u64 = 5;
 /// Number of inputs per round.
 const INPUTS: u64 = 40;
 
-fn answer(request: &Received, before: usize) -> Reply {
+fn respond(request: &Received, before: usize) -> Reply {
     let id: u64 = request.body.split(' ').next().unwrap().parse().unwrap();
     match id % 7 {
         1 if before == 0 => Reply::status(500),
@@ -26,19 +26,19 @@ fn answer(request: &Received, before: usize) -> Reply {
     }
 }
 
-/// A receiver that others replace at the same address.
-async fn receiver(address: SocketAddr, ledger: &Ledger) -> Receiver {
-    Receiver::start_at(address, Arc::clone(ledger), Arc::new(answer)).await
+/// Starts a receiver at a fixed address, so that it can be restarted.
+async fn start_receiver(address: SocketAddr, ledger: &Ledger) -> Receiver {
+    Receiver::start_at(address, Arc::clone(ledger), Arc::new(respond)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_request_is_sent_with_one_key_through_kills_of_both_sides() {
+async fn each_request_keeps_its_key_across_broker_and_receiver_kills() {
     let component = guest("stateful").await;
     let mut rng = Rng::new();
     let data = DataDir::new();
     let ledger = Ledger::default();
-    let mut to = receiver(SocketAddr::from(([127, 0, 0, 1], 0)), &ledger).await;
-    let address = to.address;
+    let mut receiver = start_receiver(SocketAddr::from(([127, 0, 0, 1], 0)), &ledger).await;
+    let address = receiver.address;
     let mut sent = BTreeSet::new();
     for round in rounds(6) {
         if rng.once_in(4) {
@@ -62,11 +62,11 @@ async fn each_request_is_sent_with_one_key_through_kills_of_both_sides() {
         produce(&broker, &lines).await;
         let wanted = ledger.borrow().len() as u64 + rng.between(0, INPUTS);
         let mut arrived = ledger.subscribe();
-        let working = arrived.wait_for(|it| it.len() as u64 >= wanted);
+        let working = arrived.wait_for(|requests| requests.len() as u64 >= wanted);
         let _ = tokio::time::timeout(Duration::from_millis(2000), working).await;
         if rng.once_in(2) {
-            to.kill().await;
-            to = receiver(address, &ledger).await;
+            receiver.kill().await;
+            receiver = start_receiver(address, &ledger).await;
         }
         broker.kill().await;
     }
@@ -74,7 +74,9 @@ async fn each_request_is_sent_with_one_key_through_kills_of_both_sides() {
     broker.settled("c").await;
     let requests = sent.len() as u64;
     let described = broker
-        .described("c", |it| it.requests.as_ref().is_some_and(|it| it.sent >= requests))
+        .described("c", |status| {
+            status.requests.as_ref().is_some_and(|counts| counts.sent >= requests)
+        })
         .await;
     assert_eq!(described.requests.unwrap().sent, requests);
     let mut keys = BTreeMap::<u64, BTreeSet<String>>::new();
@@ -82,13 +84,13 @@ async fn each_request_is_sent_with_one_key_through_kills_of_both_sides() {
         let id = request.body.split(' ').next().unwrap().parse().unwrap();
         keys.entry(id).or_default().insert(request.key().to_owned());
     }
-    assert_eq!(keys.keys().copied().collect::<BTreeSet<_>>(), sent, "each was sent");
-    // One that was sent before its outcome was durable would be asked for again, and get another key.
+    assert_eq!(keys.keys().copied().collect::<BTreeSet<_>>(), sent, "every request was sent");
+    // A request sent before its outcome was durable would be issued again with a different key.
     let several: Vec<_> = keys.iter().filter(|(_, keys)| keys.len() > 1).collect();
     assert!(several.is_empty(), "{several:?}");
     let all: BTreeSet<&String> = keys.values().flatten().collect();
     assert_eq!(all.len(), keys.len(), "no two requests share a key");
-    to.kill().await;
+    receiver.kill().await;
 }
 
 /// Produces lines `KEY\tVALUE`, each once.

@@ -10,15 +10,16 @@ use crate::PROGRAM;
 pub(crate) async fn rebuilt(broker: Broker, deployments: &[&str]) -> [Broker; 2] {
     let (status, _, data) = broker.terminate().await;
     assert!(status.success(), "{status}");
-    let log_alone = data.copy_of_log();
+    let log_only = data.copy_of_log();
     let with_all = Broker::start_on(PROGRAM, &data).await;
-    let both = [with_all, Broker::start_on(PROGRAM, &log_alone).await];
+    let both = [with_all, Broker::start_on(PROGRAM, &log_only).await];
     assert_same_state(&both, deployments).await;
     both
 }
 
 /// Checks that both brokers have the same state once all records have an outcome.
-pub(crate) async fn assert_same_state([one, other]: &[Broker; 2], deployments: &[&str]) {
+pub(crate) async fn assert_same_state(brokers: &[Broker; 2], deployments: &[&str]) {
+    let [one, other] = brokers;
     for name in deployments {
         assert_eq!(one.settled(name).await, other.settled(name).await);
         assert_eq!(state(one, name).await, state(other, name).await, "the state of {name}");

@@ -33,7 +33,7 @@ async fn prepare(broker: &Broker) {
     broker.logmill_with_stdin(&produce, lines.as_bytes()).await.ok();
     let flags = "--on in --out out --from earliest --order key --max-parked 100";
     broker.deploy("c", World::Consumer, &component, flags).await;
-    broker.described("c", |it| it.counts.dead_lettered == DEAD_LETTERS).await;
+    broker.described("c", |status| status.counts.dead_lettered == DEAD_LETTERS).await;
     broker.deploy("c", World::Consumer, &component, "--config fixed=yes").await;
 }
 
@@ -45,15 +45,15 @@ async fn redrive(broker: &Broker, time: Duration) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().unwrap();
     let exit = tokio::time::timeout(time, child.wait()).await;
-    // This fails if the command has already ended.
+    // This fails if the command has already exited.
     let _ = child.kill().await;
     exit.is_ok_and(|status| status.unwrap().success())
 }
 
-/// Sends new records with the same keys until the broker is gone.
+/// Sends new records with the same keys until the broker exits.
 async fn produce(broker: &Broker, round: u64) {
     let Ok(client) = broker.try_client().await else { return };
-    // Don't send unanswered records to the next broker, after later ones with the same key.
+    // Don't retry unacknowledged records on the next broker, after later ones with the same key.
     let options = ProducerOptions { retry_for: Duration::ZERO, ..ProducerOptions::default() };
     let opened = client.producer_with("in".parse().unwrap(), options).await;
     let Ok(producer) = opened else { return };
@@ -74,7 +74,7 @@ async fn each_redriven_dead_letter_has_one_more_outcome_in_key_order() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     prepare(&broker).await;
     broker.kill().await;
-    let mut cut = 0;
+    let mut killed_commands = 0;
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));
@@ -86,7 +86,7 @@ async fn each_redriven_dead_letter_has_one_more_outcome_in_key_order() {
         // The kill interrupts both.
         let _ = tokio::time::timeout(broker_dies, async {
             let (done, ()) = tokio::join!(redrive(&broker, command_dies), produce(&broker, round));
-            cut += u64::from(!done);
+            killed_commands += u64::from(!done);
             std::future::pending::<()>().await
         })
         .await;
@@ -95,7 +95,7 @@ async fn each_redriven_dead_letter_has_one_more_outcome_in_key_order() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     let open: serde_json::Value = broker.json("dlq ls").await;
     eprintln!(
-        "{cut} commands were killed, and {} of {DEAD_LETTERS} dead letters are open",
+        "{killed_commands} commands were killed, and {} of {DEAD_LETTERS} dead letters are open",
         open["open"]
     );
     broker.run("dlq redrive c").await.ok();
@@ -128,5 +128,5 @@ async fn compare(broker: &Broker) {
         assert!(numbers.is_sorted(), "key {key}, redriven {is_redriven}: {numbers:?}");
     }
     let dead_letters = read_all(&client, "c.dlq").await;
-    assert_eq!(dead_letters.len() as u64, DEAD_LETTERS, "none failed again");
+    assert_eq!(dead_letters.len() as u64, DEAD_LETTERS, "no record failed again");
 }

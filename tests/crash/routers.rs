@@ -51,8 +51,9 @@ async fn a_routed_record_is_stored_in_both_topics_or_in_neither() {
     let mut topics = Vec::new();
     for topic in ["t", "a"] {
         let read = read_all(&client, topic).await;
-        let values: BTreeSet<String> = read.iter().map(|it| text(&it.record).to_owned()).collect();
-        assert_eq!(values.len(), read.len(), "{topic} has each once");
+        let values: BTreeSet<String> =
+            read.iter().map(|stored| text(&stored.record).to_owned()).collect();
+        assert_eq!(values.len(), read.len(), "{topic} has duplicates");
         topics.push(values);
     }
     assert!(!topics[0].is_empty());

@@ -10,12 +10,12 @@ use crate::PROGRAM;
 
 /// Number of records per round.
 const RECORDS: u64 = 200;
-/// They fall due within this time, in milliseconds.
+/// Maximum delay, in milliseconds.
 const DELAY_MS_MAX: u64 = 400;
 
 fn request(id: u64, delay_ms: u64) -> ScheduleRequest {
     let mut record = Record { value: Some(id.to_string().into()), ..Record::default() };
-    // Every other one is sent again until it has an answer.
+    // Every other record has an idempotency key and is retried until it is acked.
     if id.is_multiple_of(2) {
         record.headers.push(Header::new("idempotency-key", id.to_string()));
     }
@@ -23,7 +23,7 @@ fn request(id: u64, delay_ms: u64) -> ScheduleRequest {
     ScheduleRequest { topic: "t".parse().unwrap(), partition: None, record, deliver }
 }
 
-/// Delays records until the broker is gone; returns whether each has an answer.
+/// Schedules records until the broker exits. Returns whether each one was acked.
 async fn delay(broker: &Broker, ids: Vec<u64>, mut rng: Rng) -> BTreeMap<u64, bool> {
     let mut sent = BTreeMap::new();
     let Ok(client) = broker.try_client().await else { return sent };
@@ -47,11 +47,11 @@ async fn delay(broker: &Broker, ids: Vec<u64>, mut rng: Rng) -> BTreeMap<u64, bo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twice() {
+async fn delayed_records_are_delivered_exactly_once_across_kills() {
     let mut rng = Rng::new();
     let data = DataDir::new();
     let mut sent = BTreeMap::<u64, bool>::new();
-    let mut again = Vec::new();
+    let mut retries = Vec::new();
     for round in rounds(6) {
         if rng.once_in(4) {
             let moment = rng.time_up_to(Duration::from_millis(60));
@@ -61,25 +61,25 @@ async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twi
         if round == 0 {
             broker.create_topic("t", 3).await;
         }
-        let ids = std::mem::take(&mut again).into_iter();
+        let ids = std::mem::take(&mut retries).into_iter();
         let ids: Vec<u64> = ids.chain(round * RECORDS..(round + 1) * RECORDS).collect();
-        let life = rng.time_up_to(Duration::from_millis(1200));
+        let lifetime = rng.time_up_to(Duration::from_millis(1200));
         let delaying = delay(&broker, ids.clone(), rng.fork());
         // The kill interrupts it.
-        let answers = tokio::time::timeout(life, delaying).await;
+        let acks = tokio::time::timeout(lifetime, delaying).await;
         broker.kill().await;
-        match answers {
-            Ok(answers) => {
-                let open = answers.iter().filter(|(id, is_acked)| !**is_acked && *id % 2 == 0);
-                again.extend(open.map(|(id, _)| *id));
-                sent.extend(answers);
+        match acks {
+            Ok(acks) => {
+                let unacked = acks.iter().filter(|(id, is_acked)| !**is_acked && *id % 2 == 0);
+                retries.extend(unacked.map(|(id, _)| *id));
+                sent.extend(acks);
             }
-            // Which of them the broker has is not known; those with a key may come again.
-            Err(_) => again.extend(ids.into_iter().filter(|id| id % 2 == 0)),
+            // Any of them may have been stored. Only those with a key are safe to retry.
+            Err(_) => retries.extend(ids.into_iter().filter(|id| id % 2 == 0)),
         }
     }
     let broker = Broker::start_on(PROGRAM, &data).await;
-    sent.extend(delay(&broker, again, rng.fork()).await);
+    sent.extend(delay(&broker, retries, rng.fork()).await);
     let is_empty = async || {
         let waiting = broker.admin().await.schedules(None, 1).await.unwrap();
         (waiting.total == 0).then_some(())
@@ -94,5 +94,5 @@ async fn killed_while_records_fall_due_a_broker_loses_none_and_delivers_none_twi
     let acked = sent.iter().filter(|(_, is_acked)| **is_acked);
     let lost: Vec<_> = acked.clone().filter(|(id, _)| !stored.contains_key(id)).collect();
     assert!(lost.is_empty(), "lost: {lost:?}");
-    assert!(acked.count() as u64 > RECORDS, "there was load");
+    assert!(acked.count() as u64 > RECORDS, "too little load");
 }

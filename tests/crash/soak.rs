@@ -1,5 +1,4 @@
-//! Each of many inputs has exactly one outcome although the broker is killed again and again while
-//! they are produced and handled.
+//! Every input has exactly one outcome while the broker is repeatedly killed under load.
 
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ const KILLS_MAX: u64 = 5000;
 struct SoakPlan {
     inputs: u64,
     /// How long each broker runs.
-    life: Duration,
+    lifetime: Duration,
     /// How many inputs producers may be ahead.
     ahead: u64,
     /// Kills a broker early once it has handled this many records.
@@ -42,14 +41,14 @@ impl SoakPlan {
         let inputs = INPUTS.max(soak().as_secs() * INPUTS_PER_SECOND);
         let is_short = inputs == INPUTS;
         let settled_max = if is_short { inputs / 5 } else { inputs };
-        let life = Duration::from_secs(2);
+        let lifetime = Duration::from_secs(2);
         let ahead = AHEAD_MIN.max(inputs / 10);
-        Self { inputs, life, ahead, settled_max }
+        Self { inputs, lifetime, ahead, settled_max }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_input_has_one_outcome_although_the_broker_is_killed_every_two_seconds() {
+async fn every_input_has_one_outcome_with_a_kill_every_two_seconds() {
     let plan = SoakPlan::new();
     let mut rng = Rng::new();
     let data = DataDir::new();
@@ -68,11 +67,11 @@ async fn every_input_has_one_outcome_although_the_broker_is_killed_every_two_sec
         let (client, sender) = producer(&broker, &inputs).await;
         clients.push(client);
         let ids = (nth..plan.inputs).step_by(usize::try_from(PRODUCERS).unwrap());
-        producing.spawn(produce(sender, ids, rng.fork(), (watched.clone(), plan.ahead)));
+        producing.spawn(produce(sender, ids, rng.fork(), watched.clone(), plan.ahead));
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let mut kills = 0;
-    while !live(&broker, plan, &settled, &mut rng).await {
+    while !run_round(&broker, plan, &settled, &mut rng).await {
         broker.kill().await;
         kills += 1;
         assert!(kills < KILLS_MAX, "no progress: {:?}", *settled.borrow());
@@ -81,15 +80,15 @@ async fn every_input_has_one_outcome_although_the_broker_is_killed_every_two_sec
     while let Some(produced) = producing.join_next().await {
         produced.unwrap();
     }
-    let took = began.elapsed();
+    let took = started.elapsed();
     let summary = inputs.check(&broker, "c").await;
     eprintln!("{} inputs, {kills} kills, {took:?}", summary.found);
     assert_eq!((summary.acked as u64, summary.unknown), (plan.inputs, 0));
-    assert!(kills > 2, "it was killed {kills} times");
+    assert!(kills > 2, "only {kills} kills");
     rebuilt(broker, &["c"]).await;
 }
 
-/// A producer that reconnects to the next broker and sends unanswered inputs again.
+/// A producer that reconnects to the next broker and retries unacknowledged inputs.
 async fn producer(broker: &Broker, inputs: &Inputs) -> (Client, Sender) {
     let client = broker.client().await;
     let retry_for = Duration::from_secs(120);
@@ -102,7 +101,8 @@ async fn produce(
     mut sender: Sender,
     ids: impl Iterator<Item = u64>,
     mut rng: Rng,
-    (mut settled, ahead): (watch::Receiver<u64>, u64),
+    mut settled: watch::Receiver<u64>,
+    ahead: u64,
 ) {
     for id in ids {
         settled.wait_for(|settled| id < settled + ahead).await.unwrap();
@@ -126,25 +126,25 @@ fn verb(rng: &mut Rng) -> Verb {
     }
 }
 
-/// Runs a broker for its time; returns whether all inputs have their outcome.
-async fn live(
+/// Lets a broker run for its lifetime. Returns whether all inputs have an outcome.
+async fn run_round(
     broker: &Broker,
     plan: SoakPlan,
     settled: &watch::Sender<u64>,
     rng: &mut Rng,
 ) -> bool {
-    let end = Instant::now() + plan.life;
+    let end = Instant::now() + plan.lifetime;
     let enough = *settled.borrow() + rng.between(1, plan.settled_max);
     let admin = broker.admin().await;
-    let mut looks = tokio::time::interval(Duration::from_millis(10));
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         let found = admin.deployment("c".parse().unwrap()).await.unwrap();
         let Counts { done, dropped, dead_lettered, .. } = found.counts;
         let now = done + dropped + dead_lettered;
         settled.send_replace(now);
-        let runs = found.state == DeploymentStatus::Running;
-        if now == plan.inputs && runs && found.lanes.iter().all(|lane| lane.lag == 0) {
+        let is_running = found.state == DeploymentStatus::Running;
+        if now == plan.inputs && is_running && found.lanes.iter().all(|lane| lane.lag == 0) {
             return true;
         }
         if Instant::now() >= end || (plan.settled_max < plan.inputs && now >= enough) {

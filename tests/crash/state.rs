@@ -37,7 +37,8 @@ async fn each_count_is_written_once_and_the_state_matches_the_outputs() {
         let handled = rng.between(0, INPUTS);
         let produce = ["produce", "in", "--file", "-", "--format", "record"];
         let producing = broker.logmill_with_stdin(&produce, inputs.as_bytes());
-        let working = broker.described("r", |it| settled(&it.counts) >= settled(&before) + handled);
+        let working =
+            broker.described("r", |status| settled(&status.counts) >= settled(&before) + handled);
         // The kill interrupts both.
         let (produced, _) = tokio::join!(producing, async {
             let _ = tokio::time::timeout(Duration::from_millis(2000), working).await;
@@ -48,14 +49,14 @@ async fn each_count_is_written_once_and_the_state_matches_the_outputs() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.settled("r").await;
     let counted = counted(&broker).await;
-    let wanted = wanted(&broker).await;
-    assert_eq!(counted, wanted);
-    assert_eq!(remembered(&broker).await, counted);
+    let expected = expected(&broker).await;
+    assert_eq!(counted, expected);
+    assert_eq!(stored_counts(&broker).await, counted);
     let total: u64 = counted.values().sum();
     eprintln!("{total} counts of {} keys", counted.len());
-    assert!(total > INPUTS, "there was load");
-    let [_, of_log] = rebuilt(broker, &["r"]).await;
-    assert_eq!(remembered(&of_log).await, counted);
+    assert!(total > INPUTS, "too little load");
+    let [_, log_only] = rebuilt(broker, &["r"]).await;
+    assert_eq!(stored_counts(&log_only).await, counted);
 }
 
 fn settled(counts: &Counts) -> u64 {
@@ -74,35 +75,38 @@ fn inputs(round: u64, rng: &mut Rng) -> String {
 }
 
 /// The expected count of each key in each lane.
-async fn wanted(broker: &Broker) -> Counted {
-    let mut wanted = Counted::new();
+async fn expected(broker: &Broker) -> Counted {
+    let mut expected = Counted::new();
     for input in read_all(&broker.client().await, "in").await {
         let words: Vec<&str> = text(&input.record).split(' ').collect();
         if matches!(words.get(3), None | Some(&"flaky")) {
-            *wanted.entry((input.partition, words[2].to_owned())).or_default() += 1;
+            *expected.entry((input.partition, words[2].to_owned())).or_default() += 1;
         }
     }
-    wanted
+    expected
 }
 
-/// The count of each key by the outputs: consecutive numbers, in order.
+/// The count of each key according to the outputs, which must be consecutive and in order.
 async fn counted(broker: &Broker) -> Counted {
     let mut counted = Counted::new();
     // All records with the same key, and their outputs, are in one partition.
     let partition_of: BTreeMap<String, u32> =
-        wanted(broker).await.into_keys().map(|(partition, key)| (key, partition)).collect();
+        expected(broker).await.into_keys().map(|(partition, key)| (key, partition)).collect();
     for output in read_all(&broker.client().await, "out").await {
         let (key, number) = text(&output.record).split_once(' ').unwrap();
         let count = counted.entry((partition_of[key], key.to_owned())).or_default();
         *count += 1;
-        assert_eq!(number, count.to_string(), "of {key}");
+        assert_eq!(number, count.to_string(), "count of {key}");
     }
     counted
 }
 
-async fn remembered(broker: &Broker) -> Counted {
+async fn stored_counts(broker: &Broker) -> Counted {
     let query = StateQuery::all("r".parse().unwrap());
     let entries = broker.admin().await.module_state(query).await.unwrap();
     let number = |value: &[u8]| std::str::from_utf8(value).unwrap().parse().unwrap();
-    entries.into_iter().map(|it| ((it.place.partition, it.place.key), number(&it.value))).collect()
+    entries
+        .into_iter()
+        .map(|entry| ((entry.place.partition, entry.place.key), number(&entry.value)))
+        .collect()
 }

@@ -15,7 +15,7 @@ use crate::crash::sweep::{
     Killed, Sweep, TOPIC, journal_files, large, load, send_large, until_dead_or,
 };
 
-/// Small files are full sooner.
+/// Small files roll over sooner.
 const SMALL_FILES: &str = "journal_file_bytes = \"1MiB\"\nretention_interval_ms = 20\n";
 
 /// A topic whose records fill files.
@@ -38,7 +38,7 @@ async fn prepared(
     (data, ledger)
 }
 
-fn on<'a>(data: &'a DataDir, path: &'static str) -> Sweep<'a> {
+fn sweep_on<'a>(data: &'a DataDir, path: &'static str) -> Sweep<'a> {
     Sweep { data, config: Some(SMALL_FILES), path, from: CountFrom::Armed, every: 3 }
 }
 
@@ -68,7 +68,7 @@ async fn a_recovery_killed_at_any_step_loses_nothing() {
             sweep.check(&data, 101, &mut ledger).await;
         }
     };
-    // Starting is the whole test.
+    // Only startup is under test.
     sweep.run(async |_| (), check).await;
     assert!(steps.get() > 7, "{} steps", steps.get());
 }
@@ -79,14 +79,14 @@ async fn expire_large(broker: &Broker) {
     send_large(broker, FILLER, 0..18).await;
 }
 
-/// The remaining large records are the newest ones, without a gap.
+/// Checks that the remaining large records are the newest ones, without gaps.
 async fn check_large(broker: &Broker, sent: u64) {
     let read = read_all(&broker.client().await, "large").await;
-    let first = read.first().map_or(sent, |it| it.offset.0);
+    let first = read.first().map_or(sent, |stored| stored.offset.0);
     assert_eq!(read.len() as u64, sent - first);
-    for (it, offset) in read.iter().zip(first..) {
+    for (stored, offset) in read.iter().zip(first..) {
         let (_, value) = large(usize::try_from(offset).unwrap());
-        assert_eq!((it.offset.0, it.record.value.as_deref()), (offset, Some(&value[..])));
+        assert_eq!((stored.offset.0, stored.record.value.as_deref()), (offset, Some(&value[..])));
     }
 }
 
@@ -101,7 +101,7 @@ async fn a_broker_killed_at_any_step_of_cleaning_files_loses_nothing() {
         }
     })
     .await;
-    let sweep = Sweep { every: 4, ..on(&data, "") };
+    let sweep = Sweep { every: 4, ..sweep_on(&data, "") };
     let prepared = journal_files(data.path());
     let is_clean = |data: &Path| prepared.intersection(&journal_files(data)).count() <= 1;
     let act = async |broker: &Broker| {
@@ -133,12 +133,12 @@ async fn a_broker_killed_at_any_step_of_writing_its_snapshot_loses_nothing() {
         load(broker, 1, 20, ledger).await;
     })
     .await;
-    let sweep = Sweep { every: 1, ..on(&data, "views/") };
+    let sweep = Sweep { every: 1, ..sweep_on(&data, "views/") };
     let act = async |broker: &Broker| {
         broker.create_topic("new", 1).await;
         broker.arm();
         broker.send_sigterm();
-        within("the broker ends", broker.exited()).await;
+        within("the broker exits", broker.exited()).await;
     };
     let check = async |data: DataDir, _: Killed| {
         let mut ledger = ledger.clone();
@@ -173,16 +173,16 @@ async fn a_deploy_killed_at_any_step_is_applied_completely_or_not_at_all() {
     };
     let check = async |data: DataDir, _: Killed| {
         let broker = Broker::start_on(PROGRAM, &data).await;
-        let there = broker.admin().await.deployments().await.unwrap();
-        assert!(!deployed.get() || there.len() == 1, "a confirmed deployment is lost");
-        if there.is_empty() {
+        let deployments = broker.admin().await.deployments().await.unwrap();
+        assert!(!deployed.get() || deployments.len() == 1, "an acknowledged deployment was lost");
+        if deployments.is_empty() {
             broker.deploy("c", World::Consumer, &component, &flags).await;
         }
         broker.running("c").await;
         let client = broker.client().await;
         let producer = client.producer(TOPIC.parse().unwrap()).await.unwrap();
         producer.send(record("k", "1 done")).await.unwrap().wait().await.unwrap();
-        within("its outcome", broker.settled("c")).await;
+        within("the record is settled", broker.settled("c")).await;
         assert_eq!(read_all(&client, "out").await.len(), 1);
         client.close().await;
         broker.kill().await;

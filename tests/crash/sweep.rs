@@ -87,7 +87,7 @@ impl Sweep<'_> {
         Setup { config: self.config.map(str::to_owned), ..Setup::on(data) }
     }
 
-    /// Checks the ledger with an undisturbed broker, and adds to it.
+    /// Checks the ledger on a broker without faults, and adds more batches.
     pub(crate) async fn check(&self, data: &DataDir, round: u64, ledger: &mut Ledger) {
         let broker = Broker::start_with(PROGRAM, self.setup(data)).await;
         ledger.check_all(&broker.client().await, TOPIC).await;
@@ -97,7 +97,7 @@ impl Sweep<'_> {
     }
 }
 
-/// Sends batches until they are answered or the broker is gone.
+/// Sends batches until all are acked or the broker exits.
 pub(crate) async fn load(broker: &Broker, round: u64, batches: u64, ledger: &mut Ledger) {
     let Ok(client) = broker.try_client().await else { return };
     let Ok(producer) = client.producer(TOPIC.parse().unwrap()).await else { return };
@@ -124,7 +124,7 @@ pub(crate) fn large(nth: usize) -> (String, Vec<u8>) {
     (format!("key {}", nth % 12), value.take(LARGE_BYTES).collect())
 }
 
-/// Sends large records one by one to a topic with one partition, until the broker is gone.
+/// Sends large records one by one to a topic with one partition, until the broker exits.
 pub(crate) async fn send_large(broker: &Broker, topic: &str, numbers: std::ops::Range<usize>) {
     let sending = async {
         let client = broker.try_client().await?;
@@ -143,18 +143,22 @@ pub(crate) async fn send_large(broker: &Broker, topic: &str, numbers: std::ops::
     }
 }
 
-/// Waits until this is true of the data directory, or the broker is gone.
-pub(crate) async fn until_dead_or(broker: &Broker, what: &str, holds: impl Fn(&Path) -> bool) {
+/// Waits until `condition` is true of the data directory, or the broker exits.
+pub(crate) async fn until_dead_or(
+    broker: &Broker,
+    description: &str,
+    condition: impl Fn(&Path) -> bool,
+) {
     let path = broker.data().path().to_owned();
     tokio::select! {
         () = broker.exited() => {}
-        () = logmill_tests::until(what, async || holds(&path).then_some(())) => {}
+        () = logmill_tests::until(description, async || condition(&path).then_some(())) => {}
     }
 }
 
 /// The names of the journal files in a data directory.
 pub(crate) fn journal_files(data: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(data.join("journal")).unwrap();
-    let names = entries.map(|it| it.unwrap().file_name().into_string().unwrap());
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".journal")).collect()
 }

@@ -1,4 +1,4 @@
-//! Real webhooks come back byte for byte and in order, also after `kill -9`.
+//! Real webhook payloads are read back byte for byte and in order, even after `kill -9`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +13,7 @@ use crate::PROGRAM;
 struct Delivery<'a> {
     delivery: String,
     event: String,
-    /// Its exact source bytes.
+    /// The exact source bytes.
     #[serde(borrow)]
     payload: &'a RawValue,
 }
@@ -47,7 +47,7 @@ impl Printed {
 const TOPIC: &str = "github.events";
 
 #[tokio::test]
-async fn deliveries_come_back_byte_for_byte_and_in_key_order_also_after_kill_9() {
+async fn deliveries_round_trip_unchanged_and_in_key_order_across_kill_9() {
     let file = example("data/github-webhooks.jsonl");
     let text = std::fs::read_to_string(&file).unwrap();
     let broker = Broker::start(PROGRAM).await;
@@ -76,11 +76,13 @@ async fn deliveries_come_back_byte_for_byte_and_in_key_order_also_after_kill_9()
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     let second = consumed(&broker).await;
     compare(&text, &second);
-    let by_place = |records: &[Printed]| {
-        let places = records.iter().map(|it| ((it.partition, it.offset), it.delivery().to_owned()));
-        places.collect::<BTreeMap<_, _>>()
+    let by_position = |records: &[Printed]| {
+        let positions = records
+            .iter()
+            .map(|record| ((record.partition, record.offset), record.delivery().to_owned()));
+        positions.collect::<BTreeMap<_, _>>()
     };
-    assert_eq!(by_place(&first), by_place(&second), "no record moved");
+    assert_eq!(by_position(&first), by_position(&second), "no record moved");
 }
 
 async fn consumed(broker: &Broker) -> Vec<Printed> {
@@ -90,13 +92,14 @@ async fn consumed(broker: &Broker) -> Vec<Printed> {
 fn compare(file: &str, read: &[Printed]) {
     let sent: Vec<Delivery<'_>> =
         file.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let found: HashMap<&str, &Printed> = read.iter().map(|it| (it.delivery(), it)).collect();
+    let found: HashMap<&str, &Printed> =
+        read.iter().map(|record| (record.delivery(), record)).collect();
     assert_eq!((sent.len(), read.len(), found.len()), (329, 329, 329));
     let mut sent_by_key: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for delivery in &sent {
         let record = found[delivery.delivery.as_str()];
         let keyed: Keyed = serde_json::from_str(delivery.payload.get()).unwrap();
-        let key = keyed.repository.and_then(|it| it.full_name);
+        let key = keyed.repository.and_then(|repository| repository.full_name);
         assert_eq!(record.value, delivery.payload.get(), "{}", delivery.delivery);
         assert_eq!(record.key, key, "{}", delivery.delivery);
         let event = ("event".to_owned(), delivery.event.clone());
@@ -106,19 +109,19 @@ fn compare(file: &str, read: &[Printed]) {
             sent_by_key.entry(key).or_default().push(&delivery.delivery);
         }
     }
-    assert!(sent_by_key.len() > 3, "there are several keys to compare the order of");
+    assert!(sent_by_key.len() > 3, "too few keys to check ordering");
     for (key, sent) in sent_by_key {
-        let of_key = read.iter().filter(|it| it.key.as_ref() == Some(&key));
-        let mut placed: Vec<&Printed> = of_key.collect();
-        assert!(placed.iter().all(|it| it.partition == placed[0].partition), "{key}");
-        placed.sort_by_key(|it| it.offset);
-        let read: Vec<&str> = placed.iter().map(|it| it.delivery()).collect();
+        let with_key = read.iter().filter(|record| record.key.as_ref() == Some(&key));
+        let mut records: Vec<&Printed> = with_key.collect();
+        assert!(records.iter().all(|record| record.partition == records[0].partition), "{key}");
+        records.sort_by_key(|record| record.offset);
+        let read: Vec<&str> = records.iter().map(|record| record.delivery()).collect();
         assert_eq!(read, sent, "the order of {key}");
     }
 }
 
 #[tokio::test]
-async fn a_record_made_of_flags_is_printed_unchanged() {
+async fn a_record_built_from_flags_is_printed_unchanged() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 3).await;
     let acked: serde_json::Value = broker.json("produce t ünï --key k --header a=1 --header a=2=3 --partition 2 --idempotency-key once").await;
@@ -159,7 +162,8 @@ async fn positions_and_limits_select_the_records_to_read() {
         let mut args = vec!["consume", "t", "-o", "json"];
         args.extend(flags.split_whitespace());
         let read: Vec<serde_json::Value> = broker.logmill(&args).await.ok().json();
-        let offsets: Vec<u64> = read.iter().map(|it| it["offset"].as_u64().unwrap()).collect();
+        let offsets: Vec<u64> =
+            read.iter().map(|record| record["offset"].as_u64().unwrap()).collect();
         assert_eq!(offsets, expected, "{flags}");
     }
 }

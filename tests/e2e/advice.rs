@@ -1,4 +1,4 @@
-//! Refused commands suggest what to do, and the suggestion works.
+//! Rejected commands suggest what to do, and the suggestion works.
 
 use logmill_client::{StartPosition, SubscribeOptions, World};
 use logmill_tests::{Broker, guest, read_all, record, text, until, within};
@@ -7,7 +7,11 @@ use serde_json::Value;
 use crate::PROGRAM;
 
 /// Runs the command in backticks that a message suggests.
-async fn follow(broker: &Broker, message: &str, more: &str) -> logmill_tests::CommandResult {
+async fn run_suggestion(
+    broker: &Broker,
+    message: &str,
+    more: &str,
+) -> logmill_tests::CommandResult {
     let command = message.split("`logmill ").nth(1).and_then(|rest| rest.split('`').next());
     broker.run(&format!("{} {more}", command.expect("the message names a command"))).await.ok()
 }
@@ -38,19 +42,19 @@ async fn records_that_a_new_deployment_skips_are_counted_and_can_be_handled() {
     let deployed = broker.run(&format!("{deploy} --on a --out out")).await.ok().stdout;
     assert!(deployed.contains("created topic out"), "{deployed}");
     assert!(deployed.contains("skips 5 earlier records of a"), "{deployed}");
-    follow(&broker, &deployed, "--yes").await;
+    run_suggestion(&broker, &deployed, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 5);
 
     // Another source is new; the first one continues.
     let deployed = broker.run(&format!("{deploy} --on a b")).await.ok().stdout;
     assert!(deployed.contains("skips 3 earlier records of b"), "{deployed}");
-    follow(&broker, &deployed, "--yes").await;
+    run_suggestion(&broker, &deployed, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 8);
     let deployed: Value = broker.run(&format!("{deploy} -o json")).await.ok().json_line();
     assert_eq!(deployed["start"][0]["skipped"], 0);
 
     let rejected = broker.run(&format!("{deploy} --from earliest")).await;
-    follow(&broker, &rejected.rejected(1, "already exists").stderr, "--yes").await;
+    run_suggestion(&broker, &rejected.rejected(1, "already exists").stderr, "--yes").await;
     assert_eq!(broker.settled("m").await.counts.done, 16);
 }
 
@@ -68,19 +72,20 @@ async fn an_output_topic_is_created_with_the_partitions_of_the_largest_source() 
     }
 }
 
-/// Produces fourteen valid lines, an invalid one and a valid one. The error has the number of the
-/// invalid line, and the earlier ones are produced.
-async fn stops_at_line_15(broker: &Broker, topic: &str, bad: Value, says: &str) {
+/// Produces fourteen valid lines, an invalid one and a valid one. Asserts that the error names the
+/// invalid line and that the earlier lines are produced.
+async fn assert_stops_at_line_15(broker: &Broker, topic: &str, bad: Value, message: &str) {
     let good = |at: usize| serde_json::json!({"key": "k", "value": format!("{at} to out")});
     let lines: Vec<String> =
         (1..=16).map(|at| if at == 15 { bad.to_string() } else { good(at).to_string() }).collect();
     let args = ["produce", topic, "--file", "-", "--format", "record"];
     let result = broker.logmill_with_stdin(&args, lines.join("\n").as_bytes()).await;
     let result = result.rejected(1, "line 15: ");
-    assert!(result.stderr.contains(says), "{result}");
+    assert!(result.stderr.contains(message), "{result}");
     assert!(result.stderr.contains("14 records were produced before it"), "{result}");
-    let there = read_all(&broker.client().await, topic).await;
-    let values: Vec<String> = there.iter().map(|it| text(&it.record).to_owned()).collect();
+    let records = read_all(&broker.client().await, topic).await;
+    let values: Vec<String> =
+        records.iter().map(|stored| text(&stored.record).to_owned()).collect();
     assert_eq!(values, (1..=14).map(|at| format!("{at} to out")).collect::<Vec<_>>());
 }
 
@@ -96,17 +101,19 @@ async fn a_rejected_line_is_reported_and_earlier_ones_are_produced() {
         serde_json::json!({"value": "v", "headers": headers})
     };
     let many = headers((0..1000).map(|at| format!("h{at}")).collect());
-    stops_at_line_15(&broker, "headers", many, "the record has 1000 headers, at most 992").await;
+    assert_stops_at_line_15(&broker, "headers", many, "the record has 1000 headers, at most 992")
+        .await;
     let large = serde_json::json!({"value": "x".repeat(1 << 20)});
-    stops_at_line_15(&broker, "size", large, "at most 1048576 are allowed").await;
+    assert_stops_at_line_15(&broker, "size", large, "at most 1048576 are allowed").await;
     let long = headers(vec!["n".repeat(70_000)]);
-    stops_at_line_15(&broker, "name", long, "longer than 65,535 bytes").await;
+    assert_stops_at_line_15(&broker, "name", long, "longer than 65,535 bytes").await;
     // Only the broker can detect this.
     let flags = "--on routed --out out --unrouted refuse";
     broker.deploy("r", World::Router, &component, flags).await;
     broker.running("r").await;
     let unrouted = serde_json::json!({"key": "k", "value": "15 none"});
-    stops_at_line_15(&broker, "routed", unrouted, "router r rejected the record: unrouted").await;
+    assert_stops_at_line_15(&broker, "routed", unrouted, "router r rejected the record: unrouted")
+        .await;
     assert_eq!(read_all(&broker.client().await, "out").await.len(), 14);
 }
 
@@ -129,20 +136,20 @@ async fn a_topic_with_more_partitions_than_streams_is_read_to_its_end_and_follow
     let mut values: Vec<u32> = read
         .json::<Value>()
         .iter()
-        .map(|it| it["value"].as_str().unwrap().parse().unwrap())
+        .map(|printed| printed["value"].as_str().unwrap().parse().unwrap())
         .collect();
-    let of_partition = |partition: u32| {
-        values.iter().filter(|it| *it % PARTITIONS == partition).copied().collect::<Vec<_>>()
+    let in_partition = |partition: u32| {
+        values.iter().filter(|value| *value % PARTITIONS == partition).copied().collect::<Vec<_>>()
     };
-    assert_eq!(of_partition(7), [7, 307], "each partition is read in order");
+    assert_eq!(in_partition(7), [7, 307], "each partition is read in order");
     values.sort_unstable();
     assert_eq!(values, (0..RECORDS).collect::<Vec<_>>());
 
     let options = SubscribeOptions::new("wide".parse().unwrap()).from(StartPosition::Latest);
-    let mut following = client.subscribe(options).await.unwrap();
+    let mut subscriber = client.subscribe(options).await.unwrap();
     for (partition, value) in [(299, "one"), (0, "two"), (299, "three")] {
         producer.send_to(partition, record("k", value)).await.unwrap().wait().await.unwrap();
-        let next = within("the new record comes", following.next()).await.unwrap().unwrap();
+        let next = within("the new record arrives", subscriber.next()).await.unwrap().unwrap();
         assert_eq!((next.partition, text(&next.record)), (partition, value));
     }
 }
@@ -178,9 +185,9 @@ async fn long_values_of_dead_letters_are_truncated_in_text_output() {
     let value = format!("0 reject {}", "x".repeat(10 << 10));
     broker.logmill(&["produce", "in", &value]).await.ok();
     broker.deploy("c", World::Consumer, &component, "--on in --from earliest").await;
-    broker.described("c", |it| it.counts.dead_lettered == 1).await;
+    broker.described("c", |status| status.counts.dead_lettered == 1).await;
     broker.run("dlq redrive c").await.ok();
-    broker.described("c", |it| it.counts.dead_lettered == 2).await;
+    broker.described("c", |status| status.counts.dead_lettered == 2).await;
     let shown = broker.run("dlq show c").await.ok().stdout;
     assert!(shown.len() < 1000 && shown.contains("xx… (10.0 KiB; -o json shows all)"), "{shown}");
     assert!(shown.contains("  failed again 20"), "{shown}");

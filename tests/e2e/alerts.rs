@@ -1,4 +1,4 @@
-//! The alerts and the dashboard of `broker/operate` fit the metrics of a real broker.
+//! The alerts and the dashboard in `broker/operate` match the metrics of a real broker.
 
 use std::fs;
 use std::process::Command;
@@ -11,9 +11,9 @@ use crate::PROGRAM;
 
 const ALERTS: &str = "broker/operate/alerts.yml";
 /// Labels that Prometheus adds.
-const OF_PROMETHEUS: [&str; 2] = ["instance", "job"];
+const PROMETHEUS_LABELS: [&str; 2] = ["instance", "job"];
 
-/// What is evaluated for an alert or a line of a panel, and the labels in its text.
+/// The PromQL expression of an alert or panel series, and the labels used in its text.
 struct Query {
     expression: String,
     shown: Vec<String>,
@@ -23,7 +23,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(repository().join(path)).unwrap()
 }
 
-/// What is between these two, each time.
+/// All substrings between `begin` and `end`.
 fn between(text: &str, begin: &str, end: &str) -> Vec<String> {
     let ends = text.split(begin).skip(1).filter_map(|rest| rest.split_once(end));
     ends.map(|(found, _)| found.to_owned()).collect()
@@ -35,12 +35,12 @@ fn value<'a>(alert: &'a str, key: &str) -> &'a str {
     lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).unwrap()
 }
 
-/// The parts of the file with an alert each, which begin with its name.
+/// Splits the file into one section per alert, each starting with the alert's name.
 fn alerts(rules: &str) -> impl Iterator<Item = &str> {
     rules.split("- alert: ").skip(1)
 }
 
-fn queries_of_alerts() -> Vec<Query> {
+fn alert_queries() -> Vec<Query> {
     let query = |alert: &str| Query {
         expression: value(alert, "expr").to_owned(),
         shown: between(alert, "$labels.", " "),
@@ -48,7 +48,7 @@ fn queries_of_alerts() -> Vec<Query> {
     alerts(&read(ALERTS)).map(query).collect()
 }
 
-fn queries_of_panels() -> Vec<Query> {
+fn panel_queries() -> Vec<Query> {
     let dashboard: Value = serde_json::from_str(&read("broker/operate/dashboard.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
@@ -60,30 +60,33 @@ fn queries_of_panels() -> Vec<Query> {
 }
 
 impl Query {
-    /// The metrics that it names, each with parts of a line that has it: `name="value"`, or `name=` for any value.
+    /// The metrics in the expression, each with its required labels: `name="value"`, or `name=` for
+    /// any value.
     fn metrics(&self) -> Vec<(&str, Vec<String>)> {
         let grouped = between(&self.expression, "by (", ")");
         let grouped = grouped.iter().flat_map(|labels| labels.split(", ").map(str::to_owned));
-        let named: Vec<String> = grouped.chain(self.shown.clone()).map(|it| it + "=").collect();
+        let named: Vec<String> =
+            grouped.chain(self.shown.clone()).map(|label| label + "=").collect();
         let begins =
             self.expression.match_indices("logmill_").map(|(at, _)| &self.expression[at..]);
         let metrics = begins.map(|text| {
-            let is_end = |it: char| !it.is_ascii_alphanumeric() && it != '_';
+            let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
             let (name, rest) = text.split_at(text.find(is_end).unwrap_or(text.len()));
             let selected = rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
             let selected = selected.map_or("", |(selected, _)| selected).split(',');
-            let selected = selected.map(|it| match it.split_once("=~") {
+            let selected = selected.map(|matcher| match matcher.split_once("=~") {
                 Some((label, _)) => format!("{label}="),
-                None => it.to_owned(),
+                None => matcher.to_owned(),
             });
             let labels = selected.chain(named.iter().cloned());
-            let is_own = |label: &String| !OF_PROMETHEUS.iter().any(|it| label.starts_with(it));
+            let is_own =
+                |label: &String| !PROMETHEUS_LABELS.iter().any(|added| label.starts_with(added));
             (name, labels.filter(is_own).collect())
         });
         metrics.collect()
     }
 
-    /// What it names and these metrics don't have.
+    /// The metrics of this query that are not in `found`.
     fn missing(&self, found: &str) -> Vec<String> {
         let is_missing = |(name, labels): &(&str, Vec<String>)| {
             let lines = found.lines().filter_map(|line| line.strip_prefix(name));
@@ -95,7 +98,7 @@ impl Query {
     }
 }
 
-/// The metrics of a broker that has done everything that the queries count.
+/// Scrapes a broker that has exercised every metric that the queries use.
 async fn metrics() -> String {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
@@ -116,7 +119,7 @@ async fn metrics() -> String {
 #[tokio::test]
 async fn alerts_and_panels_name_only_metrics_and_labels_that_exist() {
     let found = metrics().await;
-    for query in queries_of_alerts().iter().chain(&queries_of_panels()) {
+    for query in alert_queries().iter().chain(&panel_queries()) {
         let missing = query.missing(&found);
         assert!(missing.is_empty(), "{missing:?} of {} is not in\n{found}", query.expression);
     }
@@ -132,7 +135,7 @@ async fn alerts_and_panels_name_only_metrics_and_labels_that_exist() {
 }
 
 #[test]
-fn each_alert_has_a_section_that_says_what_to_do() {
+fn each_alert_has_a_runbook_section() {
     let rules = read(ALERTS);
     let page = read("broker/docs/troubleshooting.md");
     let names = alerts(&rules).map(|alert| alert.lines().next().unwrap());
@@ -144,15 +147,15 @@ fn each_alert_has_a_section_that_says_what_to_do() {
     }
 }
 
-/// The panels' queries become rules, since `promtool` reads only these. JSON is YAML too.
+/// Wraps the panel queries in rules, since `promtool` only checks rules. JSON is valid YAML.
 #[test]
 #[ignore = "needs promtool"]
-fn prometheus_accepts_the_alerts_and_the_queries_of_the_panels() {
+fn prometheus_accepts_the_alerts_and_panel_queries() {
     let rule = |query: Query| {
         let expression = query.expression.replace("$__rate_interval", "5m");
         json!({"record": "panel", "expr": expression, "labels": {"of": expression}})
     };
-    let rules: Vec<Value> = queries_of_panels().into_iter().map(rule).collect();
+    let rules: Vec<Value> = panel_queries().into_iter().map(rule).collect();
     let dir = tempfile::tempdir().unwrap();
     let panels = dir.path().join("panels.yml");
     let groups = json!({"groups": [{"name": "panels", "rules": rules}]});

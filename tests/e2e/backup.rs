@@ -1,5 +1,4 @@
-//! Backups of a running broker: each has the history up to one moment, and a broker can start on
-//! it.
+//! Online backups: each is a point-in-time copy that a broker can start on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,14 +35,14 @@ async fn produce(client: &Client, first: u64, count: u64, stop: &AtomicBool) -> 
 async fn numbers(broker: &Broker) -> Vec<u64> {
     let records = read_all(&broker.client().await, TOPIC).await;
     let number = |text: &str| text.split_once(' ').unwrap().0.parse().unwrap();
-    records.iter().map(|it| number(text(&it.record))).collect()
+    records.iter().map(|stored| number(text(&stored.record))).collect()
 }
 
 #[tokio::test]
 async fn a_backup_into_the_brokers_own_directory_is_rejected() {
     let broker = Broker::start(PROGRAM).await;
-    for place in ["", "segments", "new/one"] {
-        let to = broker.data().path().join(place);
+    for subdir in ["", "segments", "new/one"] {
+        let to = broker.data().path().join(subdir);
         let rejected = broker.logmill(&["backup", to.to_str().unwrap()]).await;
         rejected.rejected(1, "is in the broker's own data directory");
     }
@@ -51,7 +50,7 @@ async fn a_backup_into_the_brokers_own_directory_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_backup_under_load_has_a_prefix_of_the_records_and_can_be_started() {
+async fn a_backup_under_load_is_a_consistent_prefix_that_a_broker_can_start_on() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic(TOPIC, 1).await;
     let client = broker.client().await;
@@ -95,8 +94,8 @@ async fn an_incomplete_copy_of_a_backup_is_rejected() {
     let to = DataDir::new();
     broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
     let journal = || std::fs::read_dir(to.path().join("journal")).unwrap();
-    let mut files: Vec<_> = journal().map(|it| it.unwrap().path()).collect();
-    files.retain(|path| path.extension().is_some_and(|it| it == "journal"));
+    let mut files: Vec<_> = journal().map(|entry| entry.unwrap().path()).collect();
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "journal"));
     files.sort();
     let last = std::fs::File::options().write(true).open(files.pop().unwrap()).unwrap();
     last.set_len(last.metadata().unwrap().len() / 2).unwrap();
@@ -104,7 +103,7 @@ async fn an_incomplete_copy_of_a_backup_is_rejected() {
     let names = journal().count();
     let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, "restore from a backup");
     assert!(found.stdout.contains("according to backup.json"), "{found:?}");
-    assert_eq!(journal().count(), names, "who looks changes nothing");
+    assert_eq!(journal().count(), names, "verify must not modify the directory");
     let exit = Broker::try_start(PROGRAM, Setup::on(&to)).await.unwrap_err();
     assert!(exit.stderr.contains("this copy of the backup is incomplete"), "{}", exit.stderr);
     PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();

@@ -15,7 +15,7 @@ use logmill_wire::{
 use crate::PROGRAM;
 
 /// The broker's state, to check that it is unchanged.
-async fn kept(broker: &Broker) -> String {
+async fn snapshot(broker: &Broker) -> String {
     let status = broker.admin().await.status().await.unwrap();
     let modules = broker.data().path().join("modules");
     let modules = std::fs::read_dir(modules).map_or(0, Iterator::count);
@@ -31,10 +31,10 @@ async fn broker_with_a_record() -> Broker {
 }
 
 #[tokio::test]
-async fn impossible_requests_are_rejected_and_change_nothing() {
+async fn invalid_requests_are_rejected_and_change_nothing() {
     let broker = broker_with_a_record().await;
-    let before = kept(&broker).await;
-    for (line, code, says) in [
+    let before = snapshot(&broker).await;
+    for (line, code, message) in [
         ("produce nosuch v", 1, "topic nosuch does not exist"),
         ("consume nosuch", 1, "topic nosuch does not exist"),
         ("topic describe nosuch", 1, "topic nosuch does not exist"),
@@ -61,21 +61,21 @@ async fn impossible_requests_are_rejected_and_change_nothing() {
         ("token revoke nosuch --yes", 1, "token nosuch does not exist"),
         ("produce t v --compression gzip", 2, "none, lz4, zstd"),
     ] {
-        let words: Vec<&str> = line.split(' ').collect();
-        let result = broker.logmill(&words).await.rejected(code, says);
+        let args: Vec<&str> = line.split(' ').collect();
+        let result = broker.logmill(&args).await.rejected(code, message);
         assert_eq!(result.stdout, "", "{line}");
     }
-    assert_eq!(kept(&broker).await, before);
+    assert_eq!(snapshot(&broker).await, before);
 }
 
 #[tokio::test]
 async fn a_file_that_is_not_a_module_is_rejected_with_the_reason() {
     let broker = broker_with_a_record().await;
-    let before = kept(&broker).await;
+    let before = snapshot(&broker).await;
     let dir = tempfile::tempdir().unwrap();
     let core = b"\0asm\x01\0\0\0".to_vec();
     let component = b"\0asm\x0d\0\x01\0".to_vec();
-    for (name, bytes, says) in [
+    for (name, bytes, message) in [
         ("text.wasm", b"fn main() {}".to_vec(), "not a WebAssembly file"),
         ("empty.wasm", Vec::new(), "not a WebAssembly file"),
         ("core.wasm", core, "not a component"),
@@ -91,14 +91,14 @@ async fn a_file_that_is_not_a_module_is_rejected_with_the_reason() {
         std::fs::write(&path, bytes).unwrap();
         let path = path.to_str().unwrap();
         let deploy = ["module", "deploy", "m", path, "--on", "t"];
-        broker.logmill(&deploy).await.rejected(1, says);
+        broker.logmill(&deploy).await.rejected(1, message);
         // The same check without a broker: exit code 3 means that it ran and found the module
         // invalid.
-        broker.logmill(&["module", "check", path]).await.rejected(3, says);
+        broker.logmill(&["module", "check", path]).await.rejected(3, message);
     }
     let missing = ["module", "deploy", "m", "no/such.wasm", "--on", "t"];
     broker.logmill(&missing).await.rejected(1, "no/such.wasm");
-    assert_eq!(kept(&broker).await, before);
+    assert_eq!(snapshot(&broker).await, before);
 }
 
 /// A component that imports one empty instance.
@@ -126,7 +126,7 @@ async fn a_line_that_is_not_json_is_reported_with_the_number_of_produced_records
 #[tokio::test]
 async fn an_oversize_record_is_rejected_by_the_client_and_by_the_broker() {
     let broker = broker_with_a_record().await;
-    let before = kept(&broker).await;
+    let before = snapshot(&broker).await;
     let large = vec![b'x'; 1024 * 1024 + 1];
     let result = broker.logmill_with_stdin(&["produce", "t", "--file", "-"], &large).await;
     result.rejected(1, "at most 1048576 are allowed");
@@ -136,7 +136,7 @@ async fn an_oversize_record_is_rejected_by_the_client_and_by_the_broker() {
     let fault = rejected(&mut stream, &Produce::new(7, 0, &batch)).await;
     assert_eq!((fault.code, fault.request), (ErrorCode::RecordTooLarge, 7));
     assert_eq!((fault.index, fault.no_side_effects), (Some(0), true));
-    assert_eq!(kept(&broker).await, before);
+    assert_eq!(snapshot(&broker).await, before);
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn a_wrong_token_or_certificate_is_rejected() {
     let right: serde_json::Value = serde_json::from_str(&file).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("connection.json");
-    for (name, value, says) in [
+    for (name, value, message) in [
         ("token", "0".repeat(64), "unknown token"),
         ("token", String::new(), "unknown token"),
         ("fingerprint", "0".repeat(64), "certificate"),
@@ -156,7 +156,7 @@ async fn a_wrong_token_or_certificate_is_rejected() {
         wrong[name] = value.into();
         std::fs::write(&path, wrong.to_string()).unwrap();
         let args = ["--connect", path.to_str().unwrap(), "topic", "ls"];
-        let result = broker.logmill(&args).await.rejected(1, says);
+        let result = broker.logmill(&args).await.rejected(1, message);
         assert!(!result.stderr.contains(broker.token()), "{result}");
     }
 }
@@ -171,20 +171,20 @@ async fn a_client_of_another_protocol_is_rejected_in_the_handshake() {
     assert!(RawConnection::connect(broker.connection(), logmill_wire::ALPN).await.is_ok());
 }
 
-async fn raw(broker: &Broker) -> RawConnection {
+async fn raw_connection(broker: &Broker) -> RawConnection {
     let connection = RawConnection::connect(broker.connection(), logmill_wire::ALPN).await.unwrap();
-    let answer = connection.hello(broker.token()).await;
-    assert!(matches!(answer, Frame::Reply(_)), "{answer:?}");
+    let reply = connection.hello(broker.token()).await;
+    assert!(matches!(reply, Frame::Reply(_)), "{reply:?}");
     connection
 }
 
 async fn produce_stream(broker: &Broker, topic: &str) -> RawStream {
-    let connection = raw(broker).await;
+    let connection = raw_connection(broker).await;
     let open = ProduceOpen { topic: topic.parse().unwrap(), partition: None, producer: None };
     let open = Frame::Open(StreamKind::Produce, open.to_bytes().unwrap());
     let mut stream = connection.open(&open).await;
-    let answer = stream.next(Accepts::REPLY).await;
-    assert!(matches!(answer, Some(Frame::Reply(_))), "{answer:?}");
+    let reply = stream.next(Accepts::REPLY).await;
+    assert!(matches!(reply, Some(Frame::Reply(_))), "{reply:?}");
     stream
 }
 
@@ -208,26 +208,26 @@ fn altered(request: u64, alter: impl Fn(&mut Vec<u8>)) -> Produce {
 async fn a_malformed_batch_is_rejected_and_its_stream_continues() {
     let broker = broker_with_a_record().await;
     let mut stream = produce_stream(&broker, "t").await;
-    let before = kept(&broker).await;
+    let before = snapshot(&broker).await;
     let put = |at: usize, value: u32| {
         move |bytes: &mut Vec<u8>| bytes[at..at + 4].copy_from_slice(&value.to_le_bytes())
     };
     let mut request = 0;
-    for (what, alter) in [
-        ("its count is too high", Box::new(put(4, 3)) as Box<dyn Fn(&mut Vec<u8>)>),
-        ("its count is a bomb", Box::new(put(4, u32::MAX))),
-        ("its count is too low", Box::new(put(4, 1))),
-        ("its last delta lies", Box::new(put(8, 9))),
-        ("its length lies", Box::new(put(12, 5))),
-        ("a record's length is a bomb", Box::new(put(16, u32::MAX))),
-        ("a key's length lies", Box::new(put(16 + 20, 1 << 30))),
-        ("it ends early", Box::new(|bytes: &mut Vec<u8>| bytes.truncate(40))),
-        ("its version is unknown", Box::new(|bytes: &mut Vec<u8>| bytes[0] = 9)),
+    for (case, alter) in [
+        ("the count is too high", Box::new(put(4, 3)) as Box<dyn Fn(&mut Vec<u8>)>),
+        ("the count is huge", Box::new(put(4, u32::MAX))),
+        ("the count is too low", Box::new(put(4, 1))),
+        ("the last delta is wrong", Box::new(put(8, 9))),
+        ("the length is wrong", Box::new(put(12, 5))),
+        ("a record's length is huge", Box::new(put(16, u32::MAX))),
+        ("a key's length is wrong", Box::new(put(16 + 20, 1 << 30))),
+        ("the batch is truncated", Box::new(|bytes: &mut Vec<u8>| bytes.truncate(40))),
+        ("the version is unknown", Box::new(|bytes: &mut Vec<u8>| bytes[0] = 9)),
     ] {
         request += 1;
         let fault = rejected(&mut stream, &altered(request, alter)).await;
-        assert_eq!((fault.code, fault.request), (ErrorCode::MalformedBatch, request), "{what}");
-        assert!(fault.no_side_effects && !fault.retryable, "{what}: {fault:?}");
+        assert_eq!((fault.code, fault.request), (ErrorCode::MalformedBatch, request), "{case}");
+        assert!(fault.no_side_effects && !fault.retryable, "{case}: {fault:?}");
     }
     let wrong_sum = Produce { crc: 1, ..altered(100, |_| ()) };
     assert_eq!(rejected(&mut stream, &wrong_sum).await.code, ErrorCode::Checksum);
@@ -237,7 +237,7 @@ async fn a_malformed_batch_is_rejected_and_its_stream_continues() {
     assert_eq!(rejected(&mut stream, &reserved).await.code, ErrorCode::ReservedHeader);
     let elsewhere = Produce { partition: 5, ..altered(102, |_| ()) };
     assert_eq!(rejected(&mut stream, &elsewhere).await.code, ErrorCode::UnknownPartition);
-    assert_eq!(kept(&broker).await, before);
+    assert_eq!(snapshot(&broker).await, before);
 
     let good = Frame::Produce(altered(103, |_| ()));
     stream.send.write_all(&encoded(&good)).await.unwrap();
@@ -248,10 +248,10 @@ async fn a_malformed_batch_is_rejected_and_its_stream_continues() {
 #[tokio::test]
 async fn a_client_that_disconnects_inside_a_frame_changes_nothing() {
     let broker = broker_with_a_record().await;
-    let before = kept(&broker).await;
+    let before = snapshot(&broker).await;
     let frame = encoded(&Frame::Produce(altered(1, |_| ())));
     for cut in [1, 7, 8, 20, frame.len() - 1] {
-        let connection = raw(&broker).await;
+        let connection = raw_connection(&broker).await;
         let open = ProduceOpen { topic: "t".parse().unwrap(), partition: None, producer: None };
         let open = Frame::Open(StreamKind::Produce, open.to_bytes().unwrap());
         let mut stream = connection.open(&open).await;
@@ -260,7 +260,7 @@ async fn a_client_that_disconnects_inside_a_frame_changes_nothing() {
         connection.connection.close(0_u32.into(), b"");
     }
     broker.run("topic ls").await.ok();
-    assert_eq!(kept(&broker).await, before);
+    assert_eq!(snapshot(&broker).await, before);
 }
 
 #[tokio::test]
@@ -307,22 +307,22 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Checks that a broker refuses to start on this directory, with all of these words, and leaves it
-/// unchanged.
-async fn refuses_to_start(data: &DataDir, says: &[&str]) {
+/// Asserts that a broker fails to start on this directory, with an error that contains all
+/// `fragments`, and leaves the directory unchanged.
+async fn assert_start_fails(data: &DataDir, fragments: &[&str]) {
     let before = files(data.path());
     let exit = Broker::try_start(PROGRAM, Setup::on(data)).await.unwrap_err();
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
-    for words in says {
-        assert!(exit.stderr.contains(words), "{words} is not in: {}", exit.stderr);
+    for fragment in fragments {
+        assert!(exit.stderr.contains(fragment), "{fragment} is not in: {}", exit.stderr);
     }
-    assert!(files(data.path()) == before, "a refusal changes nothing");
+    assert!(files(data.path()) == before, "a failed start must not modify the directory");
 }
 
 /// The journal files in a data directory, in order.
 fn journal_files(data: &DataDir) -> Vec<PathBuf> {
     let paths = files(&data.path().join("journal")).into_keys();
-    paths.filter(|path| path.extension().is_some_and(|it| it == "journal")).collect()
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "journal")).collect()
 }
 
 #[tokio::test]
@@ -335,7 +335,7 @@ async fn a_foreign_newer_or_missing_file_is_rejected_by_name() {
 
     let foreign = data.copy();
     std::fs::write(foreign.path().join("journal/notes.txt"), "mine").unwrap();
-    refuses_to_start(&foreign, &["journal/notes.txt", "move it elsewhere"]).await;
+    assert_start_fails(&foreign, &["journal/notes.txt", "move it elsewhere"]).await;
 
     let newer = data.copy();
     let path = journal_files(&newer).pop().unwrap();
@@ -343,11 +343,11 @@ async fn a_foreign_newer_or_missing_file_is_rejected_by_name() {
     (bytes[8], bytes[2048 + 8]) = (200, 200);
     std::fs::write(&path, bytes).unwrap();
     let name = path.file_name().unwrap().to_str().unwrap();
-    refuses_to_start(&newer, &[name, "version 200", "start a newer broker"]).await;
+    assert_start_fails(&newer, &[name, "version 200", "start a newer broker"]).await;
 
     let missing = data.copy();
     std::fs::remove_file(&journal_files(&missing)[0]).unwrap();
-    refuses_to_start(
+    assert_start_fails(
         &missing,
         &["a journal file is missing", "put it back", "from a backup", "inspect repair"],
     )
@@ -363,16 +363,16 @@ async fn a_data_directory_without_its_journal_is_rejected_and_left_unchanged() {
     let (_, _, data) = broker.terminate().await;
     let whole = data.copy();
     std::fs::remove_dir_all(data.path().join("journal")).unwrap();
-    let says = ["but no journal file", "views/state", "restore it from a backup"];
-    refuses_to_start(&data, &says).await;
+    let fragments = ["but no journal file", "views/state", "restore it from a backup"];
+    assert_start_fails(&data, &fragments).await;
     let golden = DataDir::copy_of(&repository().join("tests/golden/v1/stopped"));
     std::fs::remove_dir_all(golden.path().join("journal")).unwrap();
     std::fs::remove_dir_all(golden.path().join("views")).unwrap();
-    let says = ["but no journal file", "modules/", "restore it from a backup"];
-    refuses_to_start(&golden, &says).await;
+    let fragments = ["but no journal file", "modules/", "restore it from a backup"];
+    assert_start_fails(&golden, &fragments).await;
     std::fs::remove_dir_all(golden.path().join("modules")).unwrap();
-    let says = ["but no journal file", "segments/0000", "restore it from a backup"];
-    refuses_to_start(&golden, &says).await;
+    let fragments = ["but no journal file", "segments/0000", "restore it from a backup"];
+    assert_start_fails(&golden, &fragments).await;
     let broker = Broker::start_on(PROGRAM, &whole).await;
     assert_eq!(read_all(&broker.client().await, "t").await.len(), 1);
 }
@@ -389,25 +389,25 @@ async fn a_file_in_place_of_a_directory_or_the_reverse_is_rejected_by_name() {
         let path = copy.path().join(name);
         remove(&path);
         std::fs::write(&path, "mine").unwrap();
-        refuses_to_start(&copy, &[name, "move it elsewhere"]).await;
+        assert_start_fails(&copy, &[name, "move it elsewhere"]).await;
     }
     for name in ["lock", "connection.json", "server/admin.token", "server/identity.pem"] {
         let copy = data.copy();
         let path = copy.path().join(name);
         remove(&path);
         std::fs::create_dir(&path).unwrap();
-        let place = name.trim_end_matches("lock");
-        refuses_to_start(&copy, &[place, "move it elsewhere"]).await;
+        let reported = name.trim_end_matches("lock");
+        assert_start_fails(&copy, &[reported, "move it elsewhere"]).await;
     }
     for name in ["server/admin.token", "server/identity.pem"] {
         let copy = data.copy();
         std::fs::write(copy.path().join(name), "garbage").unwrap();
-        refuses_to_start(&copy, &[name, "delete it to get a new one"]).await;
+        assert_start_fails(&copy, &[name, "delete it to get a new one"]).await;
     }
     let file = data.path().join("views/state");
-    for place in [file.clone(), file.join("data")] {
-        let place = place.to_str().unwrap();
-        let result = PROGRAM.run(&["serve", "--data", place]).await;
+    for dir in [file.clone(), file.join("data")] {
+        let dir = dir.to_str().unwrap();
+        let result = PROGRAM.run(&["serve", "--data", dir]).await;
         result.rejected(1, "is not a directory");
     }
 }
@@ -421,8 +421,8 @@ async fn a_read_only_disk_is_rejected_until_it_is_writable() {
     broker.run("produce t first").await.ok();
     let (_, _, data) = broker.terminate().await;
     data.set_writable(false);
-    let place = data.path().to_str().unwrap();
-    refuses_to_start(&data, &[place, "mount it writable"]).await;
+    let dir = data.path().to_str().unwrap();
+    assert_start_fails(&data, &[dir, "mount it writable"]).await;
     data.set_writable(true);
     let broker = Broker::start_on(PROGRAM, &data).await;
     assert_eq!(read_all(&broker.client().await, "t").await.len(), 1);

@@ -21,7 +21,7 @@ fn check(report: &Value) {
     }
     let positive = |path: &str| {
         let value = report.pointer(path).and_then(Value::as_f64);
-        value.filter(|it| *it > 0.0).unwrap_or_else(|| panic!("no {path} in {report}"))
+        value.filter(|number| *number > 0.0).unwrap_or_else(|| panic!("no {path} in {report}"))
     };
     for path in ["/connections", "/records_per_s", "/mb_per_s", "/raw/quic_mb_s"] {
         positive(path);
@@ -73,11 +73,11 @@ async fn a_bench_of_a_running_broker_measures_its_disk_and_leaves_no_topic() {
     assert_eq!(report["connections"], 2);
     let status = broker.admin().await.status().await.unwrap();
     assert!(status.topics.is_empty(), "{status:?}");
-    assert!(status.durable_csn >= 40, "it was this broker: {status:?}");
+    assert!(status.durable_csn >= 40, "the benchmark must use this broker: {status:?}");
 }
 
 #[tokio::test]
-async fn a_disk_is_not_measured_if_it_may_be_another_one() {
+async fn the_disk_is_not_measured_if_it_may_not_be_the_brokers() {
     let broker = Broker::start(PROGRAM).await;
     let text = std::fs::read_to_string(&broker.connection().path).unwrap();
     let mut connection: Value = serde_json::from_str(&text).unwrap();
@@ -140,8 +140,8 @@ async fn the_rate_is_limited() {
 }
 
 #[tokio::test]
-async fn impossible_bench_options_are_rejected() {
-    for (args, says) in [
+async fn invalid_bench_options_are_rejected() {
+    for (args, message) in [
         (&["--size", "2MiB"][..], "--size 2097152 is too large"),
         (&["--batch", "70000", "--size", "1"], "--batch 70000 is too large"),
         (&["--rate", "0/s"], "as in 20000/s"),
@@ -149,7 +149,7 @@ async fn impossible_bench_options_are_rejected() {
         (&["--connections", "257"], "--connections"),
         (&["--data", "d", "--connect", "quic://localhost:1"], "--data starts a broker"),
     ] {
-        PROGRAM.run(&[&["bench", "produce"], args].concat()).await.rejected(2, says);
+        PROGRAM.run(&[&["bench", "produce"], args].concat()).await.rejected(2, message);
     }
 }
 
@@ -171,15 +171,15 @@ async fn subscribers_are_measured_with_existing_and_new_records() {
 }
 
 #[tokio::test]
-async fn a_module_is_measured_next_to_native_code() {
+async fn a_module_is_compared_with_native_code() {
     let args = ["bench", "module", "--records", "1000", "--size", "300", "-o", "json"];
     let reports: Vec<Value> = PROGRAM.run(&args).await.ok().json();
     let handlers: Vec<_> = reports
         .iter()
-        .map(|it| {
-            assert!(it["records_per_s"].as_f64() > Some(0.0), "{it}");
-            assert!(it["raw"]["calls_per_s"].as_f64() > Some(0.0), "{it}");
-            (it["task"].as_str().unwrap(), it["handler"].as_str().unwrap())
+        .map(|report| {
+            assert!(report["records_per_s"].as_f64() > Some(0.0), "{report}");
+            assert!(report["raw"]["calls_per_s"].as_f64() > Some(0.0), "{report}");
+            (report["task"].as_str().unwrap(), report["handler"].as_str().unwrap())
         })
         .collect();
     let both = |task| [(task, "wasm"), (task, "native")];

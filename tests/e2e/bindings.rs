@@ -1,5 +1,5 @@
-//! Bindings: records are copied to additional topics without code, in the same commit. And subscriptions that select
-//! records with the same expressions.
+//! Bindings, which copy records to other topics in the same commit without a module, and
+//! subscriptions that filter with the same expressions.
 
 use std::time::Duration;
 
@@ -46,14 +46,14 @@ async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
     assert_eq!(
         audit,
         ["not JSON", large, small],
-        "each record once, though two bindings lead here"
+        "each record is copied once, even if two bindings match"
     );
 
     // A copy has the key, headers and times of the record.
     let read = async |topic: &str| broker.run(&format!("consume {topic} -o json")).await;
     let copy: Vec<Value> = read("urgent").await.ok().json();
     let all: Vec<Value> = read("t").await.ok().json();
-    let original = all.iter().find(|it| it["value"] == "not JSON").unwrap();
+    let original = all.iter().find(|printed| printed["value"] == "not JSON").unwrap();
     for part in ["key", "headers", "create_ts", "append_ts"] {
         assert_eq!(copy[0][part], original[part], "{part}");
     }
@@ -69,20 +69,21 @@ async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
     broker.run("binding delete eu --yes").await.ok();
     produce(&broker, "order.eu", small).await;
     assert_eq!(broker.values("eu").await.len(), 1);
-    // A paused binding would lose records, so the topic refuses them.
+    // A paused binding would lose records, so the topic rejects them.
     broker.run("module pause large").await.ok();
     broker.logmill(&["produce", "t", "late"]).await.rejected(1, "router not ready");
     broker.run("module resume large").await.ok();
     produce(&broker, "k", "late").await;
 }
 
-/// Sends records with the ids 0 to 299, beginning somewhere. Returns how many were acknowledged.
+/// Sends records with IDs 0 to 299, starting at `from` and wrapping around. Returns how many were
+/// acknowledged.
 async fn send_all(client: Client, from: u64) -> u64 {
     let options =
         ProducerOptions { batch_bytes: 500, retry_for: Duration::ZERO, ..Default::default() };
     let Ok(producer) = client.producer_with("t".parse().unwrap(), options).await else { return 0 };
     let mut sent = Vec::new();
-    for id in (0..IDS).map(|it| ((it + from) % IDS).to_string()) {
+    for id in (0..IDS).map(|nth| ((nth + from) % IDS).to_string()) {
         let headers = vec![Header::new("idempotency-key", id.clone())];
         let record = Record { headers, ..record(&id, format!("{id} to routed")) };
         sent.extend(producer.send(record).await.ok());
@@ -94,9 +95,9 @@ async fn send_all(client: Client, from: u64) -> u64 {
     acked
 }
 
-/// Several producers send the same records at the same time, and the broker is killed meanwhile.
+/// Several producers send the same records concurrently while the broker is killed.
 #[tokio::test]
-async fn duplicates_are_routed_once_also_after_a_kill() {
+async fn duplicates_are_routed_once_across_kills() {
     let component = guest("scripted").await;
     let mut broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --partitions 3 --dedupe-window 5m").await.ok();
@@ -129,7 +130,7 @@ async fn duplicates_are_routed_once_also_after_a_kill() {
 }
 
 #[tokio::test]
-async fn a_loop_of_bindings_ends_and_an_unroutable_record_is_never_silent() {
+async fn binding_cycles_terminate_and_unroutable_records_are_never_dropped_silently() {
     let broker = Broker::start(PROGRAM).await;
     bind(&broker, "there", &["--to", "u", "--pattern", "loop", "--alternate", "rest"]).await;
     broker.run("binding create back --on u rest --to t v").await.ok();
@@ -148,7 +149,11 @@ async fn a_loop_of_bindings_ends_and_an_unroutable_record_is_never_silent() {
     assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)));
     assert!(text.contains("no binding of topic t matches it"), "{text}");
     for (topic, records) in [("t", 2), ("u", 1), ("v", 2), ("rest", 1)] {
-        assert_eq!(broker.values(topic).await.len(), records, "the batch is nowhere: {topic}");
+        assert_eq!(
+            broker.values(topic).await.len(),
+            records,
+            "the rejected batch must not be in {topic}"
+        );
     }
 }
 
@@ -170,19 +175,19 @@ async fn a_router_sends_records_without_a_route_to_its_alternate_topic() {
 }
 
 #[tokio::test]
-async fn a_bad_or_hostile_expression_is_rejected_or_ends_soon() {
+async fn an_invalid_or_expensive_expression_is_rejected_or_aborted() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let many = "!".repeat(3500);
-    for (expression, says) in [
+    for (expression, message) in [
         ("value.amount >", "1:"),
         ("valeu.amount > 3", "1:1: unknown name valeu"),
         ("value.map(x, x)", "map and filter are not available"),
         (&many, "more than 3072 bytes"),
     ] {
         let create = ["binding", "create", "b", "--on", "t", "--to", "u", "--where", expression];
-        broker.logmill(&create).await.rejected(1, says);
-        broker.logmill(&["consume", "t", "--where", expression]).await.rejected(1, says);
+        broker.logmill(&create).await.rejected(1, message);
+        broker.logmill(&["consume", "t", "--where", expression]).await.rejected(1, message);
     }
     let flags = ["binding", "create", "b", "--on", "t", "--to", "t"];
     broker.logmill(&flags).await.rejected(1, "both a source and a destination");
@@ -214,7 +219,8 @@ async fn a_subscriber_gets_the_records_for_which_its_expression_is_true() {
     ] {
         let args = ["consume", "t", "-o", "json", "--where", expression];
         let read: Vec<Value> = broker.logmill(&args).await.ok().json();
-        let offsets: Vec<_> = read.iter().map(|it| it["offset"].as_u64().unwrap()).collect();
+        let offsets: Vec<_> =
+            read.iter().map(|printed| printed["offset"].as_u64().unwrap()).collect();
         assert_eq!(offsets, expected, "{expression}");
     }
     broker

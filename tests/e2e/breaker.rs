@@ -6,7 +6,7 @@ use logmill_tests::{Broker, guest};
 use crate::PROGRAM;
 
 #[tokio::test]
-async fn a_deployment_that_fails_on_twenty_records_in_a_row_is_paused_until_it_is_resumed() {
+async fn twenty_consecutive_failures_pause_a_deployment_until_it_is_resumed() {
     let component = guest("hostile").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -15,7 +15,8 @@ async fn a_deployment_that_fails_on_twenty_records_in_a_row_is_paused_until_it_i
     broker.deploy("other", World::Consumer, &component, "--on in --max-attempts 1").await;
     broker.produce("in", &(0..25).map(|id| format!("{id} panic")).collect::<Vec<_>>()).await;
 
-    let paused = broker.described("breaks", |it| it.state == DeploymentStatus::Paused).await;
+    let paused =
+        broker.described("breaks", |status| status.state == DeploymentStatus::Paused).await;
     let reason = paused.reason.unwrap();
     assert!(reason.contains("20 records in a row, which are in breaks.dlq"), "{reason}");
     assert_eq!((paused.counts.dead_lettered, paused.lanes[0].cursor.0), (20, 20));

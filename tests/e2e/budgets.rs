@@ -33,7 +33,7 @@ async fn unauthenticated_kafka_connections_take_no_slots() {
     }
     Connection::authenticated(&broker, "").await.call(Api::ApiVersions, 0, &fields()).await;
     broker.run("topic ls").await.ok();
-    assert!(idle[0].receive().await.is_none(), "the oldest was displaced");
+    assert!(idle[0].receive().await.is_none(), "the oldest connection is evicted");
 }
 
 #[tokio::test]

@@ -24,15 +24,15 @@ async fn produce(broker: &Broker, topic: &str, partition: u32, values: &[String]
     broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
 }
 
-fn numbered(range: std::ops::Range<u32>, what: &str) -> Vec<String> {
-    range.map(|number| format!("{number} {what}")).collect()
+fn numbered(range: std::ops::Range<u32>, verb: &str) -> Vec<String> {
+    range.map(|number| format!("{number} {verb}")).collect()
 }
 
-/// The number of outputs by the id at their beginning.
+/// Counts outputs by their leading ID.
 async fn outputs(broker: &Broker) -> BTreeMap<String, u32> {
     let mut outputs = BTreeMap::new();
-    for it in read_all(&broker.client().await, "out").await {
-        let id = text(&it.record).split(' ').next().unwrap().to_owned();
+    for output in read_all(&broker.client().await, "out").await {
+        let id = text(&output.record).split(' ').next().unwrap().to_owned();
         *outputs.entry(id).or_default() += 1;
     }
     outputs
@@ -50,13 +50,14 @@ fn outcomes(counts: &Counts) -> [u64; 4] {
 async fn dead_letters(broker: &Broker) -> BTreeMap<String, (String, String)> {
     let dead_letters: Vec<Value> = broker.run("dlq show r -o json").await.ok().json();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
-    let of =
-        |it: &Value| (text(&it["value"]), (text(&it["dlq"]["reason"]), text(&it["dlq"]["detail"])));
-    dead_letters.iter().map(of).collect()
+    let parse = |entry: &Value| {
+        (text(&entry["value"]), (text(&entry["dlq"]["reason"]), text(&entry["dlq"]["detail"])))
+    };
+    dead_letters.iter().map(parse).collect()
 }
 
 #[tokio::test]
-async fn a_declared_key_is_handled_once_over_all_partitions_restarts_and_kills() {
+async fn a_declared_key_is_processed_once_across_partitions_restarts_and_kills() {
     let component = guest(STATEFUL).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 2).await;
@@ -113,15 +114,16 @@ async fn a_module_learns_which_record_claimed_a_key_and_only_done_and_drop_claim
     let seen: Vec<(&str, &str)> = seen.collect();
     assert_eq!(seen, [("a", "in/0@0"), ("b", "in/0@2"), ("e", "in/0@8")]);
 
-    // Claims are recovered after a kill, and hold for another topic.
+    // Claims are recovered after a kill, and also apply to another source topic.
     broker.create_topic("more", 1).await;
     let data = broker.kill().await;
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.deploy("r", World::Consumer, &component, "--on more").await;
     let values = ["12 once a", "13 once f", "14 once g", "15 once g"].map(str::to_owned);
     produce(&broker, "more", 0, &values).await;
-    let counts =
-        broker.described("r", |it| it.lanes[0].lag == 0 && it.lanes[0].cursor.0 == 4).await;
+    let counts = broker
+        .described("r", |status| status.lanes[0].lag == 0 && status.lanes[0].cursor.0 == 4)
+        .await;
     assert_eq!(outcomes(&counts.counts), [1, 3, 0, 0]);
     let lines: Vec<Value> = broker.run("module logs r -o json").await.ok().json();
     let seen = lines.iter().filter_map(|line| line["text"].as_str()?.split_once(" was seen at "));
@@ -166,7 +168,7 @@ async fn a_record_without_a_usable_key_fails_like_any_other() {
     broker.deploy("r", World::Consumer, &component, &flags).await;
     let counts = broker.settled("r").await.counts;
     assert_eq!(outcomes(&counts), [2, 0, 5, 2]);
-    assert_eq!((counts.retried, counts.errors), (5, 10), "each has both of its attempts");
+    assert_eq!((counts.retried, counts.errors), (5, 10), "each failing record gets both attempts");
     let dead_letters = dead_letters(&broker).await;
     for (value, reason, detail) in [
         (values[4], "missing-key", "has nothing at /id"),
@@ -175,9 +177,9 @@ async fn a_record_without_a_usable_key_fails_like_any_other() {
         (values[7], "missing-key", "its value is not JSON"),
         (values[8], "invalid-record", "has 1025 bytes, at most 1024 are allowed"),
     ] {
-        let (found, said) = &dead_letters[value];
+        let (found, found_detail) = &dead_letters[value];
         assert_eq!(found, reason, "{value}");
-        assert!(said.contains(detail), "{said}");
+        assert!(found_detail.contains(detail), "{found_detail}");
     }
     let logs = broker.run("module logs r").await.ok().stdout;
     assert!(logs.contains("attempt failed: missing-key"), "{logs}");
@@ -197,29 +199,36 @@ async fn a_key_can_be_claimed_again_after_its_window_and_the_old_claim_is_remove
     })
     .await;
     let counts = broker.describe("r").await.counts;
-    assert!(counts.duplicates > 0, "there was one within the window");
-    let times: Vec<u64> =
-        read_all(&broker.client().await, "out").await.iter().map(|it| it.append_ts.0).collect();
+    assert!(counts.duplicates > 0, "expected a duplicate within the window");
+    let times: Vec<u64> = read_all(&broker.client().await, "out")
+        .await
+        .iter()
+        .map(|output| output.append_ts.0)
+        .collect();
     assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 400), "{times:?}");
 
     broker.run("module delete r --yes").await.ok();
     let (_, _, data) = broker.terminate().await;
-    let starts = starts_of_claims(data.path()).await;
-    assert!(starts.len() > 1, "retention has moved the start of its claims");
-    assert_eq!(starts.last(), Some(&Value::Null), "and nothing is left of that");
+    let starts = claims_start_offsets(data.path()).await;
+    assert!(starts.len() > 1, "retention advanced the claims start offset");
+    assert_eq!(
+        starts.last(),
+        Some(&Value::Null),
+        "the start offset is deleted with the deployment"
+    );
 }
 
-/// The starts of the claims partition, as recorded in `_segments`.
-async fn starts_of_claims(data: &Path) -> Vec<Value> {
+/// The start offsets of the claims partition, as recorded in `_segments`.
+async fn claims_start_offsets(data: &Path) -> Vec<Value> {
     let data = data.to_str().unwrap();
     let dump = ["inspect", "dump", data, "--topic", "_segments", "-o", "json"];
     let entries: Vec<Value> = PROGRAM.run(&dump).await.ok().json();
-    let list = |of: &Value, name: &str| of[name].as_array().cloned().unwrap_or_default();
+    let list = |value: &Value, name: &str| value[name].as_array().cloned().unwrap_or_default();
     let batches = entries.iter().flat_map(|entry| list(entry, "batches"));
     let records = batches.flat_map(|batch| list(&batch, "records"));
-    let of_claims =
-        records.filter(|it| it["key"].as_str().is_some_and(|key| key.starts_with("start/5/")));
-    of_claims.map(|record| record["value"].clone()).collect()
+    let claim_starts = records
+        .filter(|record| record["key"].as_str().is_some_and(|key| key.starts_with("start/5/")));
+    claim_starts.map(|record| record["value"].clone()).collect()
 }
 
 #[tokio::test]
@@ -240,11 +249,13 @@ async fn a_redeploy_keeps_claims_and_a_delete_removes_them() {
     ] {
         broker.deploy("r", World::Consumer, &component, flags).await;
         produce(&broker, "more", 0, &numbered(0..10, "echo")).await;
-        let of_more = |it: &logmill_client::DeploymentDescription| {
-            it.lanes.iter().find(|lane| lane.topic.as_str() == "more").unwrap().clone()
+        let more_lane = |status: &logmill_client::DeploymentDescription| {
+            status.lanes.iter().find(|lane| lane.topic.as_str() == "more").unwrap().clone()
         };
         broker
-            .described("r", |it| of_more(it).lag == 0 && of_more(it).cursor.0 == number * 10)
+            .described("r", |status| {
+                more_lane(status).lag == 0 && more_lane(status).cursor.0 == number * 10
+            })
             .await;
         assert_eq!(outputs(&broker).await, once(0..10), "{flags}");
     }
@@ -258,7 +269,7 @@ async fn a_redeploy_keeps_claims_and_a_delete_removes_them() {
 }
 
 #[tokio::test]
-async fn a_reset_repeats_records_with_claimed_keys_only_if_it_forgets_the_claims() {
+async fn a_reset_reprocesses_claimed_keys_only_with_forget_claims() {
     let component = guest(STATEFUL).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 2).await;
@@ -282,7 +293,7 @@ async fn a_reset_repeats_records_with_claimed_keys_only_if_it_forgets_the_claims
     assert_eq!(
         outcomes(&forgotten),
         [20, 0, 0, 40],
-        "of the two of each key one is a duplicate still"
+        "one of the two records of each key is still a duplicate"
     );
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     reset(&broker, "--to earliest").await.ok();

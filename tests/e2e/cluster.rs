@@ -1,4 +1,4 @@
-//! Brokers that share a log on object storage, and lose one another.
+//! Failover and handoff between brokers that share a log on object storage.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,11 @@ async fn produce(client: &Client, keys: impl Iterator<Item = String>) {
         // The flush returns the outcome.
         let _ticket = producer.send(record(&key, "x")).await.unwrap();
     }
-    within("all is acked", producer.flush()).await.unwrap();
+    within("all records are acked", producer.flush()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn producers_and_modules_continue_at_another_broker_when_the_owner_is_killed() {
+async fn producers_and_modules_fail_over_when_the_owner_is_killed() {
     let component = guest("stateful").await;
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
     let first = cluster.owner().await;
@@ -35,32 +35,32 @@ async fn producers_and_modules_continue_at_another_broker_when_the_owner_is_kill
             // The flush returns the outcome.
             let _ticket = producer.send(record(&sent.to_string(), "x")).await.unwrap();
         }
-        within("all is acked", producer.flush()).await.unwrap();
+        within("all records are acked", producer.flush()).await.unwrap();
         if round < 2 {
             let owner = cluster.owner().await;
             let data = cluster.brokers.remove(&owner).unwrap().kill().await;
             let begin = Instant::now();
             let after = producer.send(record(&format!("after {round}"), "x")).await.unwrap();
             within("the next owner acks", after.wait()).await.unwrap();
-            eprintln!("the producer went on after {:?}", begin.elapsed());
+            eprintln!("the producer resumed after {:?}", begin.elapsed());
             cluster.add(owner, &data, &[]).await;
         }
     }
     for topic in ["t", "counts"] {
-        let read = until("everything is there", async || {
+        let read = until("all records are stored", async || {
             let read = read_all(&client, topic).await;
             (read.len() >= 602).then_some(read)
         })
         .await;
-        let mut keys: Vec<_> = read.iter().map(|it| it.record.key.clone()).collect();
+        let mut keys: Vec<_> = read.iter().map(|stored| stored.record.key.clone()).collect();
         keys.sort();
         keys.dedup();
-        assert_eq!((read.len(), keys.len()), (602, 602), "{topic}: none lost, none twice");
+        assert_eq!((read.len(), keys.len()), (602, 602), "{topic}: lost or duplicated records");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_owner_that_wakes_up_shows_nothing_old() {
+async fn a_thawed_former_owner_serves_no_stale_reads() {
     let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
     let owner = cluster.owner().await;
     let old = &cluster.brokers[&owner];
@@ -68,14 +68,14 @@ async fn a_frozen_owner_that_wakes_up_shows_nothing_old() {
     old.create_topic("t", 1).await;
     let before = old.client().await;
     let after = new.client().await;
-    produce(&before, (0..10).map(|it| it.to_string())).await;
+    produce(&before, (0..10).map(|key| key.to_string())).await;
     for round in 0..3 {
         old.freeze();
         produce(&after, [format!("round {round}")].into_iter()).await;
         old.thaw();
-        // It answers for the new owner, or not at all.
+        // The former owner either forwards to the new owner or does not respond.
         let read = within("the old client reads", read_all(&before, "t")).await;
-        assert_eq!(read.len(), 11 + round, "with what the new owner has stored");
+        assert_eq!(read.len(), 11 + round, "the read includes the new owner's records");
         if round == 0 {
             assert_ne!(cluster.owner().await, owner);
         }
@@ -83,7 +83,7 @@ async fn a_frozen_owner_that_wakes_up_shows_nothing_old() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_that_stops_hands_over_within_a_second() {
+async fn a_stopping_owner_hands_off_within_a_second() {
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
     let owner = cluster.owner().await;
     cluster.other(owner).create_topic("t", 1).await;
@@ -105,20 +105,20 @@ async fn an_owner_that_stops_hands_over_within_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_a_broker_on_its_own_becomes_a_cluster_and_back() {
+async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
     let component = guest("stateful").await;
-    let alone = Broker::start(PROGRAM).await;
-    alone.create_topic("t", 2).await;
-    alone.deploy("count", World::Consumer, &component, "--on t --out counts").await;
-    produce(&alone.client().await, (0..100).map(|it| it.to_string())).await;
-    let client = alone.client().await;
+    let standalone = Broker::start(PROGRAM).await;
+    standalone.create_topic("t", 2).await;
+    standalone.deploy("count", World::Consumer, &component, "--on t --out counts").await;
+    produce(&standalone.client().await, (0..100).map(|key| key.to_string())).await;
+    let client = standalone.client().await;
     until("all are counted", async || {
         (read_all(&client, "counts").await.len() == 100).then_some(())
     })
     .await;
     let backup = DataDir::new();
     let backup = backup.path().join("backup").display().to_string();
-    alone.logmill(&["backup", &backup]).await.ok();
+    standalone.logmill(&["backup", &backup]).await.ok();
 
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
     for start in 0..2 {
@@ -126,26 +126,28 @@ async fn a_backup_of_a_broker_on_its_own_becomes_a_cluster_and_back() {
     }
     let client = cluster.brokers[&1].client().await;
     let keys = |read: Vec<ConsumedRecord>| -> Vec<_> {
-        read.into_iter().map(|it| (it.partition, it.offset, text(&it.record).to_owned())).collect()
+        read.into_iter()
+            .map(|stored| (stored.partition, stored.offset, text(&stored.record).to_owned()))
+            .collect()
     };
     for topic in ["t", "counts"] {
-        let before = keys(read_all(&alone.client().await, topic).await);
+        let before = keys(read_all(&standalone.client().await, topic).await);
         assert_eq!(keys(read_all(&client, topic).await), before, "{topic}");
     }
-    produce(&client, (0..100).map(|it| it.to_string())).await;
+    produce(&client, (0..100).map(|key| key.to_string())).await;
     let counted = async |client: &Client| read_all(client, "counts").await.len();
     until("the module continues", async || (counted(&client).await == 200).then_some(())).await;
 
     let back = DataDir::new();
     let to = back.path().display().to_string();
     cluster.brokers[&1].logmill(&["backup", &to]).await.ok();
-    let again = Broker::start_on(PROGRAM, &back).await;
-    let alone = again.client().await;
+    let restored = Broker::start_on(PROGRAM, &back).await;
+    let standalone = restored.client().await;
     for topic in ["t", "counts"] {
         let before = read_all(&client, topic).await;
-        let after = read_all(&alone, topic).await;
-        assert_eq!(keys(after), keys(before), "{topic}, on its own again");
+        let after = read_all(&standalone, topic).await;
+        assert_eq!(keys(after), keys(before), "{topic}, standalone again");
     }
-    produce(&alone, (0..100).map(|it| it.to_string())).await;
-    until("the module continues", async || (counted(&alone).await == 300).then_some(())).await;
+    produce(&standalone, (0..100).map(|key| key.to_string())).await;
+    until("the module continues", async || (counted(&standalone).await == 300).then_some(())).await;
 }

@@ -1,5 +1,5 @@
-//! Compression: the producer chooses it, the broker keeps the batches, and readers see no
-//! difference.
+//! Compression: the producer chooses the codec, the broker stores batches as they are, and
+//! consumers see no difference.
 
 use bytes::Bytes;
 use logmill_client::{
@@ -45,7 +45,7 @@ async fn each_codec_returns_the_same_records_and_takes_less_space() {
     let mut served = Vec::new();
     for (codec, compression) in CODECS {
         let read = read_all(&client, codec).await;
-        assert!(read.iter().map(|it| text(&it.record)).eq(lines.lines()), "{codec}");
+        assert!(read.iter().map(|stored| text(&stored.record)).eq(lines.lines()), "{codec}");
         let batches = batches(&client, codec).await;
         assert!(batches.iter().all(|batch| batch.compression() == compression), "{codec}");
         served.push((codec, batches));
@@ -60,7 +60,7 @@ async fn each_codec_returns_the_same_records_and_takes_less_space() {
     };
     assert_eq!(values(&raw), values(&plain));
 
-    // From disk, they have the same bytes.
+    // Batches read from disk have the same bytes.
     let (_, _, data) = broker.terminate().await;
     let broker = Broker::start_with(PROGRAM, Setup::on(&data)).await;
     let client = broker.client().await;
@@ -79,7 +79,7 @@ async fn a_single_value_is_compressed_only_if_that_makes_it_smaller() {
     }
     let client = broker.client().await;
     let read = read_all(&client, "t").await;
-    assert!(read.iter().map(|it| text(&it.record)).eq([long.as_str(), "no"]));
+    assert!(read.iter().map(|stored| text(&stored.record)).eq([long.as_str(), "no"]));
     let batches = batches(&client, "t").await;
     assert_eq!(batches[0].compression(), Compression::Zstd);
     assert!(batches[1].bytes().len() <= 16 + batches[1].records_bytes());
@@ -122,7 +122,7 @@ async fn modules_get_compressed_records_like_any_others() {
     assert_eq!((counts.done, counts.dead_lettered, counts.outputs), (120, 60, 60));
     assert_eq!(read_all(&client, "a").await.len(), 60);
     let b: Vec<_> =
-        read_all(&client, "b").await.iter().map(|it| text(&it.record).to_owned()).collect();
+        read_all(&client, "b").await.iter().map(|stored| text(&stored.record).to_owned()).collect();
     let expected: Vec<_> =
         (0..2).flat_map(|_| values(&["to b", "none"]).into_iter().step_by(2)).collect();
     assert_eq!(b, expected);
@@ -135,7 +135,7 @@ async fn modules_get_compressed_records_like_any_others() {
         let read = read.unwrap();
         assert!(read.envelope.rewritten);
         assert_eq!(read.batch.compression(), Compression::None);
-        offsets.extend(read.records().map(|it| it.offset.0));
+        offsets.extend(read.records().map(|stored| stored.offset.0));
     }
     assert_eq!(offsets, (0..180).step_by(2).collect::<Vec<_>>());
 }
@@ -182,7 +182,7 @@ async fn decompression_bombs_are_rejected_in_limited_memory_while_others_are_ser
                 for ticket in tickets {
                     let Err(Error::Rejected { code, no_side_effects, .. }) = ticket.wait().await
                     else {
-                        panic!("a bomb was not refused");
+                        panic!("a bomb was not rejected");
                     };
                     assert_eq!((code, no_side_effects), (ErrorCode::MalformedBatch, true));
                 }
@@ -191,11 +191,11 @@ async fn decompression_bombs_are_rejected_in_limited_memory_while_others_are_ser
     }
     broker.run("produce t meanwhile").await.ok();
     for attack in attacks {
-        within("all bombs are answered", attack).await.unwrap();
+        within("all bombs are rejected", attack).await.unwrap();
     }
     let client = broker.client().await;
     let read = read_all(&client, "t").await;
-    assert!(read.iter().map(|it| text(&it.record)).eq(["before", "meanwhile"]));
+    assert!(read.iter().map(|stored| text(&stored.record)).eq(["before", "meanwhile"]));
     let grown = broker.peak_memory() - before;
     assert!(grown < 96 << 20, "{} MiB", grown >> 20);
 }

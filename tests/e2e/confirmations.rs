@@ -76,7 +76,7 @@ async fn resending_http_requests_needs_confirmation() {
     assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
     broker.run("module reset w --to earliest").await.rejected(2, "new idempotency keys");
 
-    // Neither a second rotation nor an unconfirmed rollback ends a secret.
+    // Neither a second rotation nor an unconfirmed rollback revokes a secret.
     broker.run("webhook rotate w").await.ok();
     broker.run("webhook rotate w").await.ok();
     broker.run("module rollback w").await.rejected(2, "discard newer secrets");

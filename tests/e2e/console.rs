@@ -1,4 +1,4 @@
-//! The console in a real browser, and what it refuses.
+//! The console: browser tests, authentication and read-only mode.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use logmill_tests::{Broker, Setup, guest, http, repository, require, until};
 
 use crate::PROGRAM;
 
-/// A broker on which each page has something to show: a module with dead letters in its second version, a group and a queue.
+/// Starts a broker with data for every page: a module at version 2 with dead letters, a group and a
+/// queue.
 async fn busy_broker() -> Broker {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
@@ -17,7 +18,7 @@ async fn busy_broker() -> Broker {
     for value in ["0 done", "1 reject", "2 fail"] {
         broker.logmill(&["produce", "in", value, "--key", "octo-org/repo"]).await.ok();
     }
-    broker.described("triage", |it| it.counts.dead_lettered == 2).await;
+    broker.described("triage", |status| status.counts.dead_lettered == 2).await;
     // The second version can handle them.
     broker.deploy("triage", World::Consumer, &component, "--config fixed=yes").await;
     broker.run("consume in --group billing").await.ok();
@@ -56,47 +57,50 @@ async fn each_page_and_each_button_works_in_a_browser() {
 /// Signs in, and returns the cookie.
 async fn sign_in(broker: &Broker) -> String {
     let form = format!("to=/topics&token={}", broker.token());
-    let kind = [("content-type", "application/x-www-form-urlencoded")];
-    let answer = http(broker, "POST /sign-in", &kind, form.as_bytes()).await;
-    assert_eq!(answer.status, 303, "{answer:?}");
-    let head = answer.head.to_lowercase();
+    let content_type = [("content-type", "application/x-www-form-urlencoded")];
+    let response = http(broker, "POST /sign-in", &content_type, form.as_bytes()).await;
+    assert_eq!(response.status, 303, "{response:?}");
+    let head = response.head.to_lowercase();
     assert!(head.contains("\r\nlocation: /topics\r\n"), "{head}");
     assert!(head.contains("; httponly; samesite=strict"), "{head}");
-    let (_, cookie) = answer.head.split_once("logmill-session").unwrap();
+    let (_, cookie) = response.head.split_once("logmill-session").unwrap();
     format!("logmill-session{}", cookie.split(';').next().unwrap())
 }
 
 #[tokio::test]
-async fn the_console_is_for_those_who_are_signed_in_and_for_its_own_pages() {
+async fn the_console_requires_a_session_and_rejects_cross_origin_requests() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
-    let answer = http(&broker, "GET /topics/in", &[], b"").await;
-    assert_eq!(answer.status, 303, "{answer:?}");
-    assert!(answer.head.contains("/sign-in?to=%2Ftopics%2Fin"), "{answer:?}");
-    let kind = ("content-type", "application/x-www-form-urlencoded");
-    http(&broker, "POST /sign-in", &[kind], b"token=x").await.rejected(401, "Unknown token");
+    let response = http(&broker, "GET /topics/in", &[], b"").await;
+    assert_eq!(response.status, 303, "{response:?}");
+    assert!(response.head.contains("/sign-in?to=%2Ftopics%2Fin"), "{response:?}");
+    let content_type = ("content-type", "application/x-www-form-urlencoded");
+    http(&broker, "POST /sign-in", &[content_type], b"token=x")
+        .await
+        .rejected(401, "Unknown token");
     let cookie = sign_in(&broker).await;
     let forged = format!("{}=AAAA", cookie.split('=').next().unwrap());
     let forged = ("cookie", forged.as_str());
     assert_eq!(http(&broker, "GET /topics/in", &[forged], b"").await.status, 303);
-    assert!(!cookie.contains(broker.token()), "a page of another port may see it");
+    assert!(!cookie.contains(broker.token()), "pages on other ports can see the cookie");
     let session = ("cookie", cookie.as_str());
     let page = http(&broker, "GET /topics/in", &[session], b"").await;
     assert_eq!(page.status, 200, "{page:?}");
     assert!(page.head.contains("default-src 'none'"), "{page:?}");
     let evil = ("origin", "http://evil.example");
-    let produce = http(&broker, "POST /topics/in", &[session, kind, evil], b"key=&value=1").await;
+    let produce =
+        http(&broker, "POST /topics/in", &[session, content_type, evil], b"key=&value=1").await;
     produce.rejected(403, "web page");
-    let produce = http(&broker, "POST /topics/in", &[session, kind], b"key=&value=1").await;
+    let produce = http(&broker, "POST /topics/in", &[session, content_type], b"key=&value=1").await;
     assert_eq!(produce.status, 303, "{produce:?}");
-    // Other paths take no cookies: they are for programs.
+    // API paths do not accept cookies.
     http(&broker, "GET /topics/in/records", &[session], b"")
         .await
         .rejected(401, "requires a token");
 }
 
 #[tokio::test]
-async fn a_read_only_console_changes_nothing_and_it_can_be_off() {
+async fn the_console_can_be_read_only_or_disabled() {
     let start = async |mode: &str| {
         let flags = vec!["--console".to_owned(), mode.to_owned()];
         Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await
@@ -104,8 +108,8 @@ async fn a_read_only_console_changes_nothing_and_it_can_be_off() {
     let broker = start("read-only").await;
     broker.create_topic("in", 1).await;
     let cookie = sign_in(&broker).await;
-    let kind = ("content-type", "application/x-www-form-urlencoded");
-    let headers = [("cookie", cookie.as_str()), kind];
+    let content_type = ("content-type", "application/x-www-form-urlencoded");
+    let headers = [("cookie", cookie.as_str()), content_type];
     let produce = http(&broker, "POST /topics/in", &headers, b"key=&value=1").await;
     produce.rejected(403, "read-only");
     assert_eq!(http(&broker, "GET /topics/in", &headers, b"").await.status, 200);

@@ -1,4 +1,4 @@
-//! Consumers: verdicts, attempts, dead letters, and commands of operators.
+//! Consumers: verdicts, attempts, dead letters, and operator commands.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ async fn a_dead_letter_has_its_provenance_and_the_unchanged_record() {
     }
     let first = dlq["first_failed_ts"].as_u64();
     let last = dlq["last_failed_ts"].as_u64();
-    assert!(first.unwrap() + 40 <= last.unwrap(), "two waits of 20 ms lie between: {dlq}");
+    assert!(first.unwrap() + 40 <= last.unwrap(), "expected two backoffs of 20 ms: {dlq}");
     let listed: Value = broker.json("dlq ls").await;
     assert_eq!((&listed["deployment"], &listed["open"]), (&"c".into(), &1.into()));
 }
@@ -90,7 +90,7 @@ async fn a_failing_record_waits_for_its_backoff() {
     let dead_letter: Value = broker.json("dlq show c").await;
     let at = |name: &str| dead_letter["dlq"][name].as_u64().unwrap();
     let waited = at("last_failed_ts") - at("first_failed_ts");
-    // Each wait varies by 10 percent. A busy machine may take longer, but never less.
+    // Each backoff has 10 percent jitter. A busy machine may take longer, but never less.
     assert!(waited >= 700 - 70, "{waited} ms");
     eprintln!("700 ms of backoff took {waited} ms");
 }
@@ -119,7 +119,7 @@ async fn a_deployment_keeps_its_cursor_when_it_is_paused_resumed_and_replaced() 
 
     // It stays paused after a restart.
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    let still = broker.described("c", |it| it.state != DeploymentStatus::Compiling).await;
+    let still = broker.described("c", |status| status.state != DeploymentStatus::Compiling).await;
     assert_eq!((still.state, still.lanes[0].lag), (DeploymentStatus::Paused, 1));
     broker.run("module resume c").await.ok();
     broker.settled("c").await;
@@ -130,7 +130,7 @@ async fn a_deployment_keeps_its_cursor_when_it_is_paused_resumed_and_replaced() 
     assert_eq!((second.version, second.start[0].offset.0), (2, 3), "the cursor is kept");
     broker.produce("in", &["3 done"]).await;
     let counts = broker.settled("c").await.counts;
-    assert_eq!(counts.done, 4, "counts go on over versions");
+    assert_eq!(counts.done, 4, "counts carry over between versions");
     let expected = ["0 done v1", "1 done v1", "2 done v1", "3 done v2"];
     assert_eq!(broker.values("out").await, expected);
 
@@ -138,7 +138,7 @@ async fn a_deployment_keeps_its_cursor_when_it_is_paused_resumed_and_replaced() 
     assert_ne!(broker.logmill(&delete).await.code, Some(0), "deleting needs --yes in a script");
     broker.run("module delete c --yes").await.ok();
     broker.run("module describe c").await.rejected(1, "c");
-    assert_eq!(broker.values("out").await.len(), 4, "its topics stay");
+    assert_eq!(broker.values("out").await.len(), 4, "its topics are kept");
 }
 
 #[tokio::test]
@@ -161,7 +161,7 @@ async fn a_deployment_can_be_deployed_paused() {
 }
 
 #[tokio::test]
-async fn module_logs_shows_what_a_module_writes() {
+async fn module_logs_shows_the_log_lines_of_a_module() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -186,8 +186,8 @@ async fn a_module_whose_init_fails_fails_its_deployment_with_the_reason() {
     let flags = "--on in --out out --from earliest --config init=fail";
     let result = broker.try_deploy("c", World::Consumer, &component, flags).await;
     if result.code == Some(0) {
-        let failed = broker.described("c", |it| it.state == DeploymentStatus::Failed).await;
-        assert!(failed.reason.is_some_and(|why| why.contains("scripted init failure")));
+        let failed = broker.described("c", |status| status.state == DeploymentStatus::Failed).await;
+        assert!(failed.reason.is_some_and(|reason| reason.contains("scripted init failure")));
         assert_eq!(failed.lanes[0].cursor.0, 0);
     } else {
         result.rejected(1, "scripted init failure");

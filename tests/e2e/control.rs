@@ -1,4 +1,4 @@
-//! Changes of a deployment don't wait for modules.
+//! Control operations on a deployment do not wait for running module calls.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,9 @@ use logmill_tests::{Broker, guest};
 use crate::PROGRAM;
 
 /// The deadline of a call is a minute of CPU time, so anything that waits for a call takes longer.
-const AT_ONCE: Duration = Duration::from_secs(30);
+const PROMPTLY: Duration = Duration::from_secs(30);
 
-/// A broker with a consumer that computes forever on the record after the first.
+/// Starts a broker with a consumer that loops forever on its second record.
 async fn looping() -> Broker {
     let component = guest("hostile").await;
     let broker = Broker::start(PROGRAM).await;
@@ -23,13 +23,13 @@ async fn looping() -> Broker {
     broker
 }
 
-/// Waits until the module is called for the record in a loop.
-async fn is_called(broker: &Broker) {
-    broker.described("h", |it| it.lanes[0].in_flight > 0 && it.counts.done == 1).await;
+/// Waits until the looping call is in flight.
+async fn wait_for_call(broker: &Broker) {
+    broker.described("h", |status| status.lanes[0].in_flight > 0 && status.counts.done == 1).await;
 }
 
 #[tokio::test]
-async fn changes_cancel_a_running_call_which_costs_no_attempt() {
+async fn changes_cancel_a_running_call_without_using_an_attempt() {
     let broker = looping().await;
     for change in [
         "module pause h",
@@ -39,9 +39,9 @@ async fn changes_cancel_a_running_call_which_costs_no_attempt() {
         "module delete h --yes",
     ] {
         if change != "module resume h" {
-            is_called(&broker).await;
+            wait_for_call(&broker).await;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         match change {
             "module deploy h" => {
                 let component = guest("hostile").await;
@@ -49,7 +49,7 @@ async fn changes_cancel_a_running_call_which_costs_no_attempt() {
             }
             change => drop(broker.run(change).await.ok()),
         }
-        assert!(began.elapsed() < AT_ONCE, "{change}: {:?}", began.elapsed());
+        assert!(started.elapsed() < PROMPTLY, "{change}: {:?}", started.elapsed());
         if change != "module delete h --yes" {
             let described = broker.describe("h").await;
             assert_eq!(described.counts, Counts { done: 1, ..Counts::default() }, "{change}");
@@ -61,19 +61,19 @@ async fn changes_cancel_a_running_call_which_costs_no_attempt() {
 #[tokio::test]
 async fn a_shutdown_cancels_a_running_call() {
     let broker = looping().await;
-    is_called(&broker).await;
+    wait_for_call(&broker).await;
     let (status, elapsed, data) = broker.terminate().await;
-    assert!(status.success() && elapsed < AT_ONCE, "{status} after {elapsed:?}");
+    assert!(status.success() && elapsed < PROMPTLY, "{status} after {elapsed:?}");
     let broker = Broker::start_on(PROGRAM, &data).await;
-    is_called(&broker).await;
+    wait_for_call(&broker).await;
     assert_eq!(broker.describe("h").await.counts, Counts { done: 1, ..Counts::default() });
 }
 
 #[tokio::test]
-async fn a_deploy_that_initializes_its_module_delays_no_other_change() {
+async fn a_slow_module_init_does_not_block_other_changes() {
     let component = guest("hostile").await;
     let broker = looping().await;
-    is_called(&broker).await;
+    wait_for_call(&broker).await;
     let slow = broker.try_deploy("slow", World::Consumer, &component, "--on in --config init=loop");
     let others = async {
         for number in 0..3 {

@@ -1,5 +1,5 @@
-//! Damaged bytes on disk: the broker serves everything else, `inspect verify` locates the damage,
-//! and `inspect repair` accepts the loss.
+//! On-disk corruption: the broker serves all other data, `inspect verify` locates the damage, and
+//! `inspect repair` accepts the loss.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ fn damage(data: &Path, bytes: &[u8]) -> PathBuf {
             return path;
         }
     }
-    panic!("the journal does not have it");
+    panic!("bytes not found in the journal");
 }
 
 fn file_name(path: &Path) -> String {
@@ -54,33 +54,33 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
     assert!(read.stdout.contains("last"), "{}", read.stdout);
     broker.run("produce t more").await.ok();
     let backup = DataDir::new();
-    let says = format!("{file} is corrupt at byte ");
+    let message = format!("{file} is corrupt at byte ");
     let to = backup.path().to_str().unwrap();
-    let rejected = broker.logmill(&["backup", to]).await.rejected(1, &says);
+    let rejected = broker.logmill(&["backup", to]).await.rejected(1, &message);
     assert!(rejected.stderr.contains("inspect repair --accept-loss"), "{}", rejected.stderr);
     let status: Value = broker.run("status -o json").await.json_line();
-    let place = &status["corrupt"][0];
-    assert!(place["file"].as_str().unwrap().ends_with(&file), "{place}");
-    assert_eq!(place["lost"][0], serde_json::json!({"topic":"t","partition":0,"from":1,"to":2}));
+    let region = &status["corrupt"][0];
+    assert!(region["file"].as_str().unwrap().ends_with(&file), "{region}");
+    assert_eq!(region["lost"][0], serde_json::json!({"topic":"t","partition":0,"from":1,"to":2}));
     let (_, _, data) = broker.terminate().await;
 
     let found = PROGRAM.run(&verify).await.rejected(3, ": 1; restore from a backup, or accept");
     assert!(found.stdout.contains(&format!("{file} at byte ")), "{}", found.stdout);
     let found = PROGRAM.run(&["inspect", "verify", &dir, "-o", "json"]).await;
     let reports: Vec<Value> = found.json();
-    let findings = reports.iter().flat_map(|it| it["findings"].as_array().unwrap());
+    let findings = reports.iter().flat_map(|report| report["findings"].as_array().unwrap());
     assert_eq!(findings.count(), 1);
     PROGRAM.run(&["inspect", "repair", &dir]).await.rejected(2, "--accept-loss");
     let repaired = PROGRAM.run(&["inspect", "repair", &dir, "--accept-loss"]).await.ok();
-    let says = "lost: t/0 from offset 1 to 2 (exclusive)";
-    assert!(repaired.stdout.contains(says), "{}", repaired.stdout);
+    let message = "lost: t/0 from offset 1 to 2 (exclusive)";
+    assert!(repaired.stdout.contains(message), "{}", repaired.stdout);
     let found = PROGRAM.run(&verify).await.ok().stdout;
     assert!(found.contains(&format!("accepted: journal/{file} at byte ")), "{found}");
-    assert!(found.contains(says) && found.ends_with("accepted losses: 1\n"), "{found}");
+    assert!(found.contains(message) && found.ends_with("accepted losses: 1\n"), "{found}");
     let reports: Vec<Value> =
         PROGRAM.run(&["inspect", "verify", &dir, "-o", "json"]).await.ok().json();
     let findings: Vec<&Value> =
-        reports.iter().flat_map(|it| it["findings"].as_array().unwrap()).collect();
+        reports.iter().flat_map(|report| report["findings"].as_array().unwrap()).collect();
     assert_eq!((findings.len(), &findings[0]["accepted"]), (1, &Value::Bool(true)));
 
     let broker = Broker::start_on(PROGRAM, &data).await;
@@ -98,7 +98,7 @@ async fn a_damaged_byte_loses_one_batch_and_the_loss_can_be_accepted() {
 }
 
 #[tokio::test]
-async fn the_scrubber_finds_corruption_in_unread_records_unless_it_is_off() {
+async fn the_scrubber_finds_corruption_in_unread_records_unless_disabled() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     for value in ["first", "this one rots", "last"] {
@@ -131,7 +131,7 @@ async fn lane(broker: &Broker, deployment: &str, topic: &str) -> LaneDescription
 
 /// Waits until a lane is halted because of corruption.
 async fn halted(broker: &Broker, deployment: &str, topic: &str) -> LaneDescription {
-    until("the lane stands", async || {
+    until("the lane is halted", async || {
         let lane = lane(broker, deployment, topic).await;
         (lane.state == LaneState::Corrupt).then_some(lane)
     })
@@ -139,7 +139,7 @@ async fn halted(broker: &Broker, deployment: &str, topic: &str) -> LaneDescripti
 }
 
 #[tokio::test]
-async fn a_lane_is_halted_at_a_corrupt_batch_and_continues_after_it_once_the_loss_is_accepted() {
+async fn a_lane_halts_at_a_corrupt_batch_until_the_loss_is_accepted() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -156,18 +156,18 @@ async fn a_lane_is_halted_at_a_corrupt_batch_and_continues_after_it_once_the_los
     broker.run("module resume m").await.ok();
     broker.logmill(&["produce", "other", "4 done"]).await.ok();
     broker.logmill(&["produce", "in", "5 done"]).await.ok();
-    broker.described("m", |it| (it.counts.done, it.counts.dropped) == (2, 1)).await;
+    broker.described("m", |status| (status.counts.done, status.counts.dropped) == (2, 1)).await;
     let halted = halted(&broker, "m", "in").await;
     assert_eq!((halted.cursor.0, halted.lost.unwrap().to.0), (2, 3));
     assert_eq!(lane(&broker, "m", "other").await.state, LaneState::Running);
-    let why = "in/0 is corrupt from offset 2 to 3 (exclusive), at byte ";
+    let reason = "in/0 is corrupt from offset 2 to 3 (exclusive), at byte ";
     for shown in [["module", "describe", "m"].as_slice(), &["status"]] {
         let shown = broker.logmill(shown).await.ok().stdout;
-        let says = [why, file.as_str(), "inspect repair --accept-loss"];
-        assert!(says.iter().all(|it| shown.contains(it)), "{shown}");
+        let fragments = [reason, file.as_str(), "inspect repair --accept-loss"];
+        assert!(fragments.iter().all(|fragment| shown.contains(fragment)), "{shown}");
     }
-    broker.run("consume in --from 2").await.rejected(1, why);
-    broker.run("trace in 0 2").await.rejected(1, why);
+    broker.run("consume in --from 2").await.rejected(1, reason);
+    broker.run("trace in 0 2").await.rejected(1, reason);
     let (_, _, data) = broker.terminate().await;
 
     let dir = data.path().to_str().unwrap();
@@ -177,13 +177,17 @@ async fn a_lane_is_halted_at_a_corrupt_batch_and_continues_after_it_once_the_los
     assert_eq!((counts.done, counts.dropped, counts.lost, counts.dead_lettered), (4, 1, 1, 0));
     let mut outputs = broker.values("out").await;
     outputs.sort_unstable();
-    assert_eq!(outputs, ["0 done", "3 done", "4 done", "5 done"], "each once");
+    assert_eq!(
+        outputs,
+        ["0 done", "3 done", "4 done", "5 done"],
+        "each record has exactly one output"
+    );
     let (_, _, data) = broker.terminate().await;
     PROGRAM.run(&["inspect", "verify", data.path().to_str().unwrap()]).await.ok();
 }
 
 #[tokio::test]
-async fn a_corrupt_dead_letter_is_skipped_unless_it_was_redriven_then_it_halts_its_lane() {
+async fn a_corrupt_dead_letter_is_skipped_but_halts_its_lane_if_already_redriven() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -197,8 +201,8 @@ async fn a_corrupt_dead_letter_is_skipped_unless_it_was_redriven_then_it_halts_i
     damage(data.path(), b"1 reject");
 
     let broker = Broker::start_on(PROGRAM, &data).await;
-    let says = "m.dlq/0 is corrupt from offset 1 to 2 (exclusive)";
-    broker.run("dlq show m").await.rejected(1, says);
+    let message = "m.dlq/0 is corrupt from offset 1 to 2 (exclusive)";
+    broker.run("dlq show m").await.rejected(1, message);
     let report: Value = broker.run("dlq redrive m -o json").await.json_line();
     assert_eq!(report["redriven"], 2, "a corrupt dead letter is not redriven: {report}");
     let (_, _, data) = broker.terminate().await;
@@ -206,10 +210,10 @@ async fn a_corrupt_dead_letter_is_skipped_unless_it_was_redriven_then_it_halts_i
 
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("module resume m").await.ok();
-    let why = halted(&broker, "m", "in").await.waiting.unwrap();
-    let says =
+    let reason = halted(&broker, "m", "in").await.waiting.unwrap();
+    let message =
         "corrupt: the dead letter of offset 2: m.dlq/0 is corrupt from offset 2 to 3 (exclusive)";
-    assert!(why.starts_with(says), "{why}");
+    assert!(reason.starts_with(message), "{reason}");
 }
 
 /// Where to flip a bit in an entry.
@@ -265,21 +269,21 @@ async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() 
         for start in 0..2 {
             let broker = Broker::start_on(PROGRAM, &data).await;
             let resumed = broker.run("module resume m").await.ok().stdout;
-            let says = [
+            let fragments = [
                 "resumed m, but all its lanes are halted",
                 "in/0 is halted: corrupt: _cursors/0 is",
                 "inspect repair --accept-loss",
             ];
-            assert!(says.iter().all(|it| resumed.contains(it)), "{resumed}");
+            assert!(fragments.iter().all(|fragment| resumed.contains(fragment)), "{resumed}");
             assert!(!resumed.contains("--skip-lost"), "{resumed}");
             let listed = broker.run("module ls").await.ok().stdout;
             assert!(listed.contains("halted: 1 of 1 lanes corrupt"), "{listed}");
             let halted = halted(&broker, "m", "in").await;
             assert_eq!(halted.cursor.0, 2, "{hit:?}");
-            let why = halted.waiting.unwrap();
-            let says =
+            let reason = halted.waiting.unwrap();
+            let fragments =
                 ["_cursors/0 is corrupt from offset ", ".journal", "inspect repair --accept"];
-            assert!(says.iter().all(|it| why.contains(it)), "{why}");
+            assert!(fragments.iter().all(|fragment| reason.contains(fragment)), "{reason}");
             let status = broker.run("status").await.ok().stdout;
             assert!(status.contains("lost: _cursors/0 from offset "), "{status}");
             broker.logmill(&["produce", "in", &format!("{} done", 4 + start)]).await.ok();
@@ -291,7 +295,7 @@ async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() 
             broker.settled("n").await;
             let out = broker.admin().await.topic("out".parse().unwrap()).await.unwrap();
             let now = out.partitions[0].end;
-            assert_eq!(*end.get_or_insert(now), now, "{hit:?}: nothing was handled twice");
+            assert_eq!(*end.get_or_insert(now), now, "{hit:?}: no record is reprocessed");
             broker.terminate().await;
         }
 
@@ -300,8 +304,8 @@ async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() 
         let broker = Broker::start_on(PROGRAM, &data).await;
         let counts = broker.settled("m").await.counts;
         assert_eq!((counts.done, counts.lost), (6, 0), "{hit:?}");
-        // The work since the previous cursor is repeated. Its outputs exist twice unless they were
-        // lost with the cursor.
+        // Records after the previous cursor are reprocessed. Their outputs are duplicated unless
+        // they were lost with the cursor.
         let mut expected = vec!["0 done", "1 done", "2 done"];
         expected.truncate(if hit == Hit::Head { 2 } else { 3 });
         expected.extend(["2 done", "3 done", "4 done", "5 done"]);
@@ -324,9 +328,9 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
 
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("module resume m").await.ok();
-    let why = halted(&broker, "m", "in").await.waiting.unwrap();
-    assert!(why.contains("_cursors/0 is corrupt from offset 0 to 1 (exclusive)"), "{why}");
-    broker.run("module reset m --to earliest --yes").await.rejected(1, &why);
+    let reason = halted(&broker, "m", "in").await.waiting.unwrap();
+    assert!(reason.contains("_cursors/0 is corrupt from offset 0 to 1 (exclusive)"), "{reason}");
+    broker.run("module reset m --to earliest --yes").await.rejected(1, &reason);
     let (_, _, data) = broker.terminate().await;
     let dir = data.path().to_str().unwrap();
     PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
@@ -335,9 +339,9 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
         let broker = Broker::start_on(PROGRAM, &data).await;
         // A new version does not invent a cursor.
         broker.deploy("m", World::Consumer, &component, flags).await;
-        let why = halted(&broker, "m", "in").await.waiting.unwrap();
-        let says = "`logmill module reset m --topic in --partition 0 --to POSITION`";
-        assert!(why.contains(says), "{why}");
+        let reason = halted(&broker, "m", "in").await.waiting.unwrap();
+        let message = "`logmill module reset m --topic in --partition 0 --to POSITION`";
+        assert!(reason.contains(message), "{reason}");
         broker.terminate().await;
     }
     let broker = Broker::start_on(PROGRAM, &data).await;
@@ -351,7 +355,7 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
 }
 
 #[tokio::test]
-async fn inspect_reports_why_it_can_t_read_a_directory() {
+async fn inspect_reports_why_it_cannot_read_a_directory() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     broker.run("backup /proc/none").await.rejected(1, "choose a directory that the broker");
@@ -363,9 +367,9 @@ async fn inspect_reports_why_it_can_t_read_a_directory() {
     for entry in std::fs::read_dir(data.path().join("journal")).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
-    let says = "it has views/state, but no journal file";
-    PROGRAM.run(&["inspect", "verify", dir]).await.rejected(1, says);
-    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
+    let message = "it has views/state, but no journal file";
+    PROGRAM.run(&["inspect", "verify", dir]).await.rejected(1, message);
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, message);
 }
 
 #[tokio::test]
@@ -381,16 +385,17 @@ async fn inspect_works_on_a_read_only_disk() {
     PROGRAM.run(&["inspect", "verify", dir]).await.ok();
     let dump = PROGRAM.run(&["inspect", "dump", dir, "--topic", "t"]).await.ok();
     assert!(dump.stdout.contains("t/0 0: hello"), "{}", dump.stdout);
-    let says = "Read-only file system (os error 30); mount it writable";
-    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
+    let message = "Read-only file system (os error 30); mount it writable";
+    PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, message);
 }
 
 /// The journal files, oldest first.
 fn journal(data: &DataDir) -> Vec<PathBuf> {
     let files = std::fs::read_dir(data.path().join("journal")).unwrap();
     let paths = files.map(|entry| entry.unwrap().path());
-    let mut paths: Vec<_> =
-        paths.filter(|it| it.extension().is_some_and(|it| it == "journal")).collect();
+    let mut paths: Vec<_> = paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "journal"))
+        .collect();
     paths.sort_unstable();
     paths
 }
@@ -402,9 +407,9 @@ fn destroy_header(path: &Path) {
     std::fs::write(path, bytes).unwrap();
 }
 
-/// Everything lost at these positions, sorted.
-fn lost(places: &[&Value]) -> Vec<String> {
-    let lost = places.iter().flat_map(|it| it["lost"].as_array().unwrap());
+/// The lost offset ranges of these corrupt regions, sorted.
+fn lost(regions: &[&Value]) -> Vec<String> {
+    let lost = regions.iter().flat_map(|region| region["lost"].as_array().unwrap());
     let mut lost: Vec<String> = lost.map(ToString::to_string).collect();
     lost.sort_unstable();
     lost
@@ -424,7 +429,7 @@ async fn two_files() -> DataDir {
 }
 
 const UNKNOWN: &str = "topics and deployments created, changed or deleted there are unknown";
-const PRICE: &str = "discards all topics and deployments that are no longer known";
+const CONSEQUENCE: &str = "discards all topics and deployments that are no longer known";
 
 #[tokio::test]
 async fn a_loss_in_the_catalog_is_reported_with_its_consequences() {
@@ -435,32 +440,32 @@ async fn a_loss_in_the_catalog_is_reported_with_its_consequences() {
     let verify = ["inspect", "verify", dir];
     let found =
         PROGRAM.run(&verify).await.rejected(3, "restore from a backup, or restore the missing");
-    assert!(found.stderr.contains(PRICE) && found.stdout.contains(UNKNOWN), "{found:?}");
+    assert!(found.stderr.contains(CONSEQUENCE) && found.stdout.contains(UNKNOWN), "{found:?}");
     let reports: Vec<Value> = PROGRAM.run(&[&verify[..], &["-o", "json"]].concat()).await.json();
-    let findings = reports.iter().flat_map(|it| it["findings"].as_array().unwrap());
+    let findings = reports.iter().flat_map(|report| report["findings"].as_array().unwrap());
     let found = lost(&findings.collect::<Vec<_>>());
 
     let broker = Broker::start_on(PROGRAM, &data).await;
     assert!(broker.stderr().contains(UNKNOWN), "{}", broker.stderr());
     let shown = broker.run("status").await.ok().stdout;
-    let says = ["lost: _catalog/0 from offset 0 to 1 (exclusive): topics", UNKNOWN, PRICE];
-    assert!(says.iter().all(|it| shown.contains(it)), "{shown}");
+    let fragments =
+        ["lost: _catalog/0 from offset 0 to 1 (exclusive): topics", UNKNOWN, CONSEQUENCE];
+    assert!(fragments.iter().all(|fragment| shown.contains(fragment)), "{shown}");
     let status: Value = broker.run("status -o json").await.json_line();
-    let places: Vec<&Value> = status["corrupt"].as_array().unwrap().iter().collect();
-    assert_eq!(lost(&places), found, "both name the same");
-    for asked in [&["consume", "old"][..], &["produce", "old", "x"], &["topic", "describe", "old"]]
-    {
-        let says = "cannot determine whether topic old exists: the catalog is corrupt; run `logmill status`";
-        broker.logmill(asked).await.rejected(1, says);
+    let regions: Vec<&Value> = status["corrupt"].as_array().unwrap().iter().collect();
+    assert_eq!(lost(&regions), found, "status and verify report the same losses");
+    for args in [&["consume", "old"][..], &["produce", "old", "x"], &["topic", "describe", "old"]] {
+        let message = "cannot determine whether topic old exists: the catalog is corrupt; run `logmill status`";
+        broker.logmill(args).await.rejected(1, message);
     }
-    let says = "cannot determine whether deployment m exists";
-    broker.run("module describe m").await.rejected(1, says);
+    let message = "cannot determine whether deployment m exists";
+    broker.run("module describe m").await.rejected(1, message);
     broker.run("topic create old").await.rejected(1, UNKNOWN);
     broker.run("produce new x").await.ok();
     broker.terminate().await;
 
     std::fs::remove_file(&journal(&data)[0]).unwrap();
-    let found = PROGRAM.run(&verify).await.rejected(3, PRICE);
+    let found = PROGRAM.run(&verify).await.rejected(3, CONSEQUENCE);
     assert!(found.stdout.contains("entries 1 to ") && found.stdout.contains(UNKNOWN), "{found:?}");
     let repaired = PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
     assert!(repaired.stdout.contains(UNKNOWN), "{}", repaired.stdout);
@@ -476,7 +481,7 @@ async fn a_lost_topic_that_only_the_snapshot_has_is_reported_and_accepted() {
     let data = two_files().await;
     std::fs::remove_file(&journal(&data)[0]).unwrap();
     let dir = data.path().to_str().unwrap();
-    let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, PRICE);
+    let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, CONSEQUENCE);
     assert!(found.stdout.contains("lost: old/0 from offset 0 to"), "{}", found.stdout);
     let repaired = PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.ok();
     assert!(repaired.stdout.contains("lost: old/0 from offset 0 to"), "{}", repaired.stdout);
@@ -485,10 +490,10 @@ async fn a_lost_topic_that_only_the_snapshot_has_is_reported_and_accepted() {
     assert!(report["offset"].as_u64().unwrap() > 0, "{report}");
 }
 
-/// If the number of lost records is unknown, ends move past the highest possible one. These offsets
-/// count as neither records, nor lag, nor open dead letters.
+/// If the number of lost records is unknown, end offsets skip past the highest possible one. The
+/// skipped offsets do not count as records, lag or open dead letters.
 #[tokio::test]
-async fn offsets_skipped_because_of_a_loss_count_as_nothing() {
+async fn offsets_skipped_after_a_loss_are_not_counted() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -514,7 +519,7 @@ async fn offsets_skipped_because_of_a_loss_count_as_nothing() {
         let status: Value = broker.run("status -o json").await.json_line();
         assert_eq!((&status["lag"], &status["open_dead_letters"]), (&0.into(), &0.into()));
         let topics = status["topics"].as_array().unwrap();
-        for topic in topics.iter().filter(|it| it["name"] != "other") {
+        for topic in topics.iter().filter(|topic| topic["name"] != "other") {
             let partition = &topic["partitions"][0];
             assert!(partition["end"].as_u64() > Some(1_000_000), "{partition}");
             let records = partition["end"].as_u64().unwrap() - partition["start"].as_u64().unwrap();
@@ -539,7 +544,7 @@ async fn a_foreign_file_is_reported_by_name_without_suggesting_a_repair() {
     broker.create_topic("t", 1).await;
     let (_, _, data) = broker.terminate().await;
     let dir = data.path().to_str().unwrap();
-    for (foreign, says) in [
+    for (foreign, message) in [
         ("journal/notes.txt", "move it elsewhere"),
         ("backup-incomplete", "run `logmill backup` to it again"),
     ] {
@@ -547,17 +552,17 @@ async fn a_foreign_file_is_reported_by_name_without_suggesting_a_repair() {
         std::fs::write(&path, "notes").unwrap();
         let advice = "no broker can start on it, even after a repair";
         let found = PROGRAM.run(&["inspect", "verify", dir]).await.rejected(3, advice);
-        assert!(found.stdout.contains(says), "{}", found.stdout);
-        PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, says);
+        assert!(found.stdout.contains(message), "{}", found.stdout);
+        PROGRAM.run(&["inspect", "repair", dir, "--accept-loss"]).await.rejected(1, message);
         std::fs::remove_file(&path).unwrap();
     }
     let name = "00000000000000000900-00000000000000000007.journal";
     let path = data.path().join("journal").join(name);
     std::fs::write(&path, "notes").unwrap();
     let broker = Broker::start_on(PROGRAM, &data).await;
-    let says = broker.stderr();
-    let line = says.lines().find(|line| line.contains("WARN") && line.contains(name));
-    assert!(line.is_some_and(|line| line.contains("kept in a .torn file")), "{says}");
+    let stderr = broker.stderr();
+    let line = stderr.lines().find(|line| line.contains("WARN") && line.contains(name));
+    assert!(line.is_some_and(|line| line.contains("kept in a .torn file")), "{stderr}");
     let kept = std::fs::read(path.with_extension("journal.torn")).unwrap();
     assert_eq!((kept.as_slice(), path.exists()), (&b"notes"[..], false));
 }
@@ -570,8 +575,8 @@ async fn a_start_is_rejected_if_entries_before_the_snapshot_are_missing() {
     std::fs::remove_file(newest.with_extension("index")).unwrap();
     std::fs::remove_file(newest).unwrap();
     let exit = Broker::try_start(PROGRAM, Setup::on(&data)).await.unwrap_err();
-    for words in ["views/state was written after entry", "put it back", "inspect repair"] {
-        assert!(exit.stderr.contains(words), "{words} is not in: {}", exit.stderr);
+    for fragment in ["views/state was written after entry", "put it back", "inspect repair"] {
+        assert!(exit.stderr.contains(fragment), "{fragment} is not in: {}", exit.stderr);
     }
     let dir = data.path().to_str().unwrap();
     let found = PROGRAM

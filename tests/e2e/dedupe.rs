@@ -1,5 +1,4 @@
-//! Idempotency keys of producers: a record is stored once within the dedupe window, also after
-//! kills.
+//! Producer idempotency keys: a record is stored once within the dedupe window, even across kills.
 
 use std::time::Duration;
 
@@ -15,10 +14,10 @@ async fn produce(broker: &Broker, value: &str, key: &str) -> (u64, u64, bool) {
 }
 
 #[tokio::test]
-async fn a_key_is_stored_once_within_the_window_also_after_kills_and_again_after_it() {
+async fn a_key_is_deduplicated_across_kills_until_its_window_expires() {
     let broker = Broker::start(PROGRAM).await;
-    let made = broker.json::<Value>("topic create t --partitions 2 --dedupe-window 5m");
-    assert_eq!(made.await["policy"]["dedupe_window_ms"], 300_000);
+    let created = broker.json::<Value>("topic create t --partitions 2 --dedupe-window 5m");
+    assert_eq!(created.await["policy"]["dedupe_window_ms"], 300_000);
     let (partition, offset, is_duplicate) = produce(&broker, "first", "a").await;
     assert!(!is_duplicate);
     assert_eq!(produce(&broker, "second", "a").await, (partition, offset, true));
@@ -35,8 +34,8 @@ async fn a_key_is_stored_once_within_the_window_also_after_kills_and_again_after
     assert_eq!(broker.values("t").await.len(), 3);
     // Shortening the window frees older keys.
     broker.run("topic alter t --dedupe-window 100ms").await.ok();
-    let waits = tokio::time::timeout(Duration::from_millis(150), std::future::pending::<()>());
-    assert!(waits.await.is_err());
+    let delay = tokio::time::timeout(Duration::from_millis(150), std::future::pending::<()>());
+    assert!(delay.await.is_err());
     assert!(!produce(&broker, "fourth", "a").await.2);
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     broker.run("topic alter t --dedupe-window off").await.ok();

@@ -47,7 +47,8 @@ async fn commands_find_the_users_broker() {
     let several = status(user)
         .await
         .rejected(1, "you are running several brokers; select one with --connect");
-    let named = several.stderr.split([' ', ',']).map(str::trim).filter(|it| it.ends_with(".json"));
+    let named =
+        several.stderr.split([' ', ',']).map(str::trim).filter(|word| word.ends_with(".json"));
     for file in named {
         CommandResult::run(&mut logmill(user, &["status", "--connect", file]), b"").await.ok();
     }

@@ -1,5 +1,5 @@
-//! A file system runs full: the broker refuses writes by level, keeps everything acknowledged, and
-//! resumes automatically when there is space.
+//! The file system fills up: the broker rejects writes according to the disk level, keeps all
+//! acknowledged data, and resumes automatically when space is freed.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,15 @@ const DISK_BYTES: u64 = 96 * MIB;
 /// Has space for a topic larger than the reserve, and for larger files.
 const LARGE_DISK_BYTES: u64 = 320 * MIB;
 /// Time limit to accept records again.
-const RESUMED: Duration = Duration::from_secs(5);
+const RESUME_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Small files. Set by variables, because a settings file can't be written to the full disk.
+/// Small journal files, set through environment variables because a settings file cannot be written
+/// to a full disk.
 fn setup(data: &DataDir) -> Setup {
-    with_files_of("1MiB", data)
+    with_file_size("1MiB", data)
 }
 
-fn with_files_of(size: &str, data: &DataDir) -> Setup {
+fn with_file_size(size: &str, data: &DataDir) -> Setup {
     let size = format!("LOGMILL_JOURNAL_FILE_BYTES={size}");
     let wrapper = ["env".to_owned(), size, "LOGMILL_RESERVE_BYTES=64MiB".to_owned()];
     Setup { wrapper: wrapper.into(), ..Setup::on(data) }
@@ -42,7 +43,10 @@ async fn fill(broker: &Broker, topic: &str) -> usize {
         let sent = producer.send(record("k", value)).await.unwrap();
         match sent.wait().await {
             Ok(_) => {
-                assert!(acked * 64 * 1024 < LARGE_DISK_BYTES, "there is no more disk than that")
+                assert!(
+                    acked * 64 * 1024 < LARGE_DISK_BYTES,
+                    "acked more bytes than the disk holds"
+                )
             }
             Err(error) => {
                 assert_eq!(error.code(), Some(ErrorCode::DiskFull), "{error}");
@@ -51,7 +55,7 @@ async fn fill(broker: &Broker, topic: &str) -> usize {
             }
         }
     }
-    unreachable!("the disk is full before the numbers are")
+    unreachable!("the disk fills up first")
 }
 
 async fn level(broker: &Broker) -> String {
@@ -64,7 +68,7 @@ async fn resumed(broker: &Broker, topic: &str) -> Duration {
     let begin = Instant::now();
     let client = broker.client().await;
     let producer = client.producer(topic.parse().unwrap()).await.unwrap();
-    until("records are taken in again", async || {
+    until("records are accepted again", async || {
         match producer.send(record("k", "again")).await.unwrap().wait().await {
             Ok(_) => Some(()),
             Err(Error::Rejected { code: ErrorCode::DiskFull, .. }) => None,
@@ -76,7 +80,7 @@ async fn resumed(broker: &Broker, topic: &str) -> Duration {
 }
 
 /// Uses up all free space.
-fn take_the_rest(path: &Path) {
+fn fill_remaining_space(path: &Path) {
     let mut ballast = std::fs::File::options().create(true).append(true).open(path).unwrap();
     for bytes in [&[1; 1 << 20][..], &[1; 4096]] {
         while ballast.write_all(bytes).is_ok() {}
@@ -111,20 +115,20 @@ async fn a_full_disk_rejects_records_but_not_cursors_until_a_topic_is_deleted() 
     broker.run("consume t").await.ok();
 
     broker.run("module resume c").await.ok();
-    let waits = broker.described("c", |it| it.lanes[0].waiting.is_some()).await;
-    assert_eq!(waits.lanes[0].waiting.as_deref(), Some("disk full"));
-    assert_eq!((waits.counts.dropped, waits.counts.done), (40, 0));
+    let waiting = broker.described("c", |status| status.lanes[0].waiting.is_some()).await;
+    assert_eq!(waiting.lanes[0].waiting.as_deref(), Some("disk full"));
+    assert_eq!((waiting.counts.dropped, waiting.counts.done), (40, 0));
     assert_eq!(level(&broker).await, "full", "there was room for cursors");
 
     broker.run("topic delete big --yes").await.ok();
     let took = resumed(&broker, "t").await;
-    eprintln!("records were taken in again {took:?} after the topic was deleted");
-    assert!(took < RESUMED, "{took:?}");
+    eprintln!("records were accepted again {took:?} after the topic was deleted");
+    assert!(took < RESUME_TIME_MAX, "{took:?}");
     let counts = broker.settled("c").await.counts;
     assert_eq!((counts.dropped, counts.done), (41, 1));
     let client = broker.client().await;
     let values = |records: Vec<logmill_client::ConsumedRecord>| -> Vec<String> {
-        records.iter().map(|it| text(&it.record).to_owned()).collect()
+        records.iter().map(|stored| text(&stored.record).to_owned()).collect()
     };
     assert_eq!(values(read_all(&client, "t").await), ["before", "again"]);
     assert_eq!(values(read_all(&client, "out").await), ["40 done"]);
@@ -148,12 +152,12 @@ async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
     let ballast = data.path().join("ballast");
     std::fs::write(&ballast, vec![1; 4 << 20]).unwrap();
     let acked = fill(&broker, "t").await;
-    take_the_rest(&ballast);
+    fill_remaining_space(&ballast);
     broker.kill().await;
 
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
-    take_the_rest(&ballast);
-    until("the broker sees how full it is", async || {
+    fill_remaining_space(&ballast);
+    until("the disk level is critical", async || {
         (level(&broker).await == "critical").then_some(())
     })
     .await;
@@ -168,8 +172,8 @@ async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
     assert_eq!(read_all(&broker.client().await, "t").await.len(), acked);
     std::fs::remove_file(&ballast).unwrap();
     let took = resumed(&broker, "t").await;
-    eprintln!("records were taken in again {took:?} after there was space");
-    assert!(took < RESUMED, "{took:?}");
+    eprintln!("records were accepted again {took:?} after space was freed");
+    assert!(took < RESUME_TIME_MAX, "{took:?}");
     broker.run("module resume c").await.ok();
     broker.settled("c").await;
     let (status, ..) = broker.terminate().await;
@@ -184,7 +188,7 @@ async fn a_broker_on_a_full_disk_stops_cleanly() {
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     broker.create_topic("t", 1).await;
     let acked = fill(&broker, "t").await;
-    take_the_rest(&data.path().join("ballast"));
+    fill_remaining_space(&data.path().join("ballast"));
     let (status, took, _) = broker.terminate().await;
     assert!(status.success() && took < Duration::from_secs(10), "{status} after {took:?}");
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
@@ -203,7 +207,7 @@ impl SpaceFiller {
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                take_the_rest(&path);
+                fill_remaining_space(&path);
                 std::thread::yield_now();
             }
         });
@@ -223,14 +227,14 @@ impl Drop for SpaceFiller {
 async fn a_broker_restarts_repeatedly_on_a_full_disk_and_can_delete_a_topic() {
     let data = DataDir::on_small_disk(LARGE_DISK_BYTES);
     // Large enough that the broker's own entries are in other files than the deleted topic.
-    let setup = |data| with_files_of("16MiB", data);
+    let setup = |data| with_file_size("16MiB", data);
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
     for topic in ["t", "big"] {
         broker.create_topic(topic, 1).await;
     }
     broker.run("produce t before").await.ok();
     fill(&broker, "big").await;
-    let others = SpaceFiller::fill(data.path().join("ballast"));
+    let filler = SpaceFiller::fill(data.path().join("ballast"));
     broker.kill().await;
     // More starts than spare files fit in the reserve.
     for number in 0..6 {
@@ -243,10 +247,10 @@ async fn a_broker_restarts_repeatedly_on_a_full_disk_and_can_delete_a_topic() {
         }
     }
     let broker = Broker::start_with(PROGRAM, setup(&data)).await;
-    drop(others);
+    drop(filler);
     broker.run("produce t v").await.rejected(1, "disk full; ");
     broker.run("topic delete big --yes").await.ok();
     let took = resumed(&broker, "t").await;
-    eprintln!("records were taken in again {took:?} after the topic was deleted");
+    eprintln!("records were accepted again {took:?} after the topic was deleted");
     assert_eq!(read_all(&broker.client().await, "t").await.len(), 2);
 }

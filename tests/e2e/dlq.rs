@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
-/// A record whose key and headers are not text; its value tells the module what to do.
+/// A record with a binary key and headers. Its value is the module's script.
 const ODD: &str = r#"{"key":{"base64":"/wA="},"value":"0 reject","headers":[["h","1"],["h",{"base64":"gA=="}],["é",""]],"create_ts":5}"#;
 
 async fn produce(broker: &Broker, lines: &str) {
@@ -16,7 +16,7 @@ async fn produce(broker: &Broker, lines: &str) {
     broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
 }
 
-/// Records with three keys, each with the next of these verbs.
+/// Builds records that cycle through three keys and the given verbs.
 fn lines(verbs: &[&str], count: usize) -> String {
     let line = |at: usize| {
         let value = format!("{at} {}", verbs[at % verbs.len()]);
@@ -38,12 +38,12 @@ async fn with_dead_letters(verbs: &[&str], count: usize, flags: &str) -> Broker 
     produce(&broker, &lines(verbs, count)).await;
     deploy(&broker, &format!("--from earliest {flags}")).await;
     let dead = count as u64;
-    broker.described("c", |it| it.counts.dead_lettered == dead && lag(it) == 0).await;
+    broker.described("c", |status| status.counts.dead_lettered == dead && lag(status) == 0).await;
     broker
 }
 
-fn lag(it: &DeploymentDescription) -> u64 {
-    it.lanes.iter().map(|lane| lane.lag).sum()
+fn lag(status: &DeploymentDescription) -> u64 {
+    status.lanes.iter().map(|lane| lane.lag).sum()
 }
 
 async fn redrive(broker: &Broker, flags: &str) -> Value {
@@ -53,13 +53,13 @@ async fn redrive(broker: &Broker, flags: &str) -> Value {
 /// The offsets and statuses of all dead letters.
 async fn statuses(broker: &Broker) -> Vec<(u64, String)> {
     let shown: Vec<Value> = broker.run("dlq show c --all -o json").await.ok().json();
-    let of = |it: &Value| {
-        (it["offset"].as_u64().unwrap(), it["dlq"]["status"].as_str().unwrap().to_owned())
+    let parse = |entry: &Value| {
+        (entry["offset"].as_u64().unwrap(), entry["dlq"]["status"].as_str().unwrap().to_owned())
     };
-    shown.iter().map(of).collect()
+    shown.iter().map(parse).collect()
 }
 
-/// The number of open dead letters; three commands agree on it.
+/// Returns the number of open dead letters, and asserts that three commands agree on it.
 async fn open(broker: &Broker) -> u64 {
     let listed: Value = broker.json("dlq ls").await;
     let status: Value = broker.json("status").await;
@@ -79,8 +79,9 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
     broker.create_topic("in", 1).await;
     produce(&broker, &format!("{ODD}\n{}", lines(&["fail", "retry"], 4))).await;
     deploy(&broker, "--from earliest").await;
-    broker.described("c", |it| it.counts.dead_lettered == 5).await;
-    let inputs: Vec<Record> = read(&broker, "in").await.into_iter().map(|it| it.record).collect();
+    broker.described("c", |status| status.counts.dead_lettered == 5).await;
+    let inputs: Vec<Record> =
+        read(&broker, "in").await.into_iter().map(|stored| stored.record).collect();
 
     // A dry run only reports what it would do.
     let before = broker.describe("c").await;
@@ -94,18 +95,18 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
 
     // The module still fails, and each new dead letter has the first failure in its history.
     assert_eq!(redrive(&broker, "").await["redriven"], 5);
-    broker.described("c", |it| it.counts.dead_lettered == 10).await;
+    broker.described("c", |status| status.counts.dead_lettered == 10).await;
     let dead_letters = read(&broker, "c.dlq").await;
     let (first, second) = dead_letters.split_at(5);
     for (before, after) in first.iter().zip(second) {
         let [before, after] =
-            [before, after].map(|it| DeadLetter::from_record(&it.record).unwrap());
+            [before, after].map(|stored| DeadLetter::from_record(&stored.record).unwrap());
         assert_eq!((before.history.len(), after.history.len()), (0, 1));
         assert!(after.history[0].contains(&after.reason), "{:?}", after.history);
         assert_eq!(DeadLetter { history: Vec::new(), ..after }, before);
     }
     let originals = |dead_letters: &[ConsumedRecord]| -> Vec<Record> {
-        dead_letters.iter().map(|it| DeadLetter::original(&it.record)).collect()
+        dead_letters.iter().map(|stored| DeadLetter::original(&stored.record)).collect()
     };
     assert_eq!(originals(first), inputs, "byte for byte");
     assert_eq!(originals(second), inputs);
@@ -115,9 +116,10 @@ async fn dead_letters_are_redriven_unchanged_to_a_fixed_module() {
 
     deploy(&broker, "--config fixed=yes").await;
     assert_eq!(redrive(&broker, "").await["redriven"], 5);
-    broker.described("c", |it| it.counts.done == 5 && lag(it) == 0).await;
-    let expected = |it: &Record| (it.key.clone(), it.value.clone());
-    let done: Vec<Record> = read(&broker, "out").await.into_iter().map(|it| it.record).collect();
+    broker.described("c", |status| status.counts.done == 5 && lag(status) == 0).await;
+    let expected = |record: &Record| (record.key.clone(), record.value.clone());
+    let done: Vec<Record> =
+        read(&broker, "out").await.into_iter().map(|stored| stored.record).collect();
     assert_eq!(
         done.iter().map(expected).collect::<Vec<_>>(),
         inputs.iter().map(expected).collect::<Vec<_>>()
@@ -140,7 +142,7 @@ async fn only_matching_dead_letters_are_redriven() {
     deploy(&broker, "--config fixed=yes").await;
     broker.run("dlq redrive c --reason nonsense").await.rejected(2, "rejected, retry, error");
     assert_eq!(redrive(&broker, "--reason error").await["redriven"], 3);
-    let settled = broker.described("c", |it| it.counts.done == 3).await;
+    let settled = broker.described("c", |status| status.counts.done == 3).await;
     assert_eq!(settled.counts.dead_lettered, 9);
     let listed: Value = broker.json("dlq ls").await;
     assert_eq!(listed["reasons"], json!({"rejected": 3, "retry": 3}));
@@ -149,7 +151,7 @@ async fn only_matching_dead_letters_are_redriven() {
     let at = |nth: usize| dead_letters[nth]["offset"].as_u64().unwrap();
     let report = redrive(&broker, &format!("--offset {} --offset {}", at(0), at(3))).await;
     assert_eq!((report["redriven"].as_u64(), report["not_open"].as_u64()), (Some(2), Some(0)));
-    broker.described("c", |it| it.counts.done == 5).await;
+    broker.described("c", |status| status.counts.done == 5).await;
     let report = redrive(&broker, &format!("--offset {}", at(0))).await;
     assert_eq!((report["redriven"].as_u64(), report["not_open"].as_u64()), (Some(0), Some(1)));
     broker
@@ -172,16 +174,16 @@ async fn an_offset_needs_a_partition_and_other_deployments_keep_their_dead_lette
     for name in ["c", "d"] {
         let flags = "--on in --out out --dlq dead --from earliest";
         broker.deploy(name, World::Consumer, &component, flags).await;
-        broker.described(name, |it| it.counts.dead_lettered == 9).await;
+        broker.described(name, |status| status.counts.dead_lettered == 9).await;
     }
     broker.run("dlq redrive c --offset 0").await.rejected(2, "has 3 partitions");
     broker.run("dlq edit c 0 --value-file nosuch").await.rejected(1, "cannot read nosuch");
     assert_eq!(redrive(&broker, "").await["redriven"], 9);
-    let settled = broker.described("c", |it| it.counts.dead_lettered == 18).await;
+    let settled = broker.described("c", |status| status.counts.dead_lettered == 18).await;
     assert_eq!(lag(&settled), 0);
     let listed: Vec<Value> = broker.run("dlq ls -o json").await.ok().json();
-    let open: Vec<_> = listed.iter().map(|it| it["open"].as_u64().unwrap()).collect();
-    assert_eq!(open, [9, 9], "what died again is open");
+    let open: Vec<_> = listed.iter().map(|row| row["open"].as_u64().unwrap()).collect();
+    assert_eq!(open, [9, 9], "records that failed again are open");
     assert_eq!(broker.describe("d").await.counts.dead_lettered, 9);
 }
 
@@ -204,7 +206,7 @@ async fn an_edited_dead_letter_replaces_the_original() {
     broker.run(&edit).await.rejected(1, "it is already purged");
 
     assert_eq!(redrive(&broker, "--offset 2").await["redriven"], 1);
-    broker.described("c", |it| it.counts.done == 1).await;
+    broker.described("c", |status| status.counts.done == 1).await;
     let outputs = read(&broker, "out").await;
     let input = &read(&broker, "in").await[0].record;
     let output = &outputs[0].record;
@@ -236,7 +238,7 @@ async fn purged_dead_letters_are_neither_counted_nor_redriven() {
     assert_eq!(purged["purged"], 1);
     deploy(&broker, "--config fixed=yes").await;
     assert_eq!(redrive(&broker, "").await["redriven"], 2);
-    broker.described("c", |it| it.counts.done == 2).await;
+    broker.described("c", |status| status.counts.done == 2).await;
     assert_eq!((open(&broker).await, broker.values("out").await.len()), (0, 2));
 }
 
@@ -248,9 +250,9 @@ async fn dead_letters_are_redriven_no_faster_than_the_rate() {
     assert!(result.stdout.contains("redriven to c: 31 of c.dlq"), "{result}");
     assert!(
         result.took >= Duration::from_millis(1500),
-        "30 letters later is 1.5 s later: {result}"
+        "30 dead letters at 20/s take 1.5 s: {result}"
     );
-    broker.described("c", |it| it.counts.done == 31).await;
+    broker.described("c", |status| status.counts.done == 31).await;
 }
 
 #[tokio::test]
@@ -273,15 +275,16 @@ async fn a_paused_deployment_accepts_redriven_records_up_to_its_limit() {
     broker.run("module resume c").await.ok();
     // The rest waits until there is room.
     assert_eq!(redrive(&broker, "").await["redriven"], 11);
-    broker.described("c", |it| it.counts.done == 12 && lag(it) == 0).await;
+    broker.described("c", |status| status.counts.done == 12 && lag(status) == 0).await;
     let mut outputs = broker.values("out").await;
-    outputs.sort_unstable_by_key(|it| it.split(' ').next().unwrap().parse::<u64>().unwrap());
+    outputs
+        .sort_unstable_by_key(|output| output.split(' ').next().unwrap().parse::<u64>().unwrap());
     let expected: Vec<String> = (0..12).map(|at| format!("{at} reject")).collect();
     assert_eq!(outputs, expected);
 }
 
 #[tokio::test]
-async fn dead_letters_that_can_t_be_redriven_are_skipped_with_the_reason() {
+async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     let component = guest("scripted").await;
     let broker = with_dead_letters(&["reject"], 3, "").await;
     broker.create_topic("other", 1).await;
@@ -295,9 +298,9 @@ async fn dead_letters_that_can_t_be_redriven_are_skipped_with_the_reason() {
     // Once the topic is a source again from its beginning, they are the deployment's own dead
     // letters.
     deploy(&broker, "--config fixed=yes").await;
-    broker.described("c", |it| it.counts.done == 3).await;
+    broker.described("c", |status| status.counts.done == 3).await;
     assert_eq!(redrive(&broker, "").await["redriven"], 3);
-    broker.described("c", |it| it.counts.done == 6).await;
+    broker.described("c", |status| status.counts.done == 6).await;
 
     let component = guest("scripted").await;
     broker.deploy("f", World::Filter, &component, "--on in").await;

@@ -8,21 +8,22 @@ use logmill_tests::{Broker, Setup, get, read_all, record, require, text};
 
 use crate::PROGRAM;
 
-/// A broker under strace, which changes `fdatasync` as `inject` says and logs the calls to `trace`.
-fn disk_that(inject: &str, trace: &Path) -> Setup {
+/// Runs the broker under strace, which injects the fault `inject` into `fdatasync` and logs the
+/// calls to `trace`.
+fn faulty_disk(inject: &str, trace: &Path) -> Setup {
     require("strace");
     let strace = "strace -f --seccomp-bpf -qq -e trace=fdatasync -e";
     let mut wrapper: Vec<String> = strace.split_whitespace().map(str::to_owned).collect();
     wrapper.extend([format!("inject=fdatasync:{inject}"), "-o".to_owned()]);
-    wrapper.push(trace.to_str().expect("a path of the tests is UTF-8").to_owned());
+    wrapper.push(trace.to_str().expect("test paths are UTF-8").to_owned());
     Setup { wrapper, ..Setup::default() }
 }
 
 #[tokio::test]
 #[ignore = "needs strace"]
-async fn no_ack_comes_before_its_sync_returns() {
+async fn no_ack_is_sent_before_its_sync_returns() {
     const SYNC: Duration = Duration::from_millis(500);
-    let slow = disk_that("delay_enter=500000", Path::new("/dev/null"));
+    let slow = faulty_disk("delay_enter=500000", Path::new("/dev/null"));
     for (setup, is_slow) in [(slow, true), (Setup::default(), false)] {
         let broker = Broker::start_with(PROGRAM, setup).await;
         broker.create_topic("t", 1).await;
@@ -40,7 +41,7 @@ async fn no_ack_comes_before_its_sync_returns() {
 async fn after_a_failed_sync_nothing_is_acknowledged_or_synced_again() {
     let dir = tempfile::tempdir().unwrap();
     let trace = dir.path().join("trace");
-    let failing = disk_that("error=EIO:when=20", &trace);
+    let failing = faulty_disk("error=EIO:when=20", &trace);
     let broker = Broker::start_with(PROGRAM, failing).await;
     broker.create_topic("t", 1).await;
     let client = broker.client().await;
@@ -61,8 +62,8 @@ async fn after_a_failed_sync_nothing_is_acknowledged_or_synced_again() {
     }
     let (exit, data) = broker.exit().await;
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
-    for says in ["failed to sync", "Input/output error", "and restart"] {
-        assert!(exit.stderr.contains(says), "{}", exit.stderr);
+    for fragment in ["failed to sync", "Input/output error", "and restart"] {
+        assert!(exit.stderr.contains(fragment), "{}", exit.stderr);
     }
     let trace = std::fs::read_to_string(&trace).unwrap();
     let after: Vec<&str> = trace.lines().skip_while(|line| !line.contains("EIO")).skip(1).collect();
@@ -70,7 +71,7 @@ async fn after_a_failed_sync_nothing_is_acknowledged_or_synced_again() {
 
     let broker = Broker::start_on(PROGRAM, &data).await;
     let records = read_all(&broker.client().await, "t").await;
-    let values: Vec<&str> = records.iter().map(|it| text(&it.record)).collect();
+    let values: Vec<&str> = records.iter().map(|stored| text(&stored.record)).collect();
     assert!(values.len() <= acked.len() + 1 && values[..acked.len()] == acked, "{values:?}");
 }
 
@@ -88,7 +89,7 @@ async fn two_hundred_producers_get_at_least_ten_acks_per_sync() {
     const PRODUCERS: u64 = 200;
     const EACH: u64 = 25;
     // Slow syncs make the number of acks per sync independent of the machine.
-    let slow = disk_that("delay_enter=20000", Path::new("/dev/null"));
+    let slow = faulty_disk("delay_enter=20000", Path::new("/dev/null"));
     let broker = Broker::start_with(PROGRAM, slow).await;
     broker.create_topic("t", 4).await;
     let mut producers = Vec::new();

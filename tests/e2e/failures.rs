@@ -16,14 +16,14 @@ const SCRIPTED: &str = "scripted";
 async fn dead_letters(broker: &Broker, deployment: &str) -> BTreeMap<String, (String, u64)> {
     let show = ["dlq", "show", deployment, "-o", "json"];
     let dead_letters: Vec<Value> = broker.logmill(&show).await.ok().json();
-    let of = |dead_letter: &Value| {
+    let parse = |dead_letter: &Value| {
         let value = dead_letter["value"].as_str().unwrap();
         let dlq = &dead_letter["dlq"];
         let reason = dlq["reason"].as_str().unwrap().to_owned();
         (value.to_owned(), (reason, dlq["attempts"].as_u64().unwrap()))
     };
-    let found: BTreeMap<_, _> = dead_letters.iter().map(of).collect();
-    assert_eq!(found.len(), dead_letters.len(), "each record is there once");
+    let found: BTreeMap<_, _> = dead_letters.iter().map(parse).collect();
+    assert_eq!(found.len(), dead_letters.len(), "duplicate dead letters");
     found
 }
 
@@ -32,7 +32,7 @@ async fn each_violation_is_stopped_with_its_reason() {
     let component = guest(HOSTILE).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
-    let offences = [
+    let violations = [
         ("0 loop", "deadline"),
         ("1 storm", "deadline"),
         ("2 recurse", "trap"),
@@ -46,13 +46,13 @@ async fn each_violation_is_stopped_with_its_reason() {
     ];
     // Several times the log limit of a call, and within the deadline of an unoptimized host.
     let innocent = ["a fine", "b flood 10000", "c until 2", "d fine"];
-    let values: Vec<&str> = offences.iter().map(|(value, _)| *value).chain(innocent).collect();
+    let values: Vec<&str> = violations.iter().map(|(value, _)| *value).chain(innocent).collect();
     broker.produce("in", &values).await;
     let flags = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms \
                  --deadline 500ms";
     broker.deploy("h", World::Consumer, &component, flags).await;
     let counts = broker.settled("h").await.counts;
-    let expected: BTreeMap<_, _> = offences
+    let expected: BTreeMap<_, _> = violations
         .iter()
         .map(|(value, reason)| ((*value).to_owned(), ((*reason).to_owned(), 2)))
         .collect();
@@ -90,18 +90,18 @@ async fn an_endless_loop_is_dead_lettered_while_another_deployment_keeps_working
         let started = Instant::now();
         let sent = producer.send(record("k", format!("{number} done"))).await;
         sent.unwrap().wait().await.unwrap();
-        let output = logmill_tests::within("the neighbour's output", out.next()).await;
+        let output = logmill_tests::within("the neighbor's output", out.next()).await;
         assert!(output.unwrap().is_ok());
         slowest = slowest.max(started.elapsed());
     }
     let bad = broker.describe("bad").await;
     assert_eq!(bad.counts.dead_lettered, 0, "the loops were still running meanwhile");
-    eprintln!("the slowest of the neighbour's records took {slowest:?}");
+    eprintln!("the slowest of the neighbor's records took {slowest:?}");
 
     let counts = broker.settled("bad").await.counts;
     assert_eq!((counts.dead_lettered, counts.timed_out), (4, 12));
-    for (value, death) in dead_letters(&broker, "bad").await {
-        assert_eq!(death, ("deadline".to_owned(), 3), "{value}");
+    for (value, failure) in dead_letters(&broker, "bad").await {
+        assert_eq!(failure, ("deadline".to_owned(), 3), "{value}");
     }
 }
 
@@ -114,9 +114,13 @@ async fn a_record_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
     broker
         .deploy("c", World::Consumer, &component, "--on circle --out circle --from earliest")
         .await;
-    let counts = broker.described("c", |it| it.counts.dropped > 0).await.counts;
+    let counts = broker.described("c", |status| status.counts.dropped > 0).await.counts;
     assert_eq!((counts.done, counts.dropped, counts.dead_lettered), (17, 1, 0));
-    assert_eq!(read_all(&broker.client().await, "circle").await.len(), 18, "it stays there");
+    assert_eq!(
+        read_all(&broker.client().await, "circle").await.len(),
+        18,
+        "the dropped record stays in the topic"
+    );
 }
 
 #[tokio::test]
@@ -130,7 +134,7 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
         broker.running(name).await;
     }
     broker.produce("a", &["0 reject"]).await;
-    let last = broker.described("mb", |it| it.counts.dropped > 0).await.counts;
+    let last = broker.described("mb", |status| status.counts.dropped > 0).await.counts;
     let first = broker.settled("ma").await.counts;
     assert_eq!((first.dead_lettered, last.dead_lettered, last.dropped), (9, 8, 1));
     let client = broker.client().await;
@@ -138,7 +142,7 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
     // Trace, log and metrics have the reason.
     let lines: Vec<Value> = broker.run("trace b 0 8 -o json").await.ok().json();
     let (trace, sources) = lines.split_last().unwrap();
-    assert_eq!(sources.len(), 17, "the records that it was made from");
+    assert_eq!(sources.len(), 17, "the record's lineage");
     assert_eq!((&trace["verdict"], &trace["reason"]), (&json!("drop"), &json!("hops")));
     let logs = broker.run("module logs mb --level warn").await.ok().stdout;
     assert_eq!(logs.matches("b/0@8: dropped: hops: ").count(), 1, "{logs}");
@@ -157,18 +161,18 @@ async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
     broker.deploy("r", World::Router, &component, flags).await;
     broker.running("r").await;
     let producer = broker.client().await.producer("t".parse().unwrap()).await.unwrap();
-    for (offence, reason) in [
+    for (violation, reason) in [
         ("loop", "deadline"),
         ("panic", "trap"),
         ("grow", "memory"),
         ("giant", "output-limit"),
         ("reserved", "invalid-output"),
     ] {
-        let sent = producer.send(record("k", format!("0 {offence}"))).await.unwrap();
+        let sent = producer.send(record("k", format!("0 {violation}"))).await.unwrap();
         let rejected = sent.wait().await.unwrap_err();
         let Error::Rejected { code, index, text, .. } = &rejected else { panic!("{rejected}") };
-        assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(0)), "{offence}");
-        assert!(text.contains(reason), "{offence}: {text}");
+        assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(0)), "{violation}");
+        assert!(text.contains(reason), "{violation}: {text}");
     }
     broker.logmill(&["produce", "other", "0 loop"]).await.ok();
     broker.logmill(&["produce", "t", "1 fine"]).await.ok();
@@ -176,7 +180,7 @@ async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
 }
 
 #[tokio::test]
-async fn a_failing_filter_ends_only_its_own_subscription() {
+async fn a_failing_filter_fails_only_its_own_subscription() {
     let component = guest(HOSTILE).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -232,7 +236,7 @@ async fn module_output_is_escaped_in_logs_and_terminals() {
         let json = broker.logmill(&[&args[..], &["-o", "json"]].concat()).await.ok().stdout;
         for printed in [shown, json, broker.stderr()] {
             assert!(!printed.lines().any(|line| line.starts_with("forged")), "{printed}");
-            assert!(!printed.contains(|it: char| it.is_control() && it != '\n'), "{printed:?}");
+            assert!(!printed.contains(|c: char| c.is_control() && c != '\n'), "{printed:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ async fn offsets(broker: &Broker, flags: &str) -> Vec<u64> {
     let mut args = vec!["consume", "t", "-o", "json"];
     args.extend(flags.split_whitespace());
     let read: Vec<serde_json::Value> = broker.logmill(&args).await.ok().json();
-    read.iter().map(|it| it["offset"].as_u64().unwrap()).collect()
+    read.iter().map(|printed| printed["offset"].as_u64().unwrap()).collect()
 }
 
 #[tokio::test]
@@ -53,11 +53,11 @@ async fn a_slow_filter_still_returns_all_records_of_a_batch() {
     while let Some(record) = within("the next record", seen.next()).await {
         offsets.push(record.unwrap().offset.0);
     }
-    assert!(offsets.iter().copied().eq((0..RECORDS).step_by(2)), "{} came", offsets.len());
+    assert!(offsets.iter().copied().eq((0..RECORDS).step_by(2)), "received {}", offsets.len());
 }
 
 #[tokio::test]
-async fn a_filter_that_fails_ends_that_subscription_with_the_reason() {
+async fn a_failing_filter_closes_the_subscription_with_the_reason() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
@@ -68,7 +68,7 @@ async fn a_filter_that_fails_ends_that_subscription_with_the_reason() {
     broker.running("f").await;
     let result = broker.run("consume t --filter f -o json").await;
     let read: Vec<serde_json::Value> = result.json();
-    assert_eq!(read.len(), 1, "what came before the failure is shown: {result}");
+    assert_eq!(read.len(), 1, "records before the failure are printed: {result}");
     let result = result.rejected(1, "filter failed");
     assert!(result.stderr.contains("offset 1") && result.stderr.contains("scripted"), "{result}");
     assert_eq!(offsets(&broker, "").await, [0, 1, 2]);

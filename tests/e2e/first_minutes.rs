@@ -1,4 +1,4 @@
-//! First steps of a new user: the demo, the README's commands, and a new module.
+//! A new user's first steps: the demo, the README's commands, and a new module.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -15,16 +15,16 @@ use crate::PROGRAM;
 /// Runs a cargo command of the README in the repository, in the profile of the tests. Fails if it
 /// compiles anything but the `logmill` binary, which the tests don't build.
 async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
-    let mut words = line.strip_prefix("cargo ").expect("a command of cargo").split(' ');
+    let mut words = line.strip_prefix("cargo ").expect("a cargo command").split(' ');
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(words.next()).args((!cfg!(debug_assertions)).then_some("--release")).args(words);
-    // Unset what the outer cargo has set: build scripts that depend on it would run again.
+    // Unset the outer cargo's variables, or build scripts that depend on them would run again.
     for (name, _) in std::env::vars_os() {
-        let is_of_tests = name.to_str().is_some_and(|name| {
-            let of_package = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
-            of_package.iter().any(|prefix| name.starts_with(prefix))
+        let is_from_cargo = name.to_str().is_some_and(|name| {
+            let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
+            prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
-        if is_of_tests {
+        if is_from_cargo {
             cargo.env_remove(name);
         }
     }
@@ -70,13 +70,13 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
     }
 }
 
-/// The commands of the README in order, in one directory, against the broker that they start.
+/// Runs the README's commands in order, in one directory, against the broker that they start.
 #[tokio::test]
 async fn the_commands_of_the_readme_work() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
     let mut dev = Terminal::start(dir, "logmill dev");
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     run(dir, "logmill produce greetings hello --key anna").await;
     let read = run(dir, "logmill consume greetings").await;
     assert!(read.stdout.contains("hello"), "{read}");
@@ -122,7 +122,7 @@ async fn the_commands_of_the_readme_work() {
     let data = dir.join("data");
     let serve = serve.replace("/var/lib/logmill", data.to_str().unwrap());
     let mut serve = Terminal::start(dir, &serve);
-    serve.shows(&["ready"]).await;
+    serve.wait_for_line(&["ready"]).await;
     assert!(data.join("connection.json").exists());
     assert!(serve.interrupt().await.success());
 }
@@ -132,51 +132,51 @@ async fn dev_runs_an_example_shows_its_outcomes_and_repeats_its_input() {
     let dir = tempfile::tempdir().unwrap();
     let line = format!("logmill dev {}", example("github-triage").display());
     let mut dev = Terminal::start(dir.path(), &line);
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     for module in ["route", "triage", "opened"] {
-        dev.shows(&["deployed", module]).await;
+        dev.wait_for_line(&["deployed", module]).await;
     }
-    dev.shows(&["329 records"]).await;
-    dev.shows(&["triage", "48 done", "2 dead-lettered", "lag 0"]).await;
-    dev.types("r\n").await;
+    dev.wait_for_line(&["329 records"]).await;
+    dev.wait_for_line(&["triage", "48 done", "2 dead-lettered", "lag 0"]).await;
+    dev.send_input("r\n").await;
     // Handled records are skipped, and the dead-lettered ones fail again.
-    dev.shows(&["triage", "48 done", "4 dead-lettered", "56 duplicates", "lag 0"]).await;
+    dev.wait_for_line(&["triage", "48 done", "4 dead-lettered", "56 duplicates", "lag 0"]).await;
     run(dir.path(), "logmill module describe triage").await;
     assert!(dev.interrupt().await.success());
     let result = CommandResult::run(&mut logmill(dir.path(), "logmill topic ls"), b"").await;
     result.rejected(1, "no broker found");
 }
 
-/// The data of `dev` is temporary, so the next topic is a new one.
+/// `dev` uses temporary data, so the topic is recreated after the restart.
 #[tokio::test]
-async fn a_follower_of_a_topic_continues_after_dev_was_restarted() {
+async fn consume_follow_continues_after_dev_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Terminal::start(dir.path(), "logmill dev");
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     for value in ["one", "two"] {
         run(dir.path(), &format!("logmill produce t {value}")).await;
     }
     let mut follower = Terminal::start(dir.path(), "logmill consume t -f");
-    follower.shows(&["two"]).await;
+    follower.wait_for_line(&["two"]).await;
     assert!(dev.interrupt().await.success());
     let mut dev = Terminal::start(dir.path(), "logmill dev");
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     run(dir.path(), "logmill produce t three").await;
-    follower.shows(&["three"]).await;
+    follower.wait_for_line(&["three"]).await;
     assert!(dev.interrupt().await.success());
 }
 
-/// The terminal shows only some of the records, so the member is busy when it is interrupted.
+/// The test reads only some of the output, so the member is busy when it is interrupted.
 #[tokio::test]
-async fn a_busy_member_of_a_group_ends_at_ctrl_c_and_the_next_one_continues() {
+async fn a_busy_group_member_exits_on_ctrl_c_and_the_next_one_continues() {
     const RECORDS: usize = 50_000;
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Terminal::start(dir.path(), "logmill dev");
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     std::fs::write(dir.path().join("lines"), "a line of some length\n".repeat(RECORDS)).unwrap();
     run(dir.path(), "logmill produce t --file lines").await;
     let mut member = Terminal::start(dir.path(), "logmill consume t --group g -f");
-    member.shows(&["a line"]).await;
+    member.wait_for_line(&["a line"]).await;
     assert!(member.interrupt().await.success());
     let rest = run(dir.path(), "logmill consume t --group g").await.stdout.lines().count();
     assert!((1..RECORDS).contains(&rest), "{rest}");
@@ -200,7 +200,7 @@ impl Terminal {
     }
 
     /// Waits for a line with all of these words, and returns it.
-    pub(crate) async fn shows(&mut self, words: &[&str]) -> String {
+    pub(crate) async fn wait_for_line(&mut self, words: &[&str]) -> String {
         let shown = async {
             while let Some(line) = self.stdout.next_line().await.unwrap() {
                 if words.iter().all(|word| line.contains(word)) {
@@ -209,11 +209,11 @@ impl Terminal {
             }
             None
         };
-        let shown = logmill_tests::within(&format!("it shows {words:?}"), shown).await;
-        shown.expect("it ended")
+        let shown = logmill_tests::within(&format!("the command prints {words:?}"), shown).await;
+        shown.expect("the command exited early")
     }
 
-    async fn types(&mut self, text: &str) {
+    async fn send_input(&mut self, text: &str) {
         self.stdin.write_all(text.as_bytes()).await.unwrap();
     }
 
@@ -228,11 +228,11 @@ impl Terminal {
         rustix::process::kill_process(id.unwrap(), Signal::INT).unwrap();
         let rest = async { while let Ok(Some(_)) = self.stdout.next_line().await {} };
         let exit = async { tokio::join!(rest, self.child.wait()).1 };
-        logmill_tests::within("it ends", exit).await.unwrap()
+        logmill_tests::within("the command exits", exit).await.unwrap()
     }
 }
 
-/// A command typed in this directory.
+/// Builds a `logmill` command that runs in this directory.
 fn logmill(dir: &Path, line: &str) -> Command {
     let mut words = line.split_whitespace();
     assert_eq!(words.next(), Some("logmill"));
@@ -245,7 +245,7 @@ pub(crate) async fn run(dir: &Path, line: &str) -> CommandResult {
     CommandResult::run(&mut logmill(dir, line), b"").await.ok()
 }
 
-/// Outside of the repository, only with the files in the program itself.
+/// Runs outside the repository, using only the templates embedded in the binary.
 #[tokio::test]
 async fn a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
     let broker = Broker::start(PROGRAM).await;

@@ -1,4 +1,4 @@
-//! Groups share the partitions of a topic, and continue where they were.
+//! Consumer groups: partition assignment, rebalancing and committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,11 +21,11 @@ async fn group(broker: &Broker) -> GroupDescription {
     broker.admin().await.group("mailers".parse().unwrap()).await.unwrap()
 }
 
-/// Waits until this many members share all partitions.
-async fn shared_by(broker: &Broker, members: usize) {
+/// Waits until the group is stable, with this many members and all partitions assigned.
+async fn wait_until_stable(broker: &Broker, members: usize) {
     until("the group is stable", async || {
         let group = group(broker).await;
-        let read: usize = group.members.iter().map(|it| it.partitions.len()).sum();
+        let read: usize = group.members.iter().map(|member| member.partitions.len()).sum();
         let is_settled = group.state == GroupState::Stable && read == 8;
         (is_settled && group.members.len() == members).then_some(())
     })
@@ -49,7 +49,7 @@ async fn read(member: &mut Subscriber, into: &mut Vec<u32>) {
 }
 
 #[tokio::test]
-async fn members_share_the_partitions_and_continue_where_others_were() {
+async fn members_share_the_partitions_and_resume_from_committed_offsets() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 8).await;
     produce(&broker, 0..100).await;
@@ -60,23 +60,23 @@ async fn members_share_the_partitions_and_continue_where_others_were() {
     read(&mut a, &mut seen).await;
     assert_eq!(seen.len(), 100);
     let mut b = join(&second).await;
-    shared_by(&broker, 2).await;
+    wait_until_stable(&broker, 2).await;
     produce(&broker, 100..200).await;
     let before = seen.len();
     read(&mut a, &mut seen).await;
-    let of_a = seen.len() - before;
+    let read_by_a = seen.len() - before;
     read(&mut b, &mut seen).await;
-    assert!((1..100).contains(&of_a), "{of_a}");
+    assert!((1..100).contains(&read_by_a), "{read_by_a}");
     a.close().await;
-    shared_by(&broker, 1).await;
+    wait_until_stable(&broker, 1).await;
     produce(&broker, 200..300).await;
     read(&mut b, &mut seen).await;
     b.close().await;
     seen.sort_unstable();
-    assert_eq!(seen, (0..300).collect::<Vec<_>>(), "each record once");
+    assert_eq!(seen, (0..300).collect::<Vec<_>>(), "each record is read exactly once");
     let group = group(&broker).await;
     assert_eq!(
-        (group.state, group.partitions.iter().map(|it| it.lag).sum()),
+        (group.state, group.partitions.iter().map(|partition| partition.lag).sum()),
         (GroupState::Empty, 0_u64)
     );
 }
@@ -100,19 +100,19 @@ async fn nothing_is_lost_when_members_and_the_broker_are_killed() {
             let words: Vec<String> = name.split(' ').skip(1).map(str::to_owned).collect();
             lines.extend(broker.logmill(&words).await.ok().json::<Value>());
         }
-        seen.extend(lines.iter().map(|it| it["value"].as_str().unwrap().to_owned()));
+        seen.extend(lines.iter().map(|line| line["value"].as_str().unwrap().to_owned()));
         let data = broker.kill().await;
         broker = Broker::start_on(PROGRAM, &data).await;
     }
     let rest = broker.run("consume orders --group mailers -o json").await.ok();
-    seen.extend(rest.json::<Value>().iter().map(|it| it["value"].as_str().unwrap().to_owned()));
+    seen.extend(rest.json::<Value>().iter().map(|line| line["value"].as_str().unwrap().to_owned()));
     assert_eq!(seen.len(), 600);
     let again = broker.run("consume orders --group mailers -o json").await.ok();
-    assert_eq!(again.stdout, "", "all was committed");
+    assert_eq!(again.stdout, "", "all offsets were committed");
 }
 
 #[tokio::test]
-async fn a_member_that_is_gone_is_replaced_and_commits_by_hand_are_kept() {
+async fn a_dead_member_is_replaced_and_manual_commits_are_kept() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 8).await;
     produce(&broker, 0..50).await;
@@ -120,12 +120,12 @@ async fn a_member_that_is_gone_is_replaced_and_commits_by_hand_are_kept() {
     let mut gone = client.subscribe(options().manual_commit()).await.unwrap();
     let mut offsets = BTreeMap::new();
     for number in 0..20 {
-        let it = within("a record", gone.next()).await.unwrap().unwrap();
+        let record = within("a record", gone.next()).await.unwrap().unwrap();
         if number == 9 {
             gone.commit().await.unwrap();
         }
         if number < 10 {
-            offsets.insert(it.partition, it.offset.next());
+            offsets.insert(record.partition, record.offset.next());
         }
     }
     // As if its process was killed.
@@ -134,9 +134,9 @@ async fn a_member_that_is_gone_is_replaced_and_commits_by_hand_are_kept() {
     let mut next = join(&other).await;
     let mut seen = Vec::new();
     while seen.len() < 40 {
-        let it = within("a record", next.next()).await.unwrap().unwrap();
-        assert!(offsets.get(&it.partition).is_none_or(|from| it.offset >= *from));
-        seen.push(it.offset);
+        let record = within("a record", next.next()).await.unwrap().unwrap();
+        assert!(offsets.get(&record.partition).is_none_or(|from| record.offset >= *from));
+        seen.push(record.offset);
     }
     pause(Duration::from_millis(100)).await;
     next.close().await;
@@ -153,7 +153,7 @@ async fn a_group_is_listed_reset_and_deleted() {
     let lag = async || {
         let group: Value = broker.json("group describe mailers").await;
         let partitions = group["partitions"].as_array().unwrap().clone();
-        partitions.iter().map(|it| it["lag"].as_u64().unwrap()).sum::<u64>()
+        partitions.iter().map(|partition| partition["lag"].as_u64().unwrap()).sum::<u64>()
     };
     assert_eq!(lag().await, 0);
     broker.run("group reset mailers --topic orders --from earliest --dry-run").await.ok();
@@ -161,11 +161,13 @@ async fn a_group_is_listed_reset_and_deleted() {
     broker.run("group reset mailers --topic orders --from earliest --yes").await.ok();
     assert_eq!(lag().await, 3);
     let member = join(&broker.client().await).await;
-    until("it is a member", async || (!group(&broker).await.members.is_empty()).then_some(()))
-        .await;
-    let says = "group mailers has members";
-    broker.run("group reset mailers --topic orders --from latest --yes").await.rejected(1, says);
-    broker.run("group delete mailers --yes").await.rejected(1, says);
+    until("the member has joined", async || {
+        (!group(&broker).await.members.is_empty()).then_some(())
+    })
+    .await;
+    let message = "group mailers has members";
+    broker.run("group reset mailers --topic orders --from latest --yes").await.rejected(1, message);
+    broker.run("group delete mailers --yes").await.rejected(1, message);
     member.close().await;
     broker.run("group delete mailers --yes").await.ok();
     broker.run("group describe mailers").await.rejected(1, "group mailers does not exist");
@@ -185,21 +187,21 @@ async fn added_partitions_get_lanes_and_members() {
     produce(&broker, 0..100).await;
     let mut seen = Vec::new();
     while seen.len() < 100 {
-        let it = within("a record", member.next()).await.unwrap().unwrap();
-        seen.push(it.partition);
+        let record = within("a record", member.next()).await.unwrap().unwrap();
+        seen.push(record.partition);
     }
     assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 8);
     assert_eq!(broker.settled("m").await.lanes.len(), 8);
     broker.deploy("m", logmill_client::World::Consumer, &component, "--order key").await;
-    let says = "rely on keyed state or per-key order: m";
-    broker.run("topic alter orders --partitions 9").await.rejected(1, says);
+    let message = "rely on keyed state or per-key order: m";
+    broker.run("topic alter orders --partitions 9").await.rejected(1, message);
     broker.run("topic alter orders --partitions 9 --yes").await.ok();
     member.close().await;
 }
 
-/// It begins with a commit of where it is, which must not overtake the last one.
+/// A member first commits its starting position. That commit must not overtake its final one.
 #[tokio::test]
-async fn a_member_that_ends_at_once_has_committed_what_it_printed() {
+async fn a_member_that_exits_immediately_commits_the_records_it_printed() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 2).await;
     produce(&broker, 0..100).await;
@@ -207,7 +209,7 @@ async fn a_member_that_ends_at_once_has_committed_what_it_printed() {
         broker.run(&format!("consume orders --group g{number} --max 2")).await.ok();
         let group =
             broker.admin().await.group(format!("g{number}").parse().unwrap()).await.unwrap();
-        let committed = group.partitions.iter().filter_map(|it| it.committed);
-        assert_eq!(committed.map(|it| it.0).sum::<u64>(), 2, "{group:?}");
+        let committed = group.partitions.iter().filter_map(|partition| partition.committed);
+        assert_eq!(committed.map(|offset| offset.0).sum::<u64>(), 2, "{group:?}");
     }
 }

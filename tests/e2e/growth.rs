@@ -12,7 +12,7 @@ use crate::PROGRAM;
 /// The digests in a directory's file names.
 fn modules(data: &DataDir, dir: &str) -> BTreeSet<String> {
     let files = std::fs::read_dir(data.path().join(dir)).unwrap();
-    let names = files.map(|it| it.unwrap().file_name().into_string().unwrap());
+    let names = files.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.map(|name| name.split(['-', '.']).next().unwrap().to_owned()).collect()
 }
 
@@ -52,8 +52,8 @@ async fn a_module_is_removed_with_the_last_version_that_uses_it() {
     // It was uploaded for a deploy that has not happened yet.
     let uploaded = broker.admin().await.upload(std::fs::read(&first).unwrap().into()).await;
     broker.admin().await.delete_deployment("m".parse().unwrap()).await.unwrap();
-    let waits = BTreeSet::from([uploaded.unwrap().digest.to_string()]);
-    assert_eq!(modules(&data, "modules"), waits);
+    let pending = BTreeSet::from([uploaded.unwrap().digest.to_string()]);
+    assert_eq!(modules(&data, "modules"), pending);
     broker.deploy("again", World::Consumer, &first, "--on in --out out").await;
 }
 

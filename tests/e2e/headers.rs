@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
-/// As controls, these would expire or delay the record, or have it rejected.
+/// If treated as control headers, these would expire, delay or reject the record.
 const HEADERS: [(&str, Option<&str>); 6] = [
     ("ttl", Some("0")),
     ("deliver-at", Some("noon")),

@@ -95,7 +95,7 @@ async fn input_that_cannot_be_honored_changes_nothing() {
 }
 
 #[tokio::test]
-async fn sqs_requests_change_only_what_they_name() {
+async fn sqs_requests_change_only_the_specified_settings() {
     let broker = Broker::start(PROGRAM).await;
     let call = async |operation, body| sqs(&broker, operation, &body).await.json::<Value>(200);
     call("CreateQueue", json!({"QueueName": "q"})).await;

@@ -1,4 +1,4 @@
-//! Records over HTTP: as `curl` sends them, as events, and as signed webhooks; and what careless and hostile clients do.
+//! The HTTP API: plain records, CloudEvents, signed webhooks, and invalid or hostile requests.
 
 use logmill_tests::golden::hmac_sha256;
 use logmill_tests::{Broker, DataDir, HttpResponse, Setup, example, get, http, until, within};
@@ -9,18 +9,23 @@ use tokio::net::TcpStream;
 use crate::PROGRAM;
 
 /// Sends a request with the broker's own token.
-async fn ask(broker: &Broker, request: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
+async fn send(
+    broker: &Broker,
+    request: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> HttpResponse {
     let token = format!("Bearer {}", broker.token());
     let headers = [&[("authorization", token.as_str())], headers].concat();
     http(broker, request, &headers, body.as_bytes()).await
 }
 
 #[tokio::test]
-async fn records_go_in_and_out_as_the_command_line_has_them() {
+async fn records_round_trip_in_the_same_format_as_the_cli() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 2).await;
     let post = "POST /topics/t/records";
-    let one = ask(&broker, &format!("{post}?key=k&header=a=b"), &[], "hello").await;
+    let one = send(&broker, &format!("{post}?key=k&header=a=b"), &[], "hello").await;
     let one: Value = one.json(200).remove(0);
     assert_eq!(
         (&one["topic"], &one["offset"], &one["duplicate"]),
@@ -28,31 +33,31 @@ async fn records_go_in_and_out_as_the_command_line_has_them() {
     );
     let partition = &one["partition"];
     let read = format!("GET /topics/t/records?partition={partition}");
-    let found = ask(&broker, &read, &[], "").await;
+    let found = send(&broker, &read, &[], "").await;
     assert!(found.head.contains("logmill-next-offset: 1"), "{found:?}");
     let found: Vec<Value> = found.json(200);
     let printed = broker.run("consume t -o json").await.ok().json::<Value>();
     assert_eq!(found, printed);
     assert_eq!(found[0]["headers"], json!([["a", "b"]]));
-    // What comes out can go in again.
+    // Consumed records can be produced again as they are.
     let lines = format!("{}\n{{\"value\":null,\"key\":\"k\"}}", found[0]);
     let ndjson = ("content-type", "application/x-ndjson");
-    let summary = ask(&broker, post, &[ndjson], &lines).await.json::<Value>(200).remove(0);
+    let summary = send(&broker, post, &[ndjson], &lines).await.json::<Value>(200).remove(0);
     assert_eq!(summary, json!({"topic": "t", "records": 2, "duplicates": 0}));
-    let rest = ask(&broker, &format!("{read}&from=1&max=1"), &[], "").await.json::<Value>(200);
+    let rest = send(&broker, &format!("{read}&from=1&max=1"), &[], "").await.json::<Value>(200);
     assert_eq!((rest.len(), &rest[0]["value"], &rest[0]["key"]), (1, &json!("hello"), &json!("k")));
     let event = r#"{"specversion":"1.0","id":"1","source":"/s","type":"t","data":{"x":1}}"#;
     let structured = ("content-type", "application/cloudevents+json");
-    let placed = ask(&broker, &format!("{post}?partition=1"), &[structured], event).await;
+    let placed = send(&broker, &format!("{post}?partition=1"), &[structured], event).await;
     assert_eq!(placed.json::<Value>(200)[0]["partition"], 1);
-    let last = ask(&broker, "GET /topics/t/records?partition=1&from=-1m", &[], "").await;
+    let last = send(&broker, "GET /topics/t/records?partition=1&from=-1m", &[], "").await;
     let last = last.json::<Value>(200).pop().unwrap();
     assert_eq!(last["value"], r#"{"x":1}"#);
     assert!(last["headers"].as_array().unwrap().contains(&json!(["ce_type", "t"])), "{last}");
 }
 
 #[tokio::test]
-async fn a_request_needs_a_token_with_the_right() {
+async fn a_request_needs_a_token_with_the_permission() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
     broker.create_topic("bills", 1).await;
@@ -60,7 +65,7 @@ async fn a_request_needs_a_token_with_the_right() {
     let token = format!("Bearer {}", created["token"].as_str().unwrap());
     let with = |token| vec![("authorization", token)];
     let post = |topic: &str| format!("POST /topics/{topic}/records");
-    for (token, request, status, says) in [
+    for (token, request, status, message) in [
         (with(token.as_str()), post("orders"), 200, "offset"),
         (with(token.as_str()), post("bills"), 403, "produce"),
         (with(token.as_str()), "GET /topics/orders/records".to_owned(), 403, "consume"),
@@ -68,10 +73,10 @@ async fn a_request_needs_a_token_with_the_right() {
         (with("Basic eDp4"), post("orders"), 401, "Bearer TOKEN"),
         (Vec::new(), post("orders"), 401, "requires a token"),
         (Vec::new(), "GET /topics/orders/records".to_owned(), 401, "requires a token"),
-        // Who has no rights does not learn which topics exist.
+        // An unauthenticated client cannot learn which topics exist.
         (Vec::new(), post("none"), 401, "requires a token"),
     ] {
-        http(&broker, &request, &token, b"v").await.rejected(status, says);
+        http(&broker, &request, &token, b"v").await.rejected(status, message);
     }
     broker.run("token revoke shop --yes").await.ok();
     let revoked = http(&broker, &post("orders"), &with(&token), b"v").await;
@@ -79,16 +84,16 @@ async fn a_request_needs_a_token_with_the_right() {
 }
 
 #[tokio::test]
-async fn other_web_pages_and_hosts_are_rejected() {
+async fn foreign_origins_and_hosts_are_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let address = broker.connection().http.clone().unwrap();
     let own = format!("http://{address}");
     let post = "POST /topics/t/records";
-    ask(&broker, post, &[("origin", &own)], "v").await.rejected(200, "offset");
-    ask(&broker, post, &[("origin", "http://evil.example")], "v").await.rejected(403, "web page");
-    ask(&broker, post, &[("origin", "null")], "v").await.rejected(403, "web page");
-    let rebound = ask(&broker, post, &[("host", "evil.example:7461")], "v").await;
+    send(&broker, post, &[("origin", &own)], "v").await.rejected(200, "offset");
+    send(&broker, post, &[("origin", "http://evil.example")], "v").await.rejected(403, "web page");
+    send(&broker, post, &[("origin", "null")], "v").await.rejected(403, "web page");
+    let rebound = send(&broker, post, &[("host", "evil.example:7461")], "v").await;
     rebound.rejected(403, "evil.example");
     // Monitors may use any name.
     let health = http(&broker, "GET /healthz", &[("host", "broker.example")], b"").await;
@@ -97,11 +102,11 @@ async fn other_web_pages_and_hosts_are_rejected() {
 }
 
 #[tokio::test]
-async fn bad_requests_say_what_to_change() {
+async fn bad_requests_get_actionable_errors() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 2).await;
     let post = "POST /topics/t/records";
-    for (request, body, status, says) in [
+    for (request, body, status, message) in [
         ("POST /topics/none/records", "v", 404, "logmill topic create none"),
         ("POST /topics/_catalog/records", "v", 400, "_catalog"),
         ("POST /topics/t/records?partition=9", "v", 404, "partitions 0 to 1"),
@@ -111,20 +116,20 @@ async fn bad_requests_say_what_to_change() {
         ("GET /topics/t/records?partition=0&from=x", "", 400, "position"),
         ("GET /nothing", "", 404, "/healthz"),
     ] {
-        ask(&broker, request, &[], body).await.rejected(status, says);
+        send(&broker, request, &[], body).await.rejected(status, message);
     }
     let ndjson = ("content-type", "application/x-ndjson");
     let lines = "{\"value\":\"1\"}\n{\"valve\":\"2\"}";
-    ask(&broker, post, &[ndjson], lines).await.rejected(400, "line 2");
+    send(&broker, post, &[ndjson], lines).await.rejected(400, "line 2");
     let huge = "x".repeat(1024 * 1024 + 1);
-    ask(&broker, post, &[], &huge).await.rejected(413, "the limit is");
-    let lies = ask(&broker, post, &[("content-length", "99999999999")], "v").await;
-    lies.rejected(413, "the limit is");
+    send(&broker, post, &[], &huge).await.rejected(413, "the limit is");
+    let oversized = send(&broker, post, &[("content-length", "99999999999")], "v").await;
+    oversized.rejected(413, "the limit is");
     assert!(broker.values("t").await.is_empty(), "nothing was stored");
 }
 
 #[tokio::test]
-async fn endless_bodies_and_silent_clients_block_nobody() {
+async fn endless_bodies_and_stalled_clients_do_not_block_others() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let address = broker.connection().http.clone().unwrap();
@@ -136,27 +141,27 @@ async fn endless_bodies_and_silent_clients_block_nobody() {
     endless.write_all(head.as_bytes()).await.unwrap();
     let chunk = format!("10000\r\n{}\r\n", "x".repeat(0x10000));
     let (mut reader, mut writer) = endless.split();
-    let mut answer = [0; 12];
+    let mut response = [0; 12];
     let forever = async { while writer.write_all(chunk.as_bytes()).await.is_ok() {} };
     let rejected = async {
         tokio::select! {
-            read = reader.read_exact(&mut answer) => drop(read.unwrap()),
+            read = reader.read_exact(&mut response) => drop(read.unwrap()),
             () = async { forever.await; std::future::pending().await } => {}
         }
     };
-    within("the endless body is refused", rejected).await;
-    assert_eq!(&answer, b"HTTP/1.1 413");
+    within("the endless body is rejected", rejected).await;
+    assert_eq!(&response, b"HTTP/1.1 413");
     let mut silent = Vec::new();
     for _ in 0..100 {
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let begin =
             format!("{}content-length: 1000\r\n\r\nx", "POST /topics/t/records HTTP/1.1\r\n");
-        // This fails if newer ones have taken its place.
+        // This fails if the connection was evicted for newer ones.
         let _ = stream.write_all(begin.as_bytes()).await;
         silent.push(stream);
     }
     assert_eq!(get(&broker, "/readyz").await.0, 200);
-    ask(&broker, "POST /topics/t/records", &[], "v").await.rejected(200, "offset");
+    send(&broker, "POST /topics/t/records", &[], "v").await.rejected(200, "offset");
 }
 
 async fn deliver(broker: &Broker, line: &Value, key: &str) -> HttpResponse {
@@ -173,7 +178,7 @@ async fn deliver(broker: &Broker, line: &Value, key: &str) -> HttpResponse {
 }
 
 #[tokio::test]
-async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
+async fn github_deliveries_need_only_a_signature_and_are_deduplicated() {
     let file = std::fs::read_to_string(example("data/github-webhooks.jsonl")).unwrap();
     let lines: Vec<Value> =
         file.lines().take(20).map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -205,7 +210,8 @@ async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
     }
     let log = broker.run("topic describe github.events").await.ok();
     assert!(log.stdout.contains("github") && !log.stdout.contains("s3cret"), "{log}");
-    // With another key, nothing can be checked. GitHub's user learns that, and the operator why.
+    // With another secrets key, signatures cannot be verified. The sender gets an error, and the
+    // log has the cause.
     let data = broker.kill().await;
     std::fs::write(data.path().join("other.key"), "ab".repeat(32)).unwrap();
     let other = data.path().join("other.key");
@@ -213,6 +219,6 @@ async fn github_produces_with_its_signature_alone_and_each_delivery_once() {
     let flags = vec!["--secrets-key".to_owned(), other.display().to_string()];
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::on(&data) }).await;
     deliver(&broker, &lines[0], "s3cret").await.rejected(500, "see the broker's log");
-    let says_why = async || broker.stderr().contains("--secrets-key").then_some(());
-    until("its log says why", says_why).await;
+    let is_logged = async || broker.stderr().contains("--secrets-key").then_some(());
+    until("the cause is logged", is_logged).await;
 }

@@ -1,4 +1,4 @@
-//! Random numbers and ids belong to a record, not to a position that another record can get.
+//! Random numbers and IDs are tied to a record, not to an offset that another record can reuse.
 
 use std::collections::BTreeSet;
 

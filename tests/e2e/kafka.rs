@@ -1,4 +1,4 @@
-//! Unmodified Kafka clients produce, consume and share work.
+//! Unmodified Kafka clients produce, consume and join groups.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -88,15 +88,21 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
         Broker::start_with(PROGRAM, Setup { data, ..setup }).await
     };
     let ((), broker) = tokio::join!(producing, killing);
-    until("both have partitions", async || members.iter().all(|it| it.seen() > 0).then_some(()))
-        .await;
+    until("both have partitions", async || {
+        members.iter().all(|member| member.seen() > 0).then_some(())
+    })
+    .await;
     members[0].process.kill().await.unwrap();
     let killed = Instant::now();
     let before = members[1].seen();
     members.push(Member::start(&python, &address));
     produce(&python, &address, RECORDS / 2, RECORDS).await;
-    let all =
-        || members.iter().flat_map(|it| it.seen.lock().unwrap().clone()).collect::<BTreeSet<u32>>();
+    let all = || {
+        members
+            .iter()
+            .flat_map(|member| member.seen.lock().unwrap().clone())
+            .collect::<BTreeSet<u32>>()
+    };
     until("all records are read", async || (all().len() == RECORDS as usize).then_some(())).await;
     eprintln!(
         "{} records were read {:?} after a kill",
@@ -109,7 +115,11 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
         member.process.wait().await.unwrap();
     }
     let group: Value = broker.json("group describe g").await;
-    let lag = group["partitions"].as_array().unwrap().iter().map(|it| it["lag"].as_u64().unwrap());
+    let lag = group["partitions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|partition| partition["lag"].as_u64().unwrap());
     assert_eq!((lag.sum::<u64>(), &group["state"]), (0, &json!("empty")));
     let stored: BTreeSet<String> = broker.values("orders").await.into_iter().collect();
     assert_eq!(stored.len(), RECORDS as usize);
@@ -117,7 +127,7 @@ async fn nothing_is_lost_when_the_broker_and_members_are_killed() {
 
 #[tokio::test]
 #[ignore = "needs kcat"]
-async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
+async fn a_record_keeps_its_key_value_and_headers() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow admin").await.ok();
     let mut kcat_in = kcat(&broker, &["-P", "-t", "_in", "-K:", "-H", "a=1", "-H", "a=2"]);
@@ -136,7 +146,7 @@ async fn a_record_keeps_its_parts_on_its_way_through_a_module() {
 
 #[tokio::test]
 #[ignore = "needs kcat"]
-async fn a_client_without_a_right_gets_the_protocols_error() {
+async fn an_unauthorized_client_gets_a_kafka_authorization_error() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
     let mut denied = kcat(&broker, &["-L", "-t", "orders"]);
@@ -148,7 +158,7 @@ async fn a_client_without_a_right_gets_the_protocols_error() {
     sasl.extend(["-X", "sasl.username=shop", "-X", &password, "-L", "-t", "orders"]);
     let allowed = CommandResult::run(&mut kcat(&broker, &sasl), b"").await;
     assert!(allowed.stdout.contains("topic \"orders\" with 1 partitions"), "{allowed}");
-    // The broker's own certificate: only its authority is unknown to kcat.
+    // kcat does not trust the broker's self-signed certificate.
     sasl[1] = "security.protocol=sasl_ssl";
     sasl.extend(["-X", "enable.ssl.certificate.verification=false"]);
     let over_tls = CommandResult::run(&mut kcat(&broker, &sasl), b"").await;
@@ -157,7 +167,7 @@ async fn a_client_without_a_right_gets_the_protocols_error() {
 
 #[tokio::test]
 #[ignore = "needs confluent-kafka"]
-async fn a_producer_continues_when_its_topic_is_created_again() {
+async fn a_producer_continues_when_its_topic_is_recreated() {
     let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow produce").await.ok();
@@ -169,14 +179,14 @@ async fn a_producer_continues_when_its_topic_is_created_again() {
     let has_records = async || (!broker.values("orders").await.is_empty()).then_some(());
     until("records arrive", has_records).await;
     broker.run("topic delete orders --yes").await.ok();
-    // The producer may have been first.
+    // The producer may have auto-created the topic already.
     broker.run("topic create orders").await;
     until("records arrive again", has_records).await;
     drop(producer.stdin.take());
     assert!(producer.wait().await.unwrap().success());
 }
 
-/// librdkafka expects that what it makes of an answer is at most four times larger.
+/// librdkafka assumes that a parsed response is at most four times its wire size.
 #[tokio::test]
 #[ignore = "needs confluent-kafka"]
 async fn a_client_lists_many_topics_with_short_names() {
@@ -188,14 +198,14 @@ async fn a_client_lists_many_topics_with_short_names() {
         admin.create_topic(format!("t{number}").parse().unwrap(), 1).await.unwrap();
     }
     let mut listed = client(&python, &["list", &address(&broker)]);
-    let mut said = String::new();
-    listed.stdout.take().unwrap().read_to_string(&mut said).await.unwrap();
-    assert_eq!(said.trim(), "200");
+    let mut stdout = String::new();
+    listed.stdout.take().unwrap().read_to_string(&mut stdout).await.unwrap();
+    assert_eq!(stdout.trim(), "200");
 }
 
 #[tokio::test]
 #[ignore = "needs confluent-kafka"]
-async fn a_token_can_not_delete_groups_of_other_topics() {
+async fn a_token_cannot_delete_groups_of_other_topics() {
     let python = require_python("confluent_kafka");
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("orders", 1).await;
@@ -203,15 +213,15 @@ async fn a_token_can_not_delete_groups_of_other_topics() {
     let created: Value = broker.json("token create other --allow consume --topic payments").await;
     let token = created["token"].as_str().unwrap();
     let mut tried = client(&python, &["delete-group", &address(&broker), "other", token, "g"]);
-    let mut said = String::new();
-    tried.stdout.take().unwrap().read_to_string(&mut said).await.unwrap();
-    assert_eq!(said.trim(), "GROUP_AUTHORIZATION_FAILED");
+    let mut stdout = String::new();
+    tried.stdout.take().unwrap().read_to_string(&mut stdout).await.unwrap();
+    assert_eq!(stdout.trim(), "GROUP_AUTHORIZATION_FAILED");
     broker.run("group describe g").await.ok();
 }
 
 #[tokio::test]
 #[ignore = "needs kcat"]
-async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
+async fn a_batch_over_the_size_limit_is_split() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("token create anonymous --allow produce").await.ok();
     broker.create_topic("orders", 1).await;
@@ -225,7 +235,7 @@ async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
         "enable.idempotence=true",
     ]);
     let mut kcat = kcat(&broker, &flags);
-    let values: Vec<String> = (0..14).map(|it| it.to_string().repeat(450_000)).collect();
+    let values: Vec<String> = (0..14).map(|nth| nth.to_string().repeat(450_000)).collect();
     for _ in 0..2 {
         let produced = CommandResult::run(&mut kcat, values.join("\n").as_bytes()).await;
         assert_eq!((produced.code, &produced.stderr[..]), (Some(0), ""), "{}", produced.stderr);
@@ -233,25 +243,27 @@ async fn a_batch_that_is_larger_than_ours_is_stored_in_parts() {
     assert_eq!(broker.values("orders").await, [&values[..], &values].concat());
 }
 
-/// Sends these bytes, and returns the answer up to the end of the connection, or the first part of it.
-async fn answer(broker: &Broker, request: &[u8]) -> Vec<u8> {
+/// Sends raw bytes and returns the first part of the response, or nothing if the connection is
+/// closed.
+async fn send_raw(broker: &Broker, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address(broker)).await.unwrap();
     stream.write_all(request).await.unwrap();
-    let mut answer = vec![0; 1000];
-    let read = tokio::time::timeout(Duration::from_secs(10), stream.read(&mut answer)).await;
-    answer.truncate(read.expect("an answer, or the end").unwrap_or(0));
-    answer
+    let mut response = vec![0; 1000];
+    let read = tokio::time::timeout(Duration::from_secs(10), stream.read(&mut response)).await;
+    response.truncate(read.expect("a response or EOF").unwrap_or(0));
+    response
 }
 
 #[tokio::test]
-async fn bad_requests_end_only_their_connection() {
+async fn bad_requests_close_only_their_connection() {
     let broker = Broker::start(PROGRAM).await;
     let framed = |body: &[u8]| [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat();
     // An unknown version of ApiVersions: error 35, in version 0.
-    let versions = answer(&broker, &framed(b"\0\x12\0\x63\0\0\0\x07\xff\xff")).await;
+    let versions = send_raw(&broker, &framed(b"\0\x12\0\x63\0\0\0\x07\xff\xff")).await;
     assert_eq!(versions[4..10], [0, 0, 0, 7, 0, 35]);
     for bad in [
-        // An unknown request, an unknown version, a count that lies, a frame that is too long, and nothing at all.
+        // An unknown API, an unknown version, a wrong count, an oversized frame, and an empty
+        // frame.
         framed(b"\x03\xe7\0\0\0\0\0\x07\xff\xff"),
         framed(b"\0\x03\0\x63\0\0\0\x07\xff\xff"),
         framed(b"\0\x03\0\x01\0\0\0\x07\xff\xff\x7f\xff\xff\xff"),
@@ -260,9 +272,9 @@ async fn bad_requests_end_only_their_connection() {
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
         b"\x16\x03\x01\0\x05hello".to_vec(),
     ] {
-        let answer = answer(&broker, &bad).await;
-        // TLS answers with an alert.
-        assert!(answer.is_empty() || answer[0] == 0x15, "{bad:?}: {answer:?}");
+        let response = send_raw(&broker, &bad).await;
+        // The TLS layer responds with an alert.
+        assert!(response.is_empty() || response[0] == 0x15, "{bad:?}: {response:?}");
     }
     broker.run("status").await.ok();
 }

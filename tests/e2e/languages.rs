@@ -1,4 +1,4 @@
-//! The examples in other languages, built and deployed as their project files say.
+//! Examples in other languages, built and deployed from their project files.
 
 use std::collections::BTreeSet;
 
@@ -12,17 +12,17 @@ use crate::PROGRAM;
 #[ignore = "needs componentize-py"]
 async fn the_python_example_has_its_expected_outputs() {
     require("componentize-py");
-    has_its_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
+    assert_expected_outputs("python-scorer", "score", "payments.ndjson --key-from /card").await;
 }
 
 #[tokio::test]
 #[ignore = "needs componentize-js"]
 async fn the_javascript_example_has_its_expected_outputs() {
     require("componentize-js");
-    has_its_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
+    assert_expected_outputs("js-redactor", "redact", "tickets.ndjson").await;
 }
 
-async fn has_its_expected_outputs(dir: &str, deployment: &str, input: &str) {
+async fn assert_expected_outputs(dir: &str, deployment: &str, input: &str) {
     let dir = example(dir);
     let broker = Broker::start(PROGRAM).await;
     broker.logmill(&["module", "deploy", dir.to_str().unwrap()]).await.ok();
@@ -32,9 +32,9 @@ async fn has_its_expected_outputs(dir: &str, deployment: &str, input: &str) {
     let counts = broker.settled(deployment).await.counts;
     let expected = Expected::read(&dir.join("expected.ndjson"));
     assert_eq!(outputs(&broker, deployment).await, expected.outputs);
-    let of = |verdict: &str| expected.count(verdict);
-    assert_eq!((counts.done, counts.dropped), (of("done"), of("drop")));
-    assert_eq!((counts.dead_lettered, counts.retried), (of("dead-letter"), 0));
+    let verdicts = |verdict: &str| expected.count(verdict);
+    assert_eq!((counts.done, counts.dropped), (verdicts("done"), verdicts("drop")));
+    assert_eq!((counts.dead_lettered, counts.retried), (verdicts("dead-letter"), 0));
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn the_javascript_template_has_a_clock_random_numbers_and_a_log() {
         const value = new TextEncoder().encode(`${Date.now()} ${crypto.randomUUID()} ${Math.random()}`);
         return { tag: "done", val: [{ value, headers: [] }] };
     } };"#;
-    uses_the_host("js", "app.js", source).await;
+    assert_host_functions_work("js", "app.js", source).await;
 }
 
 #[tokio::test]
@@ -64,11 +64,11 @@ class Consumer(exports.Consumer):
         value = f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"
         return Verdict_Done([Output(None, None, value.encode(), [])])
 "#;
-    uses_the_host("python", "app.py", source).await;
+    assert_host_functions_work("python", "app.py", source).await;
 }
 
 /// Runs a new project whose outputs are the time and two random values.
-async fn uses_the_host(language: &str, file: &str, source: &str) {
+async fn assert_host_functions_work(language: &str, file: &str, source: &str) {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("m");
     let broker = Broker::start(PROGRAM).await;

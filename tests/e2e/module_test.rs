@@ -19,7 +19,7 @@ async fn project(lines: &[&str], expected: &str) -> tempfile::TempDir {
              [deploy]\non = [\"in\"]\nout = [\"out\"]\nmax_attempts = 2\nbackoff = \"fixed:1h\"\n[expect]\nfile = \"expected.ndjson\"\n"
         ),
     );
-    write("in.ndjson", lines.iter().map(|it| format!("{{\"v\":\"{it}\"}}\n")).collect());
+    write("in.ndjson", lines.iter().map(|line| format!("{{\"v\":\"{line}\"}}\n")).collect());
     write("expected.ndjson", expected.to_owned());
     dir
 }
@@ -41,10 +41,11 @@ async fn results_are_compared_with_the_expected_ones_and_a_backoff_takes_no_time
     assert!(shown.contains("MiB of 64.0 MiB"), "{shown}");
     let path = dir.path().join("expected.ndjson");
     let written = std::fs::read_to_string(&path).unwrap();
-    let results: Vec<Value> = written.lines().map(|it| serde_json::from_str(it).unwrap()).collect();
+    let results: Vec<Value> =
+        written.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let verdicts = |line: usize| {
         let attempts = results[line]["attempts"].as_array().unwrap().iter();
-        attempts.map(|it| it["verdict"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        attempts.map(|attempt| attempt["verdict"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(
         (verdicts(1), verdicts(3)),

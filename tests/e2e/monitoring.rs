@@ -37,7 +37,7 @@ async fn metrics_count_each_consumers_calls_outcomes_and_lag() {
     for value in ["0 done 2", "1 drop", "2 reject", "3 fail"] {
         broker.logmill(&["produce", "in", value]).await.ok();
     }
-    broker.described("m", |it| it.lanes[0].parked == 1).await;
+    broker.described("m", |status| status.lanes[0].parked == 1).await;
     let (_, metrics) = get(&broker, "/metrics").await;
     for line in [
         "logmill_lane_records_total{deployment=\"m\",outcome=\"done\"} 1",
@@ -61,11 +61,11 @@ async fn metrics_count_each_consumers_calls_outcomes_and_lag() {
     }
     let seconds = "logmill_deployment_lag_seconds{deployment=\"m\"} ";
     let age = metrics.lines().find_map(|line| line.strip_prefix(seconds)).unwrap();
-    assert!(age.parse::<f64>().unwrap() > 0.0, "it waits for an hour");
+    assert!(age.parse::<f64>().unwrap() > 0.0, "the parked record waits for an hour");
 }
 
 #[tokio::test]
-async fn a_trace_has_what_produced_a_record_and_continues_through_modules() {
+async fn a_trace_starts_at_the_producer_and_propagates_through_modules() {
     let component = guest("scripted").await;
     let collector = Receiver::start(|_, _| Reply::status(200)).await;
     let flags = vec!["--otlp".to_owned(), collector.url("/")];
@@ -88,7 +88,7 @@ async fn a_trace_has_what_produced_a_record_and_continues_through_modules() {
         assert_eq!(span["traceId"], trace);
         assert_eq!(span["parentSpanId"], "00f067aa0ba902b7");
     }
-    let named = |name| spans.iter().find(|it| it["name"] == name).unwrap();
+    let named = |name| spans.iter().find(|span| span["name"] == name).unwrap();
     let span = named("m process in");
     let _ = named("produce in");
     broker.settled("m").await;
@@ -134,7 +134,7 @@ async fn sigterm_stops_a_broker_under_load_cleanly_within_ten_seconds() {
 
 /// The fastest stop counts, because the machine may be busy with other tests.
 #[tokio::test]
-async fn an_idle_broker_stops_at_once_regardless_of_open_connections() {
+async fn an_idle_broker_stops_promptly_regardless_of_open_connections() {
     let mut broker = Broker::start(PROGRAM).await;
     let mut stops = Vec::new();
     broker.create_topic("t", 1).await;
@@ -147,9 +147,9 @@ async fn an_idle_broker_stops_at_once_regardless_of_open_connections() {
         let mut subscriber = client.subscribe(options).await.unwrap();
         subscriber.next().await.unwrap().unwrap();
         let line = format!("logmill consume t -f --connect {}", broker.connection().path);
-        let mut vanishes = Terminal::start(broker.data().path(), &line);
-        vanishes.shows(&["v"]).await;
-        vanishes.kill().await;
+        let mut killed = Terminal::start(broker.data().path(), &line);
+        killed.wait_for_line(&["v"]).await;
+        killed.kill().await;
         let http = broker.connection().http.clone().unwrap();
         let mut idle = TcpStream::connect(&http).await.unwrap();
         idle.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -175,12 +175,16 @@ async fn only_the_owner_can_read_the_connection_file_and_the_keys() {
         let name = entry.file_name();
         let meta = entry.metadata().unwrap();
         if meta.is_file() && meta.len() > 0 {
-            assert_eq!(meta.permissions().mode() & 0o077, 0, "{name:?} is for its owner");
+            assert_eq!(
+                meta.permissions().mode() & 0o077,
+                0,
+                "{name:?} must be accessible only to its owner"
+            );
             files += 1;
         }
     }
     assert!(files >= 1);
-    assert!(!broker.stderr().contains(broker.token()), "no log shows the token");
+    assert!(!broker.stderr().contains(broker.token()), "the token must not be logged");
 }
 
 #[tokio::test]

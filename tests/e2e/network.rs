@@ -1,4 +1,5 @@
-//! A broker on the network, with an operator's certificate and tokens, which change while it runs.
+//! A network-facing broker with an operator's certificate and tokens, which are reloaded at
+//! runtime.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -59,7 +60,7 @@ impl Operator {
         Broker::start_with(PROGRAM, Setup { flags: flags.collect(), ..Setup::default() }).await
     }
 
-    /// The options of an application.
+    /// Connection options for an application.
     fn options(&self, broker: &Broker, token: &str) -> ConnectOptions {
         let trust = Trust::from_pem(self.authority.pem().as_bytes()).unwrap();
         ConnectOptions::new(named(broker).strip_prefix("quic://").unwrap(), trust, token)
@@ -79,10 +80,10 @@ async fn logmill(variables: &[(&str, &str)], args: &[&str]) -> CommandResult {
 }
 
 /// Reloads the broker, and waits until its log has this message this many times.
-async fn reload(broker: &Broker, says: &str, times: usize) {
+async fn reload(broker: &Broker, message: &str, times: usize) {
     broker.send_sighup();
-    until("the broker has read its files again", async || {
-        (broker.stderr().matches(says).count() == times).then_some(())
+    until("the broker has reloaded its files", async || {
+        (broker.stderr().matches(message).count() == times).then_some(())
     })
     .await;
 }
@@ -101,7 +102,7 @@ async fn clients_continue_after_a_certificate_is_renewed() {
         for (variables, args) in [
             (&[][..], &["--connect", &named, "--ca", &ca][..]),
             (&[("LOGMILL_CA", &*ca)], &["--connect", &named]),
-            // This file replaces the authorities of the machine.
+            // This file replaces the system's trust store.
             (&[("SSL_CERT_FILE", &*ca)], &["--connect", &named]),
             (&[], &["--connect", &copy, "--ca", &ca]),
             (&[], &["--connect", &original, "--ca", &ca]),
@@ -124,13 +125,13 @@ async fn a_certificate_of_another_authority_or_name_is_rejected_with_a_suggestio
     let named = named(&broker);
     let copy = operator.path("copy.json");
     fs::copy(&broker.connection().path, &copy).unwrap();
-    let way_out = "with --ca FILE or LOGMILL_CA";
+    let hint = "with --ca FILE or LOGMILL_CA";
     for connect in [&named, &copy, &broker.connection().path] {
         let args = ["--connect", connect, "--ca", &other, "topic", "ls"];
-        logmill(&[], &args).await.rejected(1, way_out);
+        logmill(&[], &args).await.rejected(1, hint);
     }
     for connect in [&named, &copy] {
-        logmill(&[], &["--connect", connect, "topic", "ls"]).await.rejected(1, way_out);
+        logmill(&[], &["--connect", connect, "topic", "ls"]).await.rejected(1, hint);
     }
     let address = named.replace("localhost", "127.0.0.1");
     let args = ["--connect", &address, "--ca", &ca, "topic", "ls"];
@@ -138,7 +139,7 @@ async fn a_certificate_of_another_authority_or_name_is_rejected_with_a_suggestio
 }
 
 #[tokio::test]
-async fn a_connection_file_without_a_token_says_where_to_set_it() {
+async fn a_connection_file_without_a_token_suggests_where_to_set_it() {
     let operator = Operator::new();
     let broker = operator.start().await;
     broker.run("topic ls").await.rejected(1, "it has no token; set LOGMILL_TOKEN");
@@ -157,7 +158,7 @@ async fn a_removed_token_is_rejected_and_its_connections_are_closed() {
 
     operator.accept(&["stays", "comes"]);
     broker.send_sighup();
-    let end = within("the subscription ends", async {
+    let end = within("the subscription is closed", async {
         loop {
             if let Some(Err(error)) = reading.next().await {
                 return error;
@@ -175,10 +176,10 @@ async fn a_removed_token_is_rejected_and_its_connections_are_closed() {
 async fn an_invalid_new_file_is_reported_in_the_log_and_ignored() {
     let operator = Operator::new();
     let broker = operator.start().await;
-    let key_of_another = fs::read(Operator::new().path("broker.key")).unwrap();
-    for (times, (name, content, says)) in [
+    let wrong_key = fs::read(Operator::new().path("broker.key")).unwrap();
+    for (times, (name, content, message)) in [
         ("broker.pem", &b"no PEM"[..], "contains no PEM certificate"),
-        ("broker.key", &key_of_another, "cannot be used with the private key in"),
+        ("broker.key", &wrong_key, "cannot be used with the private key in"),
         ("tokens", b"sesame\n", "line 1"),
         ("tokens", b"", "sha256sum"),
     ]
@@ -191,7 +192,7 @@ async fn an_invalid_new_file_is_reported_in_the_log_and_ignored() {
         reload(&broker, "failed to reload certificate and tokens", times + 1).await;
         let log = broker.stderr();
         let line = log.lines().last().unwrap();
-        assert!(line.contains("ERROR") && line.contains(&path) && line.contains(says), "{line}");
+        assert!(line.contains("ERROR") && line.contains(&path) && line.contains(message), "{line}");
         Client::connect(operator.options(&broker, TOKEN)).await.unwrap();
         fs::write(&path, good).unwrap();
     }
@@ -210,7 +211,7 @@ async fn health_checks_from_other_machines_need_no_certificate() {
 }
 
 #[tokio::test]
-async fn clients_on_other_machines_need_files_and_the_error_says_which_flags() {
+async fn a_public_listener_needs_tls_and_tokens_and_the_error_names_the_flags() {
     let data = DataDir::new();
     let args = ["serve", "--data", data.path().to_str().unwrap(), "--listen", "0.0.0.0:0"];
     let result = PROGRAM.run(&args).await;
@@ -225,7 +226,7 @@ async fn variables_of_other_services_do_not_affect_the_broker() {
     let variables = |pairs: &[(&str, &str)]| {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     };
-    let of_services = variables(&[
+    let service_links = variables(&[
         ("LOGMILL_SERVICE_HOST", "10.0.0.1"),
         ("LOGMILL_SERVICE_PORT", "7460"),
         ("LOGMILL_SERVICE_PORT_QUIC", "7460"),
@@ -235,7 +236,7 @@ async fn variables_of_other_services_do_not_affect_the_broker() {
         ("LOGMILL_HTTP_SERVICE_HOST", "10.0.0.2"),
         ("LOGMILL_HTTP_PORT_7461_TCP_ADDR", "10.0.0.2"),
     ]);
-    Broker::start_with(PROGRAM, Setup { variables: of_services, ..Setup::default() }).await;
+    Broker::start_with(PROGRAM, Setup { variables: service_links, ..Setup::default() }).await;
     let typo = variables(&[("LOGMILL_NETWORK_MEMROY", "1GiB")]);
     let setup = Setup { variables: typo, ..Setup::default() };
     let exit = Broker::try_start(PROGRAM, setup).await.unwrap_err();

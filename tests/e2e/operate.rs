@@ -1,5 +1,5 @@
-//! The operator's guide, run as it is written: in a directory instead of the root, on free ports,
-//! and without systemd. And the files of `broker/operate` that start a broker.
+//! Runs the operator's guide verbatim, in a temporary root, on free ports and without systemd. Also
+//! checks the deployment files in `broker/operate`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,9 +11,9 @@ use logmill_tests::{Broker, CommandResult, DataDir, Setup, guest, repository, re
 
 use crate::PROGRAM;
 
-/// Replaces a command that would change this machine or start the broker. A reload does what the
-/// unit says.
-const STANDINS: [(&str, &str); 4] = [
+/// Stubs for commands that would change this machine or start the broker. A reload runs the unit's
+/// `ExecReload`.
+const STUBS: [(&str, &str); 4] = [
     ("useradd", ""),
     ("chown", ""),
     (
@@ -23,7 +23,7 @@ const STANDINS: [(&str, &str); 4] = [
     ("logmill", r#"exec "$PROGRAM" "$@""#),
 ];
 const START: &str = "systemctl enable --now logmill\n";
-/// What systemd and the container run.
+/// The arguments that systemd and the container pass to `logmill`.
 const SERVE: [&str; 3] = ["serve", "--config", "/etc/logmill/broker.toml"];
 
 /// A file of `broker/operate`.
@@ -37,7 +37,7 @@ fn commands(page: &str) -> String {
     blocks.map(|block| format!("{}\n", block.split_once("\n```").unwrap().0)).collect()
 }
 
-/// Runs a script in this directory, with the replaced commands.
+/// Runs a script in this directory, with the stubs on its `PATH`.
 async fn sh(root: &Path, script: &str, broker: Option<&Broker>) -> CommandResult {
     let mut sh = PROGRAM.wrapped(&["sh", "-ec", script, "sh"].map(str::to_owned));
     let path = format!("{}:{}", root.join("bin").display(), std::env::var("PATH").unwrap());
@@ -57,9 +57,9 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
     for dir in ["bin", "etc/systemd/system", "usr/local/bin"] {
         fs::create_dir_all(root.join(dir)).unwrap();
     }
-    for (name, does) in STANDINS {
+    for (name, body) in STUBS {
         let path = root.join("bin").join(name);
-        fs::write(&path, format!("#!/bin/sh\n{does}\n")).unwrap();
+        fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     }
     let page = fs::read_to_string(repository().join("broker/docs/operate.md")).unwrap();
@@ -104,7 +104,7 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
 fn systemd_accepts_the_unit() {
     let unit = file("logmill.service");
     let command = format!("\nExecStart=/usr/local/bin/logmill {}\n", SERVE.join(" "));
-    assert!(unit.contains(&command), "it has no{command}");
+    assert!(unit.contains(&command), "missing line:{command}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("logmill.service");
     fs::write(&path, unit.replace("/usr/local/bin/logmill", PROGRAM.path())).unwrap();
@@ -113,7 +113,8 @@ fn systemd_accepts_the_unit() {
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
-/// The system calls of a set of systemd's, as strace wants them: those that this machine doesn't have are ignored.
+/// Expands a systemd system call set into strace's syntax, which ignores calls that this machine
+/// lacks.
 fn system_calls(set: &str) -> Vec<String> {
     let output =
         Command::new(require("systemd-analyze")).args(["syscall-filter", set]).output().unwrap();
@@ -153,7 +154,7 @@ async fn a_broker_needs_no_system_call_that_the_unit_forbids() {
 }
 
 #[tokio::test]
-async fn the_image_checks_the_health_of_a_broker_with_what_it_has() {
+async fn the_dockerfile_health_check_works() {
     let dockerfile = file("Dockerfile");
     let check = dockerfile.split("\nHEALTHCHECK ").nth(1).unwrap();
     let check = check.split("CMD ").nth(1).unwrap().lines().next().unwrap();
@@ -168,18 +169,18 @@ async fn the_image_checks_the_health_of_a_broker_with_what_it_has() {
 }
 
 #[test]
-fn the_image_is_built_from_what_is_there() {
+fn the_dockerfile_matches_the_repository() {
     let dockerfile = file("Dockerfile");
     let manifest = fs::read_to_string(repository().join("Cargo.toml")).unwrap();
     let version = manifest.lines().find_map(|line| line.strip_prefix("rust-version = "));
     let compiler = format!("\nFROM rust:{}-", version.unwrap().trim_matches('"'));
-    assert!(dockerfile.contains(&compiler), "it has no{compiler}");
+    assert!(dockerfile.contains(&compiler), "missing line:{compiler}");
     let command = format!("\nCMD {}\n", serde_json::to_string(&SERVE).unwrap().replace(',', ", "));
-    assert!(dockerfile.contains(&command), "it has no{command}");
+    assert!(dockerfile.contains(&command), "missing line:{command}");
     let build = " cargo build --release --locked &&";
     assert!(dockerfile.contains(build), "the image must ship the default features, which CI tests");
     let copied = dockerfile.lines().filter_map(|line| line.strip_prefix("COPY "));
-    for copied in copied.filter(|it| !it.starts_with("--from")) {
+    for copied in copied.filter(|args| !args.starts_with("--from")) {
         let (source, _) = copied.split_once(' ').unwrap();
         assert!(repository().join(source).exists(), "{source} does not exist");
     }

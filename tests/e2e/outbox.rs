@@ -1,4 +1,4 @@
-//! HTTP out of the broker: webhooks, and the requests of modules.
+//! Outbound HTTP: webhooks and module requests.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn webhook(broker: &Broker, receiver: &Receiver, flags: &str) -> Value {
 }
 
 fn bodies(received: &[Received]) -> Vec<&str> {
-    received.iter().map(|it| it.body.as_str()).collect()
+    received.iter().map(|request| request.body.as_str()).collect()
 }
 
 #[tokio::test]
@@ -37,14 +37,15 @@ async fn a_webhook_sends_each_record_signed_until_it_is_accepted() {
     for value in values {
         broker.run(&format!("produce in {value} --key {value}")).await.ok();
     }
-    let described = broker.described("w", |it| it.counts.done + it.counts.dead_lettered == 6).await;
+    let described =
+        broker.described("w", |status| status.counts.done + status.counts.dead_lettered == 6).await;
     assert_eq!((described.counts.done, described.counts.dead_lettered), (5, 1));
     let received = receiver.received(10).await;
     for value in values {
-        let own: Vec<&Received> = received.iter().filter(|it| it.body == value).collect();
+        let own: Vec<&Received> = received.iter().filter(|request| request.body == value).collect();
         let expected = if matches!(value, "gone" | "fine") { 1 } else { 2 };
         assert_eq!(own.len(), expected, "{value}");
-        assert!(own.iter().all(|it| it.key() == own[0].key()), "one key: {own:?}");
+        assert!(own.iter().all(|request| request.key() == own[0].key()), "one key: {own:?}");
         assert!(own[0].headers["webhook-signature"].starts_with("v1,"), "{own:?}");
         assert_eq!(own[0].target, "POST /hook");
         if value == "busy" {
@@ -52,7 +53,7 @@ async fn a_webhook_sends_each_record_signed_until_it_is_accepted() {
         }
     }
 
-    // The dead letter says why, and is sent again.
+    // The dead letter has the reason, and can be redriven.
     let dead: Value = broker.run("dlq show w -o json").await.ok().json_line();
     assert_eq!((&dead["value"], &dead["dlq"]["reason"]), (&json!("gone"), &json!("rejected")));
     assert_eq!(dead["dlq"]["detail"], "the receiver responded with 410: no such hook");
@@ -71,11 +72,11 @@ async fn a_webhook_sends_each_record_signed_until_it_is_accepted() {
 }
 
 #[tokio::test]
-async fn a_webhook_sends_what_its_filter_selects_and_none_goes_to_a_private_address_by_itself() {
+async fn a_webhook_applies_its_filter_and_rejects_private_addresses_by_default() {
     let receiver = Receiver::start(|_, _| Reply::status(204)).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
-    for (line, code, says) in [
+    for (line, code, message) in [
         ("create x --on in --url ftp://example.com/", 1, "scheme must be http or https"),
         ("create x --on in --url http://u:pw@example.com/", 1, "user name or password"),
         ("create x --on in --url http://127.0.0.1:1/", 1, "--allow-private"),
@@ -85,7 +86,7 @@ async fn a_webhook_sends_what_its_filter_selects_and_none_goes_to_a_private_addr
         ("create x --url http://example.com/", 2, "--on"),
         ("rotate x", 1, "x does not exist"),
     ] {
-        broker.run(&format!("webhook {line}")).await.rejected(code, says);
+        broker.run(&format!("webhook {line}")).await.rejected(code, message);
     }
     let component = guest("scripted").await;
     broker.deploy("f", World::Filter, &component, "--on in --config keep=keep").await;
@@ -95,7 +96,7 @@ async fn a_webhook_sends_what_its_filter_selects_and_none_goes_to_a_private_addr
     }
     let received = receiver.received(3).await;
     assert_eq!(bodies(&received), ["1 keep", "3 keep", "5 keep"]);
-    broker.described("w", |it| (it.counts.done, it.counts.dropped) == (3, 1)).await;
+    broker.described("w", |status| (status.counts.done, status.counts.dropped) == (3, 1)).await;
     broker.run("module delete w --yes").await.ok();
 }
 
@@ -111,13 +112,14 @@ async fn a_webhook_sends_the_records_for_which_its_expression_is_true() {
         broker.run(&format!("produce in {{\"total\":{total}}}")).await.ok();
     }
     assert_eq!(bodies(&receiver.received(2).await), ["{\"total\":20}", "{\"total\":30}"]);
-    broker.described("w", |it| (it.counts.done, it.counts.dropped) == (2, 2)).await;
+    broker.described("w", |status| (status.counts.done, status.counts.dropped) == (2, 2)).await;
 }
 
 #[tokio::test]
-async fn a_full_dead_letter_topic_lets_nothing_be_sent_twice() {
-    let answer = |body: &str| if body == "bad" { 410 } else { 200 };
-    let receiver = Receiver::start(move |request, _| Reply::status(answer(&request.body))).await;
+async fn a_full_dead_letter_topic_causes_no_duplicate_requests() {
+    let status_for = |body: &str| if body == "bad" { 410 } else { 200 };
+    let receiver =
+        Receiver::start(move |request, _| Reply::status(status_for(&request.body))).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
     broker.run("topic create w.dlq --retention-bytes 300 --on-full reject").await.ok();
@@ -126,18 +128,18 @@ async fn a_full_dead_letter_topic_lets_nothing_be_sent_twice() {
     for value in ["bad", "a", "b", "c"] {
         broker.run(&format!("produce in {value} --key {value}")).await.ok();
     }
-    let described = broker.described("w", |it| it.counts.done == 3).await;
-    let waits = described.lanes[0].waiting.clone().unwrap_or_default();
-    assert!(waits.contains("topic w.dlq is full"), "{waits}");
+    let described = broker.described("w", |status| status.counts.done == 3).await;
+    let waiting = described.lanes[0].waiting.clone().unwrap_or_default();
+    assert!(waiting.contains("topic w.dlq is full"), "{waiting}");
     broker.run("topic alter w.dlq --retention-bytes 1MiB").await.ok();
-    broker.described("w", |it| it.counts.dead_lettered == 1).await;
+    broker.described("w", |status| status.counts.dead_lettered == 1).await;
     let received = receiver.received(4).await;
-    let accepted: Vec<_> = bodies(&received).into_iter().filter(|it| *it != "bad").collect();
+    let accepted: Vec<_> = bodies(&received).into_iter().filter(|body| *body != "bad").collect();
     assert_eq!(accepted, ["a", "b", "c"]);
 }
 
 #[tokio::test]
-async fn a_receiver_can_ask_for_a_longer_wait_than_the_backoff_but_not_for_a_shorter_one() {
+async fn retry_after_cannot_shorten_the_backoff() {
     let receiver = Receiver::start(|_, before| match before {
         0 => Reply::Status(429, "retry-after: 0\r\n", String::new()),
         _ => Reply::status(200),
@@ -165,7 +167,7 @@ async fn consumer(receiver: &Receiver) -> Broker {
 }
 
 #[tokio::test]
-async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_records() {
+async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_records() {
     let receiver = Receiver::start(|request, before| match request.body.split(' ').next() {
         Some("2") if before == 0 => Reply::Status(422, "", "bad order".to_owned()),
         _ => Reply::Status(200, "content-type: text/plain\r\n", format!("got {}", request.body)),
@@ -179,9 +181,9 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_record
         broker.logmill(&["produce", "in", &value, "--key", "k"]).await.ok();
     }
     let described = broker
-        .described("c", |it| {
-            let requests = it.requests.clone().unwrap_or_default();
-            (requests.sent, requests.dead_lettered, it.counts.dead_lettered) == (1, 1, 1)
+        .described("c", |status| {
+            let requests = status.requests.clone().unwrap_or_default();
+            (requests.sent, requests.dead_lettered, status.counts.dead_lettered) == (1, 1, 1)
         })
         .await;
     let shown = format!("{described:?} {}", broker.run("module describe c").await.ok().stdout);
@@ -189,19 +191,20 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_record
     let received = receiver.received(2).await;
     assert_eq!(received[0].headers["authorization"], "Bearer hunter2");
     assert_eq!(received[0].target, "POST /orders");
-    let answers = read_all(&broker.client().await, "out").await;
-    assert_eq!(answers.len(), 1);
-    let record = &answers[0].record;
+    let responses = read_all(&broker.client().await, "out").await;
+    assert_eq!(responses.len(), 1);
+    let record = &responses[0].record;
     assert_eq!(record.key.as_deref(), Some(&b"k"[..]));
     assert_eq!(text(record), format!("got 1 http {url} out"));
     assert_eq!(record.header("http-status").unwrap(), "200");
 
     // Both failures are dead letters of the deployment; only the request is sent again.
     let dead: Vec<Value> = broker.run("dlq show c -o json").await.ok().json();
-    let of = |reason: &str| dead.iter().find(|it| it["dlq"]["reason"] == reason).unwrap();
-    let detail = of("not-granted")["dlq"]["detail"].as_str().unwrap();
+    let with_reason =
+        |reason: &str| dead.iter().find(|entry| entry["dlq"]["reason"] == reason).unwrap();
+    let detail = with_reason("not-granted")["dlq"]["detail"].as_str().unwrap();
     assert!(detail.contains("a.com:80 is not granted; deploy with --allow-http"), "{detail}");
-    let rejected = of("rejected");
+    let rejected = with_reason("rejected");
     assert_eq!(rejected["dlq"]["detail"], "the receiver responded with 422: bad order");
     assert_eq!(rejected["dlq"]["source"]["topic"], "_requests");
     assert!(rejected["headers"].to_string().contains(&url), "{rejected}");
@@ -212,7 +215,9 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_record
     // A replay sends nothing.
     broker.run("replay c --from earliest --to 1").await.ok();
     broker.run("replay c --from earliest --to 1 --mode shadow").await.ok();
-    broker.described("c", |it| it.requests.as_ref().is_some_and(|it| it.sent == 2)).await;
+    broker
+        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 2))
+        .await;
     assert_eq!(receiver.received(3).await.len(), 3);
 }
 
@@ -220,14 +225,14 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_answers_as_record
 async fn grants_are_checked_at_deploy() {
     let broker = Broker::start(PROGRAM).await;
     let component = guest("stateful").await;
-    for (flags, says) in [
+    for (flags, message) in [
         ("--allow-http https://a.com/", "use HOST or HOST:PORT"),
         ("--allow-http a.com --secret t=env:NO_SUCH", "the broker has no variable NO_SUCH"),
         ("--allow-http a.com --secret t=file:/no/such", "no file /no/such"),
         ("--allow-http a.com --secret t=hunter2", "use env:VARIABLE or file:PATH"),
     ] {
         let flags = format!("--on in {flags}");
-        broker.try_deploy("c", World::Consumer, &component, &flags).await.rejected(1, says);
+        broker.try_deploy("c", World::Consumer, &component, &flags).await.rejected(1, message);
     }
 }
 

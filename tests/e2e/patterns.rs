@@ -1,4 +1,4 @@
-//! The examples in `examples/patterns`, each run by `logmill dev` as its first lines say.
+//! Runs each example in `examples/patterns` with `logmill dev`, as its header comment describes.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -14,12 +14,12 @@ use super::first_minutes::{Terminal, run};
 async fn dev(dir: &Path, pattern: &str) -> Terminal {
     let project = example("patterns").join(pattern);
     let mut dev = Terminal::start(dir, &format!("logmill dev {}", project.display()));
-    dev.shows(&["ready"]).await;
+    dev.wait_for_line(&["ready"]).await;
     dev
 }
 
 /// Waits until a command prints all of these words.
-async fn shows(dir: &Path, line: &str, words: &[&str]) {
+async fn wait_for_output(dir: &Path, line: &str, words: &[&str]) {
     until("the command shows the result", async || {
         let read = run(dir, line).await;
         words.iter().all(|word| read.stdout.contains(word)).then_some(())
@@ -28,27 +28,27 @@ async fn shows(dir: &Path, line: &str, words: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_queue_gives_its_jobs_to_workers() {
+async fn a_queue_distributes_jobs_to_workers() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = dev(dir.path(), "work-queue").await;
-    dev.shows(&["fed 4 records"]).await;
+    dev.wait_for_line(&["fed 4 records"]).await;
     let script = example("patterns/work-queue/thumbnail.sh");
     let line = format!("logmill queue work thumbnails -- sh {}", script.display());
     let mut worker = Terminal::start(dir.path(), &line);
     let mut done = String::new();
     for _ in 0..3 {
-        done += &worker.shows(&["thumbnail of"]).await;
+        done += &worker.wait_for_line(&["thumbnail of"]).await;
     }
     assert!(["p-1", "p-2", "p-4"].iter().all(|picture| done.contains(picture)), "{done}");
-    shows(dir.path(), "logmill dlq show thumbnails", &["p-3", "not a picture"]).await;
+    wait_for_output(dir.path(), "logmill dlq show thumbnails", &["p-3", "not a picture"]).await;
     assert!(worker.interrupt().await.success() && dev.interrupt().await.success());
 }
 
 #[tokio::test]
-async fn an_event_reaches_all_who_want_it() {
+async fn an_event_fans_out_to_all_matching_topics() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = dev(dir.path(), "fan-out").await;
-    dev.shows(&["fed 3 records"]).await;
+    dev.wait_for_line(&["fed 3 records"]).await;
     for (topic, records) in [("mail.welcome", 3), ("crm.companies", 1), ("gdpr.requests", 2)] {
         let read = run(dir.path(), &format!("logmill consume {topic}")).await;
         assert_eq!(read.stdout.lines().count(), records, "{read}");
@@ -58,7 +58,7 @@ async fn an_event_reaches_all_who_want_it() {
 
 #[tokio::test]
 #[ignore = "needs Python"]
-async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashes() {
+async fn each_order_is_published_once_despite_a_relay_crash() {
     let dir = tempfile::tempdir().unwrap();
     let dev = dev(dir.path(), "transactional-outbox").await;
     let script = example("patterns/transactional-outbox/shop.py");
@@ -67,7 +67,7 @@ async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashe
         python.arg(&script).args(args).current_dir(dir.path()).stdin(Stdio::null());
         CommandResult::run(&mut python, b"").await
     };
-    shows(dir.path(), "logmill topic ls", &["orders"]).await;
+    wait_for_output(dir.path(), "logmill topic ls", &["orders"]).await;
     shop(&["order", "desk"]).await.ok();
     shop(&["order", "lamp"]).await.ok();
     assert_eq!(shop(&["relay", "--crash"]).await.code, Some(1));
@@ -80,7 +80,7 @@ async fn an_order_in_the_database_is_in_the_topic_once_although_the_relay_crashe
 
 #[tokio::test]
 #[ignore = "needs Python"]
-async fn an_order_ends_as_paid_or_canceled_though_the_service_fails() {
+async fn each_order_is_paid_or_canceled_despite_service_failures() {
     let script = example("patterns/payment-saga/payments.py");
     let mut service = Command::new(require("python3"));
     let mut service =
@@ -97,14 +97,14 @@ async fn an_order_ends_as_paid_or_canceled_though_the_service_fails() {
     broker.logmill(&["module", "deploy", "settle", &project]).await.ok();
     let orders = format!("{project}/orders.ndjson");
     broker.logmill(&["produce", "orders", "--file", &orders, "--key-from", "/order"]).await.ok();
-    let events = until("each order has ended", async || {
+    let events = until("each order is complete", async || {
         let read = broker.run("consume order.events").await.ok().stdout;
         (read.lines().count() == 3).then_some(read)
     })
     .await;
     for (order, status) in [("o-1", "paid"), ("o-2", "canceled"), ("o-3", "paid")] {
-        let is_it = |line: &str| line.contains(order) && line.contains(status);
-        assert!(events.lines().any(is_it), "{order}: {events}");
+        let is_match = |line: &str| line.contains(order) && line.contains(status);
+        assert!(events.lines().any(is_match), "{order}: {events}");
     }
 }
 
@@ -112,9 +112,11 @@ async fn an_order_ends_as_paid_or_canceled_though_the_service_fails() {
 async fn a_balance_is_the_sum_of_its_events() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = dev(dir.path(), "event-sourcing").await;
-    dev.shows(&["fed 6 records"]).await;
-    dev.shows(&["account", "5 done", "1 duplicates", "lag 0"]).await;
-    shows(dir.path(), "logmill consume account.events", &["refused", "\"balance\":30"]).await;
-    shows(dir.path(), "logmill module state account ls", &["anna", "30", "ben", "0"]).await;
+    dev.wait_for_line(&["fed 6 records"]).await;
+    dev.wait_for_line(&["account", "5 done", "1 duplicates", "lag 0"]).await;
+    wait_for_output(dir.path(), "logmill consume account.events", &["refused", "\"balance\":30"])
+        .await;
+    wait_for_output(dir.path(), "logmill module state account ls", &["anna", "30", "ben", "0"])
+        .await;
     assert!(dev.interrupt().await.success());
 }

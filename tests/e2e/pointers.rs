@@ -27,7 +27,7 @@ async fn a_misspelled_value_pointer_deletes_nothing() {
     let result = produce("/profile", lines).await.rejected(1, "line 2 has no value at /profile");
     assert!(result.stderr.contains("1 record was produced before it"), "{result}");
     let read = read_all(&broker.client().await, "users").await;
-    let last = read.last().map(|it| (it.record.key.clone(), it.record.value.clone()));
+    let last = read.last().map(|stored| (stored.record.key.clone(), stored.record.value.clone()));
     assert_eq!(last, Some((Some("1".into()), None)));
     let record = ["produce", "users", "--file=-", "--format=record"];
     let result = broker.logmill_with_stdin(&record, b"{\"key\":\"2\"}\n").await;

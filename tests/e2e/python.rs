@@ -5,7 +5,7 @@ use logmill_tests::{Broker, python_guest, read_all, text};
 
 use crate::PROGRAM;
 
-/// The guest handles a record as its value says.
+/// Each record's value selects the guest's action.
 const GUEST: &str = "python";
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn a_component_built_with_componentize_py_handles_records() {
     let counts = broker.settled("py").await.counts;
     assert_eq!((counts.done, counts.dropped, counts.dead_lettered), (2, 1, 2));
     let out = read_all(&broker.client().await, "out").await;
-    assert_eq!(out.iter().map(|it| text(&it.record)).collect::<Vec<_>>(), [values[0]]);
+    assert_eq!(out.iter().map(|output| text(&output.record)).collect::<Vec<_>>(), [values[0]]);
     let logs = broker.run("module logs py").await.ok().stdout;
     for line in ["echo at ", "to stdout", "to stderr"] {
         assert!(logs.contains(line), "{line}: {logs}");

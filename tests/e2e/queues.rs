@@ -1,4 +1,4 @@
-//! Queues: workers in their own processes get each record, one at a time.
+//! Queues: external workers lease records, and each record has one lease at a time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,11 +23,11 @@ async fn produce(broker: &Broker, count: u32) {
 
 async fn open_records(broker: &Broker) -> u64 {
     let described: Value = broker.json("queue describe mails").await;
-    described["lanes"].as_array().unwrap().iter().map(|it| it["lag"].as_u64().unwrap()).sum()
+    described["lanes"].as_array().unwrap().iter().map(|lane| lane["lag"].as_u64().unwrap()).sum()
 }
 
 #[tokio::test]
-async fn a_person_can_work_through_a_queue_by_hand() {
+async fn a_queue_can_be_worked_manually_with_the_cli() {
     let broker = Broker::start(PROGRAM).await;
     broker
         .run("queue create mails --on jobs --lease 1m --max-attempts 2 --backoff fixed:0s")
@@ -54,7 +54,7 @@ async fn a_person_can_work_through_a_queue_by_hand() {
     let lease = next["lease"]["id"].as_str().unwrap();
     broker.logmill(&["queue", "reject", "mails", lease, "no such user"]).await.ok();
     let dead: Vec<Value> = broker.run("dlq show mails -o json").await.ok().json();
-    let dead: Vec<&Value> = dead.iter().map(|it| &it["dlq"]["reason"]).collect();
+    let dead: Vec<&Value> = dead.iter().map(|entry| &entry["dlq"]["reason"]).collect();
     assert_eq!((dead.len(), open_records(&broker).await), (2, 0), "{dead:?}");
     broker.run("module pause mails").await.ok();
     broker.run("dlq redrive mails").await.ok();
@@ -106,7 +106,7 @@ async fn workers_share_the_records_and_a_panic_is_a_failed_attempt() {
         worker.await.unwrap();
     }
     assert!(counts.values().all(|count| *count == 1), "{counts:?}");
-    assert_eq!(open_records(&broker).await, 0, "a worker that has stopped has answered");
+    assert_eq!(open_records(&broker).await, 0, "a stopped worker has acked all its records");
     let described: Value = broker.json("queue describe mails").await;
     assert_eq!(
         (&described["counts"]["done"], &described["counts"]["retried"]),
@@ -115,7 +115,7 @@ async fn workers_share_the_records_and_a_panic_is_a_failed_attempt() {
 }
 
 #[tokio::test]
-async fn a_command_that_can_t_be_run_costs_no_attempt() {
+async fn a_command_that_cannot_be_run_costs_no_attempt() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create mails --on jobs --max-attempts 1").await.ok();
     produce(&broker, 1).await;
@@ -144,16 +144,15 @@ async fn a_stopped_worker_loses_its_record_to_another_one() {
         |file: &std::path::Path| fs::read_to_string(file).unwrap_or_default().lines().count();
     produce(&broker, 1).await;
     until("the first worker has the first record", async || (lines(&one) == 1).then_some(())).await;
-    until("its answer has arrived", async || (open_records(&broker).await == 0).then_some(()))
-        .await;
+    until("its ack has arrived", async || (open_records(&broker).await == 0).then_some(())).await;
     let pid = Pid::from_child(&first);
     kill_process(pid, Signal::STOP).unwrap();
-    // Its request for a record still waits at the broker, so it gets the next one.
+    // Its long poll is still pending at the broker, so it leases the next record.
     produce(&broker, 1).await;
     pause(Duration::from_millis(50)).await;
     let mut second = work(&broker, &two);
     until("the second worker has the record", async || (lines(&two) == 1).then_some(())).await;
-    until("it is done", async || (open_records(&broker).await == 0).then_some(())).await;
+    until("the record is acked", async || (open_records(&broker).await == 0).then_some(())).await;
     kill_process(pid, Signal::CONT).unwrap();
     produce(&broker, 5).await;
     until("all are done", async || (open_records(&broker).await == 0).then_some(())).await;

@@ -27,18 +27,18 @@ async fn a_producer_gets_its_ack_within_a_second_of_a_restart() {
         let sent = producer.send(record("k", "while it was away")).await.unwrap();
         broker = Broker::start_with(PROGRAM, setup.clone()).await;
         let ready = Instant::now();
-        within("the ack comes", sent.wait()).await.unwrap();
+        within("the ack arrives", sent.wait()).await.unwrap();
         waits.push(ready.elapsed());
     }
     eprintln!("from ready to the first ack: {waits:?}");
     assert!(waits.iter().min() < Some(&Duration::from_secs(1)), "{waits:?}");
-    assert_eq!(read_all(&client, "t").await.len(), 4, "the same client reads what is there");
+    assert_eq!(read_all(&client, "t").await.len(), 4, "the same client reads all records");
 }
 
 /// The offsets that a subscription has read, by partition.
 type Read = Arc<Mutex<BTreeMap<u32, Vec<u64>>>>;
 
-fn read_on(mut subscriber: Subscriber) -> Read {
+fn read_in_background(mut subscriber: Subscriber) -> Read {
     let read = Read::default();
     let into = Arc::clone(&read);
     tokio::spawn(async move {
@@ -51,7 +51,7 @@ fn read_on(mut subscriber: Subscriber) -> Read {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn subscriptions_resume_without_a_gap_or_a_repeat_when_the_broker_is_killed() {
+async fn subscriptions_resume_without_gaps_or_duplicates_when_the_broker_is_killed() {
     let component = guest("scripted").await;
     let setup = Setup::at_one_address();
     let mut broker = Broker::start_with(PROGRAM, setup.clone()).await;
@@ -60,9 +60,9 @@ async fn subscriptions_resume_without_a_gap_or_a_repeat_when_the_broker_is_kille
     broker.running("fizz").await;
     let client = broker.client().await;
     let options = SubscribeOptions::new("t".parse().unwrap());
-    let all = read_on(client.subscribe(options.clone()).await.unwrap());
+    let all = read_in_background(client.subscribe(options.clone()).await.unwrap());
     let filtered = options.credit(4096).filter("fizz".parse().unwrap());
-    let filtered = read_on(client.subscribe(filtered).await.unwrap());
+    let filtered = read_in_background(client.subscribe(filtered).await.unwrap());
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     for round in 0..4_u64 {
         for number in 0..500_u64 {
@@ -75,22 +75,23 @@ async fn subscriptions_resume_without_a_gap_or_a_repeat_when_the_broker_is_kille
             broker.kill().await;
             broker = Broker::start_with(PROGRAM, setup.clone()).await;
         }
-        within("all is acked", producer.flush()).await.unwrap();
+        within("all records are acked", producer.flush()).await.unwrap();
     }
     let mut every = BTreeMap::new();
     let mut fizz = BTreeMap::new();
-    for it in read_all(&broker.client().await, "t").await {
-        let is_fizz = text(&it.record).ends_with("fizz");
-        every.entry(it.partition).or_insert_with(Vec::new).push(it.offset.0);
+    for stored in read_all(&broker.client().await, "t").await {
+        let is_fizz = text(&stored.record).ends_with("fizz");
+        every.entry(stored.partition).or_insert_with(Vec::new).push(stored.offset.0);
         if is_fizz {
-            fizz.entry(it.partition).or_insert_with(Vec::new).push(it.offset.0);
+            fizz.entry(stored.partition).or_insert_with(Vec::new).push(stored.offset.0);
         }
     }
     assert_eq!(every.values().map(Vec::len).sum::<usize>(), 2000);
     for (read, expected) in [(all, every), (filtered, fizz)] {
-        until("all of it is read", async || {
+        until("all records are read", async || {
             let read = read.lock().unwrap();
-            let count = |of: &BTreeMap<u32, Vec<u64>>| of.values().map(Vec::len).sum::<usize>();
+            let count =
+                |offsets: &BTreeMap<u32, Vec<u64>>| offsets.values().map(Vec::len).sum::<usize>();
             (count(&read) >= count(&expected)).then_some(())
         })
         .await;
@@ -104,8 +105,8 @@ async fn followers_of_a_topic_or_a_log_continue_after_a_kill_and_a_stop() {
     let mut broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 2).await;
     broker.deploy("m", World::Consumer, &component, "--on t").await;
-    let follow = |what: &str| {
-        let line = format!("logmill {what} -f --connect {}", broker.connection().path);
+    let follow = |command: &str| {
+        let line = format!("logmill {command} -f --connect {}", broker.connection().path);
         Terminal::start(broker.data().path(), &line)
     };
     let mut records = follow("consume t");
@@ -119,14 +120,14 @@ async fn followers_of_a_topic_or_a_log_continue_after_a_kill_and_a_stop() {
         };
         broker.running("m").await;
         broker.logmill(&["produce", "t", &format!("1 log after-{outage}")]).await.ok();
-        records.shows(&[&format!("after-{outage}")]).await;
-        lines.shows(&[&format!("after-{outage}")]).await;
+        records.wait_for_line(&[&format!("after-{outage}")]).await;
+        lines.wait_for_line(&[&format!("after-{outage}")]).await;
     }
 }
 
 /// Interrupts the link until the client notices, or for `LOGMILL_SOAK` seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_lost_or_repeated_over_a_bad_changing_and_interrupted_link() {
+async fn no_record_is_lost_or_duplicated_over_a_lossy_migrating_and_partitioned_link() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 2).await;
     let ms = Duration::from_millis;
@@ -134,7 +135,7 @@ async fn nothing_is_lost_or_repeated_over_a_bad_changing_and_interrupted_link() 
     let link = Link::to(&broker, quality, Rng::new()).await;
     let client = within("a connection", Client::connect(link.options())).await.unwrap();
     let subscriber = client.subscribe(SubscribeOptions::new("t".parse().unwrap())).await.unwrap();
-    let read = read_on(subscriber);
+    let read = read_in_background(subscriber);
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let send = async |from: u64| {
         for number in from..from + 100 {
@@ -144,7 +145,7 @@ async fn nothing_is_lost_or_repeated_over_a_bad_changing_and_interrupted_link() 
     };
     for part in 0..3 {
         send(part * 100).await;
-        within("all is acked", producer.flush()).await.unwrap();
+        within("all records are acked", producer.flush()).await.unwrap();
         link.change_addresses();
     }
     link.set_cut(true);
@@ -152,21 +153,21 @@ async fn nothing_is_lost_or_repeated_over_a_bad_changing_and_interrupted_link() 
     send(400).await;
     send(500).await;
     let cut = Instant::now();
-    within("the client connects again", link.newcomer()).await;
+    within("the client reconnects", link.newcomer()).await;
     eprintln!("the partition was noticed after {:?}", cut.elapsed());
     // A soak interrupts it for longer.
     let rest = soak().saturating_sub(cut.elapsed());
     pause(rest).await;
     link.set_cut(false);
     let healed = Instant::now();
-    within("all is acked", producer.flush()).await.unwrap();
+    within("all records are acked", producer.flush()).await.unwrap();
     let count = || read.lock().unwrap().values().map(Vec::len).sum::<usize>();
-    until("all is read", async || (count() >= 600).then_some(())).await;
-    eprintln!("all was acked and read {:?} after the partition", healed.elapsed());
+    until("all records are read", async || (count() >= 600).then_some(())).await;
+    eprintln!("all records were acked and read {:?} after the partition", healed.elapsed());
     assert!(healed.elapsed() < Duration::from_secs(10), "{:?}", healed.elapsed());
     let mut expected = BTreeMap::new();
-    for it in read_all(&broker.client().await, "t").await {
-        expected.entry(it.partition).or_insert_with(Vec::new).push(it.offset.0);
+    for stored in read_all(&broker.client().await, "t").await {
+        expected.entry(stored.partition).or_insert_with(Vec::new).push(stored.offset.0);
     }
     assert_eq!(*read.lock().unwrap(), expected);
     assert_eq!(count(), 600);

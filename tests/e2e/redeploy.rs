@@ -45,7 +45,7 @@ async fn a_deploy_changes_only_the_given_settings() {
     unknown.rejected(1, "cannot unset region: its config has tag, new");
     // The list of topics is always complete.
     let fourth = deploy("--on other --out a --out b=out").await;
-    let names: Vec<&str> = fourth.changed.iter().map(|it| it.setting.as_str()).collect();
+    let names: Vec<&str> = fourth.changed.iter().map(|changed| changed.setting.as_str()).collect();
     assert_eq!(names, ["on", "out"]);
     let settings = broker.describe("c").await.settings;
     assert_eq!((settings.on.len(), settings.out.len(), settings.config.len()), (1, 2, 2));
@@ -87,7 +87,7 @@ async fn the_project_file_has_the_whole_config_and_flags_change_single_values() 
 }
 
 #[tokio::test]
-async fn deploying_the_same_module_and_settings_creates_no_version_and_resumes_nothing() {
+async fn an_identical_deploy_creates_no_version_and_does_not_resume() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 2).await;

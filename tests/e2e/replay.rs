@@ -1,4 +1,4 @@
-//! `replay` handles records again: without effect, into topics of its own, or for real.
+//! `replay` reprocesses records in dry-run, shadow or live mode.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,14 @@ async fn replay(broker: &Broker, flags: &str) -> (BTreeMap<u64, (Value, Value)>,
     let result = broker.run(&format!("replay m {flags} -o json")).await;
     let mut lines: Vec<Value> = result.json();
     let summary = lines.pop().unwrap_or_else(|| panic!("{result:?}"));
-    let line =
-        |it: &Value| (it["offset"].as_u64().unwrap(), (it["before"].clone(), it["after"].clone()));
+    let line = |entry: &Value| {
+        (entry["offset"].as_u64().unwrap(), (entry["before"].clone(), entry["after"].clone()))
+    };
     (lines.iter().map(line).collect(), summary)
 }
 
 #[tokio::test]
-async fn the_same_version_decides_the_same_and_a_dry_run_writes_nothing() {
+async fn the_same_version_has_no_differences_and_a_dry_run_writes_nothing() {
     let values = ["0 done 2", "1 drop", "2 reject", "3 flaky 1", "4 fail", "5 retry", "6 none"];
     let broker = handled("scripted", &values).await;
     let before = (broker.values("out").await, broker.values("m.dlq").await);
@@ -48,7 +49,7 @@ async fn the_same_version_decides_the_same_and_a_dry_run_writes_nothing() {
 }
 
 #[tokio::test]
-async fn a_module_with_state_decides_the_same_from_any_offset() {
+async fn a_stateful_module_replays_identically_from_any_offset() {
     let values =
         ["0 count a", "1 once k", "2 count a", "3 once k", "4 count b", "5 count a", "6 get a"];
     let broker = handled("stateful", &values).await;
@@ -59,7 +60,7 @@ async fn a_module_with_state_decides_the_same_from_any_offset() {
 }
 
 #[tokio::test]
-async fn a_fixed_version_shows_what_it_changes_before_it_changes_it() {
+async fn a_dry_run_shows_the_differences_of_a_fixed_version() {
     let broker = handled("scripted", &["0 done", "1 reject", "2 fail", "3 drop"]).await;
     let component = guest("scripted").await;
     broker.deploy("m", World::Consumer, &component, "--config fixed=1 --config tag=x").await;
@@ -85,7 +86,7 @@ async fn a_fixed_version_shows_what_it_changes_before_it_changes_it() {
         .run("replay m --from earliest")
         .await
         .rejected(3, "it would give 2 records another verdict and 1 record another output");
-    // The version before decides as it did.
+    // The previous version reproduces its verdicts.
     let (differences, _) = replay(&broker, "--from earliest --version 1").await;
     assert_eq!(differences.len(), 0);
     let (differences, _) = replay(&broker, "--from earliest --version 1 --compare 2").await;
@@ -94,7 +95,7 @@ async fn a_fixed_version_shows_what_it_changes_before_it_changes_it() {
 }
 
 #[tokio::test]
-async fn a_live_replay_handles_only_what_failed_and_closes_its_dead_letters() {
+async fn a_live_replay_reprocesses_only_failed_records_and_closes_their_dead_letters() {
     let values = ["0 done", "1 reject", "2 drop", "3 fail", "4 fail"];
     let broker = handled("scripted", &values).await;
     let component = guest("scripted").await;
@@ -113,7 +114,7 @@ async fn a_live_replay_handles_only_what_failed_and_closes_its_dead_letters() {
     assert_eq!(broker.values("out").await.len(), 5);
 }
 
-/// Records that failed, and a version that succeeds with them.
+/// Starts a broker with dead-lettered records and a fixed version that can process them.
 async fn repairable(records: usize) -> Broker {
     let values: Vec<String> = (0..records).map(|id| format!("{id} fail")).collect();
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
@@ -129,7 +130,7 @@ async fn start_live(broker: &Broker, rate: u64) -> ReplayId {
     broker.admin().await.replay(request).await.unwrap().replay
 }
 
-async fn ended(broker: &Broker, replay: ReplayId) {
+async fn wait_until_done(broker: &Broker, replay: ReplayId) {
     let admin = broker.admin().await;
     until("the replay is done", async || {
         let state = admin.describe_replay(replay, false).await.unwrap().state;
@@ -139,7 +140,7 @@ async fn ended(broker: &Broker, replay: ReplayId) {
 }
 
 /// Checks that each record has one output, whether a lane or the replay has handled it.
-async fn each_has_one_output(broker: &Broker, records: usize) {
+async fn assert_one_output_each(broker: &Broker, records: usize) {
     broker.settled("m").await;
     let mut found = broker.values("out").await;
     let all = found.len();
@@ -160,8 +161,8 @@ async fn a_live_replay_that_is_killed_writes_each_output_once() {
         .await;
         broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     }
-    ended(&broker, replay).await;
-    each_has_one_output(&broker, 600).await;
+    wait_until_done(&broker, replay).await;
+    assert_one_output_each(&broker, 600).await;
 }
 
 #[tokio::test]
@@ -171,12 +172,13 @@ async fn a_dead_letter_that_is_redriven_during_a_live_replay_is_handled_once() {
     until("the replay writes", async || (!broker.values("out").await.is_empty()).then_some(()))
         .await;
     for _ in 0..3 {
-        let offsets: Vec<String> = (0..300).step_by(7).map(|it| format!("--offset {it}")).collect();
+        let offsets: Vec<String> =
+            (0..300).step_by(7).map(|offset| format!("--offset {offset}")).collect();
         // Some are no longer open.
         broker.run(&format!("dlq redrive m {}", offsets.join(" "))).await;
     }
-    ended(&broker, replay).await;
-    each_has_one_output(&broker, 300).await;
+    wait_until_done(&broker, replay).await;
+    assert_one_output_each(&broker, 300).await;
 }
 
 #[tokio::test]
@@ -206,7 +208,7 @@ async fn a_key_is_handled_once_by_a_live_replay_and_the_lanes_even_if_it_is_canc
 }
 
 #[tokio::test]
-async fn slow_replays_neither_block_others_nor_their_own_end() {
+async fn slow_replays_do_not_block_others_and_can_be_canceled() {
     let broker = repairable(20).await;
     let slow = [start_live(&broker, 1).await];
     let request =
@@ -228,7 +230,7 @@ async fn slow_replays_neither_block_others_nor_their_own_end() {
 }
 
 #[tokio::test]
-async fn replays_end_with_their_deployment_though_their_records_compute_forever() {
+async fn deleting_a_deployment_stops_its_replays_even_in_an_endless_loop() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
     broker.produce("in", &["1 loop"]).await;
@@ -238,14 +240,14 @@ async fn replays_end_with_their_deployment_though_their_records_compute_forever(
     let request = serde_json::from_value(json!({"name": "m", "from": "earliest"})).unwrap();
     let replay = admin.replay(request).await.unwrap().replay;
     broker.run("module delete m --yes").await.ok();
-    let ended = admin.describe_replay(replay, false).await.unwrap();
+    let finished = admin.describe_replay(replay, false).await.unwrap();
     let reason = "its deployment was deleted";
-    assert_eq!((ended.state, ended.reason.as_deref()), (ReplayState::Failed, Some(reason)));
-    assert!(ended.elapsed_ms < 20_000, "{}", ended.elapsed_ms);
+    assert_eq!((finished.state, finished.reason.as_deref()), (ReplayState::Failed, Some(reason)));
+    assert!(finished.elapsed_ms < 20_000, "{}", finished.elapsed_ms);
 }
 
 #[tokio::test]
-async fn a_live_replay_gives_a_module_the_state_that_it_had_and_keeps_its_real_state() {
+async fn a_live_replay_uses_historical_state_and_leaves_current_state_unchanged() {
     let component = guest("stateful").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -262,7 +264,7 @@ async fn a_live_replay_gives_a_module_the_state_that_it_had_and_keeps_its_real_s
 }
 
 #[tokio::test]
-async fn a_shadow_replay_writes_to_topics_of_its_own() {
+async fn a_shadow_replay_writes_to_separate_topics() {
     let broker = handled("scripted", &["0 done", "1 reject"]).await;
     let (_, summary) = replay(&broker, "--from earliest --mode shadow").await;
     assert_eq!(summary["topics"], json!(["m.dlq.replay-1", "out.replay-1"]));
@@ -299,16 +301,16 @@ async fn a_replay_is_paused_resumed_and_continues_after_a_kill() {
     broker.run(&format!("replay resume {replay}")).await.ok();
     progress(&broker, paused.counts.records + 1).await;
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    let ended = progress(&broker, 600).await;
-    assert_eq!((ended.counts.records, ended.counts.differences), (600, 0));
+    let finished = progress(&broker, 600).await;
+    assert_eq!((finished.counts.records, finished.counts.differences), (600, 0));
     let expected: Vec<String> = (1..=600).map(|count| format!("k {count}")).collect();
     assert_eq!(broker.values(&format!("out.replay-{replay}")).await, expected);
 }
 
 #[tokio::test]
-async fn a_replay_that_can_not_be_made_says_why_and_changes_nothing() {
+async fn an_invalid_replay_is_rejected_with_the_reason_and_changes_nothing() {
     let broker = handled("scripted", &["0 done", "1 done"]).await;
-    for (line, says) in [
+    for (line, message) in [
         ("replay x --from earliest", "deployment x does not exist"),
         ("replay m --from 9", "in/0 has no offset 9: it has 0 to 2"),
         ("replay m --from 1 --to 0", "--to is before --from"),
@@ -318,7 +320,7 @@ async fn a_replay_that_can_not_be_made_says_why_and_changes_nothing() {
         ("replay show 5", "there is no replay 5"),
         ("replay cancel 5", "there is no replay 5"),
     ] {
-        broker.run(line).await.rejected(1, says);
+        broker.run(line).await.rejected(1, message);
     }
     broker.run("replay m").await.rejected(2, "--from");
     assert_eq!(broker.run("replay ls -o json").await.ok().stdout, "");

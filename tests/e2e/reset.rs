@@ -12,7 +12,7 @@ async fn reset(broker: &Broker, flags: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn resetting_a_cursor_back_repeats_records_and_forward_skips_them() {
+async fn resetting_a_cursor_back_reprocesses_records_and_forward_skips_them() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -21,15 +21,16 @@ async fn resetting_a_cursor_back_repeats_records_and_forward_skips_them() {
     let flags = "--on in two --out out --from earliest --max-attempts 3 --backoff fixed:1h";
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("in", &["0 done", "1 done", "2 fail", "3 done"]).await;
-    let waits = |it: &logmill_client::DeploymentDescription| {
-        it.lanes.iter().any(|lane| lane.topic.as_str() == "in" && lane.parked == 1)
+    let has_parked = |status: &logmill_client::DeploymentDescription| {
+        status.lanes.iter().any(|lane| lane.topic.as_str() == "in" && lane.parked == 1)
     };
-    broker.described("m", waits).await;
+    broker.described("m", has_parked).await;
 
-    // Back: records are handled again, and parked ones lose their attempts.
+    // Backward: records are reprocessed, and the attempts of parked records are reset.
     let moved = reset(&broker, "--to 1 --topic in").await;
     assert_eq!(moved, [json!({"topic": "in", "partition": 0, "from": 2, "to": 1})]);
-    let described = broker.described("m", |it| waits(it) && it.counts.done == 3).await;
+    let described =
+        broker.described("m", |status| has_parked(status) && status.counts.done == 3).await;
     assert_eq!((described.counts.retried, described.counts.done), (2, 3));
     assert_eq!(broker.values("out").await, ["0 done", "1 done", "1 done"]);
 
@@ -55,7 +56,7 @@ async fn an_invalid_reset_is_rejected_with_the_reason() {
     broker.create_topic("in", 2).await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out").await;
     broker.running("m").await;
-    for (flags, code, says) in [
+    for (flags, code, message) in [
         ("m --to 0 --yes", 1, "specify the topic and the partition"),
         ("m --to 7 --partition 0 --yes", 1, "offset out of range: 7"),
         ("m --to earliest --topic other --yes", 1, "has no such lane"),
@@ -67,7 +68,7 @@ async fn an_invalid_reset_is_rejected_with_the_reason() {
     ] {
         let line = format!("module reset {flags}");
         let args: Vec<&str> = line.split_whitespace().collect();
-        broker.logmill(&args).await.rejected(code, says);
+        broker.logmill(&args).await.rejected(code, message);
     }
     assert_eq!(broker.running("m").await.lanes[0].cursor.0, 0);
 }

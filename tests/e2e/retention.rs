@@ -1,4 +1,5 @@
-//! Topic policies: which records are kept, and what happens to readers and lanes that are too late.
+//! Topic policies: which records are retained, and what happens to readers and lanes that fall
+//! behind the start offset.
 
 use logmill_client::{LaneState, World};
 use logmill_tests::{Broker, Setup, guest, until};
@@ -28,15 +29,15 @@ async fn a_policy_can_be_created_altered_and_shown() {
         json!({"retention_time_ms": time, "retention_bytes": bytes, "compact": compact,
             "on_full": on_full})
     };
-    let made = broker.json::<Value>("topic create plain").await;
-    assert_eq!(made["policy"], policy(None, None, false, "drop-oldest"));
-    let made = broker.json::<Value>(
+    let created = broker.json::<Value>("topic create plain").await;
+    assert_eq!(created["policy"], policy(None, None, false, "drop-oldest"));
+    let created = broker.json::<Value>(
         "topic create t --partitions 2 --retention-time 7d --retention-bytes 1GiB --on-full reject",
     )
     .await;
     let week = Some(604_800_000);
     let gib = Some(1 << 30);
-    assert_eq!(made["policy"], policy(week, gib, false, "reject"));
+    assert_eq!(created["policy"], policy(week, gib, false, "reject"));
     for (flags, expected) in [
         ("--retention-time unlimited", policy(None, gib, false, "reject")),
         ("--on-full drop-oldest --compact", policy(None, gib, true, "drop-oldest")),
@@ -51,7 +52,7 @@ async fn a_policy_can_be_created_altered_and_shown() {
     for line in ["retention-time   7days", "retention-bytes  unlimited", "compact          no"] {
         assert!(shown.contains(line), "{line}: {shown}");
     }
-    for (line, code, says) in [
+    for (line, code, message) in [
         ("topic create u --retention-time 0s", 2, "retention limits must be greater than 0"),
         ("topic create u --retention-time -7d", 2, "invalid duration"),
         ("topic create u --on-full reject", 2, "reject requires retention-bytes"),
@@ -62,7 +63,7 @@ async fn a_policy_can_be_created_altered_and_shown() {
         ("topic alter t", 2, "nothing to change"),
         ("topic alter none --compact", 1, "topic none does not exist"),
     ] {
-        broker.run(line).await.rejected(code, says);
+        broker.run(line).await.rejected(code, message);
     }
     assert!(!broker.has_topic("u").await);
 }
@@ -76,8 +77,8 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     starts_at(&broker, "t", 3).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
     for _ in 0..2 {
-        let says = "offset out of range: requested 0, valid range is 3 to";
-        broker.run("consume t --from 0").await.rejected(1, says);
+        let message = "offset out of range: requested 0, valid range is 3 to";
+        broker.run("consume t --from 0").await.rejected(1, message);
     }
     let (status, _, data) = broker.terminate().await;
     assert!(status.success());
@@ -106,11 +107,14 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     let lost = json!([{"topic": "short", "partition": 0, "lost": {"from": 0, "to": 3}}]);
     let resumed = broker.json::<Value>("module resume m").await;
     assert_eq!(resumed, json!({"resumed": "m", "skipped": [], "lost": lost, "corrupt": []}));
-    let described = broker.described("m", |it| it.counts.done == 2).await;
-    let lane = described.lanes.iter().find(|it| it.topic.as_str() == "short").unwrap();
+    let described = broker.described("m", |status| status.counts.done == 2).await;
+    let lane = described.lanes.iter().find(|lane| lane.topic.as_str() == "short").unwrap();
     assert_eq!((lane.state, lane.cursor.0), (LaneState::Lost, 0));
-    let why = lane.waiting.as_deref().unwrap();
-    assert!(why.contains("before 3") && why.contains("module resume m --skip-lost"), "{why}");
+    let reason = lane.waiting.as_deref().unwrap();
+    assert!(
+        reason.contains("before 3") && reason.contains("module resume m --skip-lost"),
+        "{reason}"
+    );
     let status = broker.run("status").await.ok().stdout;
     assert!(status.contains("lost: m: short/0: retention removed"), "{status}");
     let again = broker.run("module resume m").await.ok().stdout;
@@ -126,14 +130,14 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
 }
 
 #[tokio::test]
-async fn a_queue_that_lost_records_is_halted_and_still_answers_its_workers() {
+async fn a_queue_that_lost_records_is_halted_and_still_responds_to_its_workers() {
     let broker = start().await;
     broker.run("queue create q --on t").await.ok();
     broker.produce("t", &["a", "b"]).await;
     let leased: Value = broker.json("queue receive q --wait 10s").await;
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
     starts_at(&broker, "t", 2).await;
-    broker.described("q", |it| it.lanes[0].state == LaneState::Lost).await;
+    broker.described("q", |status| status.lanes[0].state == LaneState::Lost).await;
     let lease = leased["lease"]["id"].as_str().unwrap();
     broker.run(&format!("queue ack q {lease}")).await.rejected(1, "");
     let none = broker.run("queue receive q").await.ok();
@@ -144,20 +148,20 @@ async fn a_queue_that_lost_records_is_halted_and_still_answers_its_workers() {
 async fn a_full_topic_rejects_records_until_it_has_room() {
     let broker = start().await;
     broker.json::<Value>("topic create t --retention-bytes 300 --on-full reject").await;
-    let mut taken = 0;
+    let mut accepted = 0;
     loop {
         let result = broker.run("produce t 0123456789").await;
         if result.code != Some(0) {
             result.rejected(1, "topic full: partition 0 of t has");
             break;
         }
-        taken += 1;
-        assert!(taken < 10, "a record has more than thirty bytes");
+        accepted += 1;
+        assert!(accepted < 10, "a record has more than thirty bytes");
     }
-    assert!(taken > 1);
+    assert!(accepted > 1);
     let described = broker.json::<Value>("topic describe t").await;
     let partition = &described["partitions"][0];
-    assert_eq!((&partition["start"], &partition["end"]), (&json!(0), &json!(taken)));
+    assert_eq!((&partition["start"], &partition["end"]), (&json!(0), &json!(accepted)));
     assert!(partition["bytes"].as_u64().unwrap() >= 300, "{partition}");
     broker.json::<Value>("topic alter t --retention-bytes 1MiB --yes").await;
     broker.run("produce t more").await.ok();

@@ -8,7 +8,7 @@ use crate::PROGRAM;
 const SCRIPTED: &str = "scripted";
 
 async fn values(client: &Client, topic: &str) -> Vec<String> {
-    read_all(client, topic).await.iter().map(|it| text(&it.record).to_owned()).collect()
+    read_all(client, topic).await.iter().map(|stored| text(&stored.record).to_owned()).collect()
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn a_record_without_a_route_is_kept_or_rejected_depending_on_the_deploymen
     };
     assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)));
     assert_eq!((*retryable, *no_side_effects), (false, true));
-    assert_eq!(values(&client, "t").await.len(), 3, "a refused batch is nowhere");
+    assert_eq!(values(&client, "t").await.len(), 3, "a rejected batch is not stored");
     assert_eq!(values(&client, "a").await.len(), 1);
 }
 
@@ -46,7 +46,7 @@ async fn all_routers_of_a_topic_apply_in_the_order_of_their_names() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    // Deployed in another order than that of their names.
+    // Deploy them out of name order.
     for name in ["r2", "r3", "r1"] {
         let flags = format!("--on t --out a --config tag={name}");
         broker.deploy(name, World::Router, &component, &flags).await;
@@ -92,13 +92,13 @@ async fn a_failing_router_rejects_the_batch_with_a_reason_and_an_index() {
     broker.running("r").await;
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
-    for (second, says) in [("1 fail", "scripted"), ("1 to nowhere", "not-granted")] {
+    for (second, message) in [("1 fail", "scripted"), ("1 to nowhere", "not-granted")] {
         let batch = ["0 to a", second].map(|value| record("k", value));
         let batch = logmill_client::RecordBatch::from_records(&batch).unwrap();
         let rejected = producer.send_batch(0, batch).await.unwrap().wait().await.unwrap_err();
         let Error::Rejected { code, index, text, .. } = &rejected else { panic!("{rejected}") };
         assert_eq!((*code, *index), (ErrorCode::RouterRejected, Some(1)), "{second}");
-        assert!(text.contains(says), "{second}: {text}");
+        assert!(text.contains(message), "{second}: {text}");
     }
     assert!(values(&client, "t").await.is_empty() && values(&client, "a").await.is_empty());
 }

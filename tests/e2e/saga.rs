@@ -1,4 +1,4 @@
-//! `examples/order-saga`: each order ends exactly once, also if the broker is killed meanwhile.
+//! `examples/order-saga`: each order completes exactly once, even if the broker is killed.
 
 use std::collections::BTreeMap;
 
@@ -26,22 +26,22 @@ async fn produce_input(broker: &Broker) {
 /// The events of each order, in order.
 async fn events(broker: &Broker) -> BTreeMap<String, Vec<String>> {
     let mut events = BTreeMap::<String, Vec<String>>::new();
-    for it in read_all(&broker.client().await, "order.events").await {
-        let event: Value = serde_json::from_str(text(&it.record)).unwrap();
+    for stored in read_all(&broker.client().await, "order.events").await {
+        let event: Value = serde_json::from_str(text(&stored.record)).unwrap();
         let word = |name: &str| event[name].as_str().unwrap().to_owned();
         events.entry(word("id")).or_default().push(word("status"));
     }
     events
 }
 
-/// Waits until every order has ended.
+/// Waits until every order is complete.
 async fn finished(broker: &Broker) -> BTreeMap<String, Vec<String>> {
-    logmill_tests::until("every order comes to its end", async || {
+    logmill_tests::until("every order is complete", async || {
         for module in MODULES {
             broker.settled(module).await;
         }
         let events = events(broker).await;
-        let released = events.values().flatten().filter(|it| *it == "released").count();
+        let released = events.values().flatten().filter(|status| *status == "released").count();
         (released == 2).then_some(events)
     })
     .await
@@ -63,14 +63,14 @@ fn expected() -> BTreeMap<String, Vec<String>> {
 async fn stock(broker: &Broker) -> BTreeMap<String, String> {
     let args = ["module", "state", "stock", "ls", "-o", "json"];
     let entries: Vec<Value> = broker.logmill(&args).await.ok().json();
-    let pair = |it: &Value| {
-        (it["key"].as_str().unwrap().to_owned(), it["value"].as_str().unwrap().to_owned())
+    let pair = |entry: &Value| {
+        (entry["key"].as_str().unwrap().to_owned(), entry["value"].as_str().unwrap().to_owned())
     };
     entries.iter().map(pair).collect()
 }
 
 #[tokio::test]
-async fn each_order_ends_once_although_the_broker_is_killed_and_orders_are_repeated() {
+async fn each_order_completes_once_despite_kills_and_duplicates() {
     let broker = deployed().await;
     produce_input(&broker).await;
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
@@ -96,7 +96,7 @@ async fn each_order_ends_once_although_the_broker_is_killed_and_orders_are_repea
     for module in MODULES {
         broker.logmill(&["module", "reset", module, "--to", "earliest", "--yes"]).await.ok();
     }
-    let failed = |it: &DeploymentDescription| it.counts.dead_lettered == 4;
+    let failed = |status: &DeploymentDescription| status.counts.dead_lettered == 4;
     broker.described("charge", failed).await;
     for module in MODULES {
         broker.settled(module).await;
@@ -105,6 +105,6 @@ async fn each_order_ends_once_although_the_broker_is_killed_and_orders_are_repea
     assert_eq!(stock(&broker).await, left);
     let dead_letters: Vec<Value> = broker.run("dlq show charge -o json").await.ok().json();
     let reasons: Vec<&str> =
-        dead_letters.iter().map(|it| it["dlq"]["reason"].as_str().unwrap()).collect();
+        dead_letters.iter().map(|entry| entry["dlq"]["reason"].as_str().unwrap()).collect();
     assert_eq!(reasons, ["rejected", "error", "rejected", "error"]);
 }

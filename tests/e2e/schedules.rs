@@ -1,4 +1,4 @@
-//! Delayed records, cron entries, and records that expire.
+//! Delayed records, cron schedules, and record expiry.
 
 use logmill_client::{DeliverAt, Record, ScheduleRequest, World};
 use logmill_tests::{Broker, guest, until};
@@ -7,27 +7,27 @@ use serde_json::{Value, json};
 use crate::PROGRAM;
 
 async fn delayed(broker: &Broker, line: &str) -> String {
-    let answer: Value = broker.json(line).await;
-    answer["id"].as_str().unwrap().to_owned()
+    let response: Value = broker.json(line).await;
+    response["id"].as_str().unwrap().to_owned()
 }
 
 /// Waits until a topic has these values.
-async fn has(broker: &Broker, topic: &str, values: &[&str]) {
-    let look = async || (broker.values(topic).await == values).then_some(());
-    until(&format!("{topic} has {values:?}"), look).await;
+async fn wait_for_values(broker: &Broker, topic: &str, values: &[&str]) {
+    let check = async || (broker.values(topic).await == values).then_some(());
+    until(&format!("{topic} has {values:?}"), check).await;
 }
 
 #[tokio::test]
-async fn a_delayed_record_comes_later_once_or_not_at_all_if_it_was_canceled() {
+async fn a_delayed_record_is_delivered_once_unless_it_is_canceled() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let first = delayed(&broker, "produce t first --delay 1h --key k --header a=1").await;
     let second = delayed(&broker, "produce t second --delay 300d").await;
     let third = delayed(&broker, "produce t third --delay 1500ms").await;
     delayed(&broker, "produce t now --deliver-at 2020-01-01T00:00:00Z").await;
-    has(&broker, "t", &["now"]).await;
+    wait_for_values(&broker, "t", &["now"]).await;
     let waiting = broker.run("schedule ls --topic t -o json").await.ok().json::<Value>();
-    let ids: Vec<_> = waiting.iter().map(|it| it["id"].as_str().unwrap()).collect();
+    let ids: Vec<_> = waiting.iter().map(|entry| entry["id"].as_str().unwrap()).collect();
     assert!(ids.ends_with(&[&first, &second]), "{ids:?}");
     let shown: Value = broker.json(&format!("schedule describe {first}")).await;
     let record = json!([shown["topic"], shown["key"], shown["value"], shown["headers"]]);
@@ -36,7 +36,7 @@ async fn a_delayed_record_comes_later_once_or_not_at_all_if_it_was_canceled() {
     assert_eq!(canceled, json!({"id": first, "canceled": true}));
 
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    has(&broker, "t", &["now", "third"]).await;
+    wait_for_values(&broker, "t", &["now", "third"]).await;
     for id in [first, third] {
         let line = format!("schedule cancel {id}");
         broker.run(&line).await.rejected(3, "is no longer pending");
@@ -47,10 +47,10 @@ async fn a_delayed_record_comes_later_once_or_not_at_all_if_it_was_canceled() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_delayed_is_rejected() {
+async fn invalid_schedules_are_rejected() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    for (line, code, says) in [
+    for (line, code, message) in [
         ("produce t v --delay 366d", 1, "at most 365 days"),
         ("produce t v --deliver-at 2400-01-01T00:00:00Z", 1, "at most 365 days"),
         ("produce t v --deliver-at tomorrow", 2, "include a time zone"),
@@ -66,7 +66,7 @@ async fn what_can_not_be_delayed_is_rejected() {
         ("topic create u --ttl 0s", 2, "ttl must be greater than 0"),
         ("cron delete c --yes", 1, "`logmill cron ls` lists them"),
     ] {
-        broker.run(line).await.rejected(code, says);
+        broker.run(line).await.rejected(code, message);
     }
     let cron = async |expression: &str, flags: &[&str]| {
         let args = ["cron", "create", "c", "--on", "t", expression, "v"];
@@ -86,7 +86,7 @@ async fn what_can_not_be_delayed_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_cron_entry_produces_its_record_at_its_times_also_after_a_kill() {
+async fn a_cron_schedule_fires_on_time_across_a_kill() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let args = ["cron", "create", "c", "--on", "t", "* * * * * *", "tick", "--key", "k"];
@@ -103,10 +103,14 @@ async fn a_cron_entry_produces_its_record_at_its_times_also_after_a_kill() {
     until("there are five records", five).await;
     broker.run("cron delete c --yes").await.ok();
     let records = broker.run("consume t -o json").await.ok().json::<Value>();
-    let times: Vec<u64> = records.iter().map(|it| it["create_ts"].as_u64().unwrap()).collect();
-    // Each time has one record, and each record a time.
-    assert!(times.is_sorted_by(|a, b| a < b) && times.iter().all(|it| it % 1000 == 0), "{times:?}");
-    assert!(records.iter().all(|it| it["key"] == "k" && it["value"] == "tick"));
+    let times: Vec<u64> =
+        records.iter().map(|record| record["create_ts"].as_u64().unwrap()).collect();
+    // Each tick produces exactly one record, with the tick's time.
+    assert!(
+        times.is_sorted_by(|a, b| a < b) && times.iter().all(|time| time % 1000 == 0),
+        "{times:?}"
+    );
+    assert!(records.iter().all(|record| record["key"] == "k" && record["value"] == "tick"));
 }
 
 #[tokio::test]
@@ -121,19 +125,19 @@ async fn modules_delay_their_outputs_and_get_no_expired_records() {
     }
     let settled = broker.settled("m").await;
     assert_eq!((settled.counts.done, settled.counts.dead_lettered), (3, 2));
-    has(&broker, "out", &["3 done", "1 later 500"]).await;
+    wait_for_values(&broker, "out", &["3 done", "1 later 500"]).await;
     let waiting = broker.run("schedule ls -o json").await.ok().json::<Value>();
     assert_eq!(waiting.len(), 1);
     let trace = broker.run("trace in 0 1").await.ok().stdout;
     assert!(trace.contains("delayed a record"), "{trace}");
     let dead = broker.run("dlq show m --reason expired -o json").await.ok().json::<Value>();
     assert_eq!((dead.len(), &dead[0]["dlq"]["attempts"]), (2, &json!(0)));
-    // A person may insist.
+    // An explicit redrive overrides the expiry.
     broker.run("dlq redrive m").await.ok();
-    broker.described("m", |it| it.counts.done == 5).await;
+    broker.described("m", |status| status.counts.done == 5).await;
     broker.run("topic alter in --on-expired drop").await.ok();
     broker.logmill(&["produce", "in", "6 done", "--header", "ttl=0s"]).await.ok();
-    broker.described("m", |it| it.counts.expired == 1).await;
+    broker.described("m", |status| status.counts.expired == 1).await;
     let replay: Value = broker.json("replay m --from earliest").await;
     assert_eq!(replay["differences"], 0, "{replay}");
     assert_eq!(broker.run("schedule ls -o json").await.ok().json::<Value>().len(), 1);

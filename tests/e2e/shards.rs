@@ -18,7 +18,7 @@ use tokio::process::Command;
 use crate::PROGRAM;
 
 /// Three brokers, each with a shard, and a topic `tN` in each.
-async fn three() -> Cluster {
+async fn start_three_shards() -> Cluster {
     let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
     for shard in 0..3 {
         let line = format!("topic create t{shard} --partitions 2 --shard {shard}");
@@ -33,7 +33,7 @@ async fn produce(client: &Client, topic: &str, count: usize) {
         // The flush returns the outcome.
         let _ticket = producer.send(record(&number.to_string(), "x")).await.unwrap();
     }
-    within("all is acked", producer.flush()).await.unwrap();
+    within("all records are acked", producer.flush()).await.unwrap();
 }
 
 async fn count(client: &Client, topic: &str) -> usize {
@@ -41,14 +41,14 @@ async fn count(client: &Client, topic: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_topics_of_all_shards_are_used_like_those_of_one() {
-    let cluster = three().await;
-    let owners = [0, 1, 2].map(async |it| cluster.owner_of(it).await);
+async fn sharding_is_transparent_to_clients() {
+    let cluster = start_three_shards().await;
+    let owners = [0, 1, 2].map(async |shard| cluster.owner_of(shard).await);
     let mut different = BTreeSet::new();
     for owner in owners {
         different.insert(owner.await);
     }
-    assert_eq!(different.len(), 3, "each broker has one");
+    assert_eq!(different.len(), 3, "each broker owns one shard");
     let broker = &cluster.brokers[&0];
     let client = broker.client().await;
     for topic in ["t0", "t1", "t2"] {
@@ -63,13 +63,13 @@ async fn the_topics_of_all_shards_are_used_like_those_of_one() {
     broker.run("module pause count").await.ok();
     broker.run("module resume count").await.ok();
     broker.run("dlq ls").await.ok();
-    // What is not given stays.
+    // Omitted settings are kept.
     broker.deploy("count", World::Consumer, &component, "--max-attempts 3").await;
     let names: Vec<_> = client.admin().topics().await.unwrap();
-    let names: Vec<_> = names.iter().map(|it| it.name.as_str()).collect();
+    let names: Vec<_> = names.iter().map(|topic| topic.name.as_str()).collect();
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
-    let apart = broker.run("topic create counts --shard 2").await;
-    apart.rejected(1, "topic counts already exists");
+    let duplicate = broker.run("topic create counts --shard 2").await;
+    duplicate.rejected(1, "topic counts already exists");
     broker.run("topic delete t2 --yes").await.ok();
     broker.run("topic describe t2").await.rejected(1, "does not exist");
     broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");
@@ -78,8 +78,8 @@ async fn the_topics_of_all_shards_are_used_like_those_of_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_and_tokens_hold_for_all_shards() {
-    let cluster = three().await;
+async fn groups_and_tokens_apply_to_all_shards() {
+    let cluster = start_three_shards().await;
     let broker = &cluster.brokers[&0];
     let client = broker.client().await;
     produce(&client, "t1", 100).await;
@@ -97,7 +97,7 @@ async fn groups_and_tokens_hold_for_all_shards() {
     produce(&client, "t1", 10).await;
     let lag = async || {
         let group = client.admin().group("g".parse().unwrap()).await.unwrap();
-        group.partitions.iter().map(|it| it.lag).sum::<u64>()
+        group.partitions.iter().map(|partition| partition.lag).sum::<u64>()
     };
     assert_eq!(lag().await, 10);
     broker.run("group reset g --topic t1 --from latest --yes").await.ok();
@@ -118,41 +118,42 @@ async fn groups_and_tokens_hold_for_all_shards() {
         Some(ErrorCode::Forbidden)
     );
     broker.run("token revoke shop --yes").await.ok();
-    let ended = within("the subscription ends", async {
+    let closed = within("the subscription is closed", async {
         loop {
             if let Err(error) = reading.next().await.unwrap() {
                 return error;
             }
         }
     });
-    assert_eq!(ended.await.code(), Some(ErrorCode::Unauthenticated));
+    assert_eq!(closed.await.code(), Some(ErrorCode::Unauthenticated));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_several_topics_with_one_name_only_one_is_created() {
-    let cluster = three().await;
+async fn only_one_concurrent_create_of_a_topic_succeeds() {
+    let cluster = start_three_shards().await;
     for round in 0..3 {
         let create = async |shard: usize| {
             let line = format!("topic create same{round} --shard {shard}");
             cluster.brokers[&shard].run(&line).await.code == Some(0)
         };
         let created = tokio::join!(create(0), create(1), create(2));
-        let created = [created.0, created.1, created.2].into_iter().filter(|it| *it).count();
+        let created =
+            [created.0, created.1, created.2].into_iter().filter(|is_created| *is_created).count();
         assert_eq!(created, 1, "round {round}");
     }
 }
 
-/// What kcat prints, which begins at this broker.
+/// Runs kcat with this broker as its bootstrap server.
 async fn kcat(broker: &Broker, args: &str, input: &str) -> CommandResult {
     let mut command = Command::new(require("kcat"));
     command.args(["-b", broker.connection().kafka.as_deref().unwrap()]).args(args.split(' '));
-    within("kcat ends", CommandResult::run(&mut command, input.as_bytes())).await
+    within("kcat exits", CommandResult::run(&mut command, input.as_bytes())).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs kcat"]
 async fn kafka_clients_find_the_owner_of_each_topic() {
-    let cluster = three().await;
+    let cluster = start_three_shards().await;
     let first = &cluster.brokers[&0];
     first.run("token create anonymous --allow produce --allow consume --allow admin").await.ok();
     for (number, broker) in &cluster.brokers {
@@ -182,22 +183,22 @@ async fn kafka_clients_find_the_owner_of_each_topic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_moves_between_shards_while_it_is_used() {
-    let cluster = three().await;
+    let cluster = start_three_shards().await;
     let broker = &cluster.brokers[&0];
     broker.run("topic create moving --partitions 4").await.ok();
     let client = broker.client().await;
     let producer = client.producer("moving".parse().unwrap()).await.unwrap();
     let is_done = Arc::new(AtomicBool::new(false));
-    let until_told = Arc::clone(&is_done);
+    let stop = Arc::clone(&is_done);
     let producing = tokio::spawn(async move {
         let mut sent = 0;
-        while !until_told.load(Ordering::Relaxed) {
-            let tickets = (sent..sent + 50).map(|it| record(&it.to_string(), it.to_string()));
+        while !stop.load(Ordering::Relaxed) {
+            let tickets = (sent..sent + 50).map(|nth| record(&nth.to_string(), nth.to_string()));
             for record in tickets {
                 // The flush returns the outcome.
                 let _ticket = producer.send(record).await.unwrap();
             }
-            within("all is acked", producer.flush()).await.unwrap();
+            within("all records are acked", producer.flush()).await.unwrap();
             sent += 50;
         }
         sent
@@ -206,11 +207,11 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     let group = options.clone().group("g".parse().unwrap());
     let mut following = client.subscribe(options.from(StartPosition::Earliest)).await.unwrap();
     let mut followed = Vec::new();
-    let mut of_group = Vec::new();
+    let mut read_by_group = Vec::new();
     for shard in [1, 2, 0] {
         let mut member = client.subscribe(group.clone().until_end()).await.unwrap();
         while let Some(next) = within("a record", member.next()).await {
-            of_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
+            read_by_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
         }
         member.close().await;
         broker.run(&format!("topic move moving --shard {shard}")).await.ok();
@@ -223,14 +224,14 @@ async fn a_topic_moves_between_shards_while_it_is_used() {
     }
     let mut member = client.subscribe(group.until_end()).await.unwrap();
     while let Some(next) = within("a record", member.next()).await {
-        of_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
+        read_by_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
     }
     followed.sort_unstable();
-    of_group.sort_unstable();
+    read_by_group.sort_unstable();
     let all: Vec<u32> = (0..sent).collect();
-    assert_eq!(count(&client, "moving").await, all.len(), "none lost, none twice");
+    assert_eq!(count(&client, "moving").await, all.len(), "lost or duplicated records");
     assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
-    assert!(of_group == all, "the group read {} of {sent} records", of_group.len());
+    assert!(read_by_group == all, "the group read {} of {sent} records", read_by_group.len());
     broker.run("topic move moving --shard 0").await.rejected(1, "it is already in shard 0");
 }
 

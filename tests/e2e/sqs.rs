@@ -1,4 +1,4 @@
-//! Unmodified clients of Amazon SQS use queues: boto3, and Celery.
+//! Unmodified Amazon SQS clients: boto3 and Celery.
 
 use std::process::Stdio;
 
@@ -51,14 +51,14 @@ async fn a_message_that_fails_too_often_is_a_dead_letter_that_can_be_moved_back(
 
 #[tokio::test]
 #[ignore = "needs boto3"]
-async fn a_queue_that_was_rejected_or_deleted_leaves_nothing_to_the_next_of_its_name() {
+async fn a_rejected_or_deleted_queue_leaves_nothing_for_a_new_queue_of_the_same_name() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "refused_queue", "app --allow admin").await;
 }
 
 #[tokio::test]
 #[ignore = "needs boto3"]
-async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_more() {
+async fn receiving_does_not_resume_a_paused_queue_that_lost_messages() {
     let config = Some("retention_interval_ms = 20".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
     assert_eq!(
@@ -70,21 +70,21 @@ async fn a_paused_queue_that_lost_messages_stays_paused_when_somebody_asks_for_m
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
     broker.run("topic alter mails --retention-time 1ms --yes").await.ok();
-    broker.described("mails", |it| it.lanes[0].state == LaneState::Lost).await;
+    broker.described("mails", |status| status.lanes[0].state == LaneState::Lost).await;
     run(&broker, "paused", "app --allow admin").await;
-    broker.described("mails", |it| it.state == DeploymentStatus::Paused).await;
+    broker.described("mails", |status| status.state == DeploymentStatus::Paused).await;
 }
 
 #[tokio::test]
 #[ignore = "needs boto3"]
-async fn a_delayed_message_comes_later() {
+async fn a_delayed_message_is_delivered_later() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "delayed", "app --allow admin").await;
 }
 
 #[tokio::test]
 #[ignore = "needs boto3"]
-async fn bad_requests_get_the_errors_of_sqs() {
+async fn bad_requests_get_sqs_errors() {
     let broker = Broker::start(PROGRAM).await;
     run(&broker, "bad_input", "app --allow admin").await;
     run(&broker, "denied", "sender --allow produce --topic q*").await;
@@ -117,9 +117,9 @@ async fn celery_runs_tasks_and_retries_them() {
     }
     let lines = || std::fs::read_to_string(&done).unwrap_or_default();
     until("both tasks are done", async || {
-        let ended = worker.try_wait().unwrap();
+        let exit = worker.try_wait().unwrap();
         let log = || std::fs::read_to_string(broker.data().path().join("celery.log"));
-        assert!(ended.is_none(), "Celery has ended: {}", log().unwrap());
+        assert!(exit.is_none(), "Celery exited: {}", log().unwrap());
         let all = lines();
         (all.contains("succeed 0") && all.contains("retried 1")).then_some(())
     })

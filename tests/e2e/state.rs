@@ -1,4 +1,4 @@
-//! Module state: as exact as the outputs, over deploys, restarts and kills.
+//! Module state stays consistent with the outputs across deploys, restarts and kills.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +33,11 @@ async fn produce(broker: &Broker, topic: &str, partition: u32, values: &[&str]) 
 }
 
 /// The lines printed by `module state`.
-async fn state(broker: &Broker, what: &str) -> Vec<String> {
-    let typed = format!("module state r {what} -o json");
-    let result = broker.logmill(&typed.split(' ').collect::<Vec<_>>()).await.ok();
+async fn state(broker: &Broker, args: &str) -> Vec<String> {
+    let line = format!("module state r {args} -o json");
+    let result = broker.logmill(&line.split(' ').collect::<Vec<_>>()).await.ok();
     let entries: Vec<Entry> = result.json();
-    entries.into_iter().map(|it| entry(&it.topic, it.partition, &it.key, it.value)).collect()
+    entries.into_iter().map(|row| entry(&row.topic, row.partition, &row.key, row.value)).collect()
 }
 
 #[tokio::test]
@@ -64,14 +64,14 @@ async fn a_count_continues_after_failures_a_restart_and_a_kill() {
     broker.deploy("r", World::Consumer, &component, flags).await;
     let counts = broker.settled("r").await.counts;
     assert_eq!((counts.done, counts.dropped, counts.dead_lettered), (9, 1, 3));
-    let of_both: BTreeMap<String, u32> =
-        broker.values("out").await.into_iter().fold(BTreeMap::new(), |mut seen, it| {
-            *seen.entry(it).or_default() += 1;
+    let output_counts: BTreeMap<String, u32> =
+        broker.values("out").await.into_iter().fold(BTreeMap::new(), |mut seen, output| {
+            *seen.entry(output).or_default() += 1;
             seen
         });
     // Partitions have their own keys, so both have an `a 1`.
     let expected = [("a -", 1), ("a 1", 2), ("a 2", 2), ("b -", 1), ("b 1", 2)];
-    assert_eq!(of_both, expected.map(|(said, times)| (said.to_owned(), times)).into());
+    assert_eq!(output_counts, expected.map(|(output, times)| (output.to_owned(), times)).into());
     let all = [entry("in", 0, "a", "2"), entry("in", 0, "b", "1"), entry("in", 1, "a", "1")];
     assert_eq!(state(&broker, "ls").await, all);
 
@@ -117,15 +117,15 @@ async fn state_is_listed_by_lane_and_page() {
     assert_eq!(all[..2500], expected);
     let larges = state(&broker, "ls --topic b --partition 0").await;
     assert_eq!(larges, all[2500..2503]);
-    assert!(larges.iter().all(|it| it.len() > 900_000));
+    assert!(larges.iter().all(|line| line.len() > 900_000));
     let k7 = [entry("a", 1, "k0007", "1"), entry("b", 1, "k0007", "1")];
     assert_eq!(state(&broker, "get k0007").await, k7);
     assert_eq!(state(&broker, "get k0007 --topic b").await, k7[1..]);
     let printed = broker.run("module state r get k0007").await.ok();
     assert_eq!(printed.stdout, "a/1  k0007  1\nb/1  k0007  1\n");
-    let rejected = async |args: &[&str], says: &str| {
+    let rejected = async |args: &[&str], message: &str| {
         let args: Vec<&str> = ["module", "state"].iter().chain(args).copied().collect();
-        broker.logmill(&args).await.rejected(1, says);
+        broker.logmill(&args).await.rejected(1, message);
     };
     rejected(&["r", "get", "k0007", "--partition", "7"], "has no key \"k0007\"").await;
     rejected(&["r", "ls", "--topic", "c"], "topic c does not exist").await;
@@ -133,7 +133,7 @@ async fn state_is_listed_by_lane_and_page() {
 }
 
 #[tokio::test]
-async fn a_new_lane_does_not_inherit_the_state_of_an_ended_one() {
+async fn a_new_lane_does_not_inherit_the_state_of_a_removed_one() {
     let component = guest(STATEFUL).await;
     let mut broker = Broker::start(PROGRAM).await;
     for topic in ["a", "b"] {
@@ -143,12 +143,12 @@ async fn a_new_lane_does_not_inherit_the_state_of_an_ended_one() {
     let both = "--on a --on b --out out --from earliest";
     broker.deploy("r", World::Consumer, &component, both).await;
     broker.settled("r").await;
-    let of = |topic: &str, count: &str| entry(topic, 0, "n", count);
-    assert_eq!(state(&broker, "ls").await, [of("a", "2"), of("b", "2")]);
+    let count_in = |topic: &str, count: &str| entry(topic, 0, "n", count);
+    assert_eq!(state(&broker, "ls").await, [count_in("a", "2"), count_in("b", "2")]);
     // It reads from the beginning again.
     for (restart, count) in [(false, "3"), (true, "4")] {
         broker.deploy("r", World::Consumer, &component, "--on a --yes").await;
-        assert_eq!(state(&broker, "ls").await, [of("a", "2")]);
+        assert_eq!(state(&broker, "ls").await, [count_in("a", "2")]);
         if restart {
             let data = broker.kill().await;
             broker = Broker::start_on(PROGRAM, &data).await;
@@ -157,7 +157,7 @@ async fn a_new_lane_does_not_inherit_the_state_of_an_ended_one() {
         broker.running("r").await;
         produce(&broker, "b", 0, &["2 count n"]).await;
         broker.settled("r").await;
-        assert_eq!(state(&broker, "ls").await, [of("a", "2"), of("b", count)]);
+        assert_eq!(state(&broker, "ls").await, [count_in("a", "2"), count_in("b", count)]);
     }
     // Nor does a new deployment with the name of a deleted one.
     broker.run("module delete r --yes").await.ok();
@@ -190,13 +190,13 @@ async fn a_lane_halts_at_its_state_limit_and_only_a_per_call_limit_fails_the_rec
     let counts = broker.settled("r").await.counts;
     assert_eq!((counts.done, counts.dead_lettered), (19, 1));
     let dead_letters: Vec<Value> = broker.run("dlq show r -o json").await.ok().json();
-    let said: Vec<(&str, &str)> = dead_letters
+    let reasons: Vec<(&str, &str)> = dead_letters
         .iter()
-        .map(|it| (it["value"].as_str().unwrap(), it["dlq"]["reason"].as_str().unwrap()))
+        .map(|entry| (entry["value"].as_str().unwrap(), entry["dlq"]["reason"].as_str().unwrap()))
         .collect();
-    assert_eq!(said, [("99 large 1048577", "state-limit")]);
+    assert_eq!(reasons, [("99 large 1048577", "state-limit")]);
     let keys: Vec<Entry> = broker.run("module state r ls -o json").await.ok().json();
-    let keys: Vec<&str> = keys.iter().map(|it| it.key.as_str()).collect();
+    let keys: Vec<&str> = keys.iter().map(|entry| entry.key.as_str()).collect();
     assert_eq!((keys.len(), keys[17], keys[18]), (19, "17", "n"));
 }
 

@@ -37,18 +37,18 @@ async fn a_token_allows_only_its_rights_on_its_topics() {
     assert!(is_forbidden(admin.tokens().await, "admin"));
     assert!(is_forbidden(admin.pause("m".parse().unwrap()).await, "deploy"));
     let topics = admin.topics().await.unwrap();
-    assert_eq!(topics.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["orders.eu"]);
+    assert_eq!(topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["orders.eu"]);
 }
 
 #[tokio::test]
-async fn the_records_in_a_replay_are_only_for_tokens_of_its_topics_also_when_its_module_is_gone() {
+async fn a_replay_needs_rights_on_its_topics_even_after_its_deployment_is_deleted() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("secret", 1).await;
     broker.create_topic("public", 1).await;
     let flags = "--on secret --from earliest";
     broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;
     broker.run("produce secret 0").await.ok();
-    broker.described("m", |it| it.counts.dead_lettered == 1).await;
+    broker.described("m", |status| status.counts.dead_lettered == 1).await;
     broker.run("replay m --from earliest").await.ok();
     let id = broker.admin().await.replays().await.unwrap()[0].replay;
     let created: Value = broker.json("token create team --allow deploy --topic public").await;
@@ -60,7 +60,7 @@ async fn the_records_in_a_replay_are_only_for_tokens_of_its_topics_also_when_its
 }
 
 #[tokio::test]
-async fn a_revoked_token_ends_its_connections_and_survives_no_restart() {
+async fn revoking_a_token_closes_its_connections_and_survives_a_restart() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     let created: Value = broker.json("token create shop --allow consume").await;
@@ -69,8 +69,8 @@ async fn a_revoked_token_ends_its_connections_and_survives_no_restart() {
     let mut reading = client.subscribe(SubscribeOptions::new("t".parse().unwrap())).await.unwrap();
     assert_eq!(broker.json::<Value>("token ls").await["allow"], json!(["consume"]));
     broker.run("token revoke shop --yes").await.ok();
-    let ended = within("the subscription ends", reading.next()).await.unwrap();
-    assert_eq!(ended.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
+    let closed = within("the subscription is closed", reading.next()).await.unwrap();
+    assert_eq!(closed.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     assert_eq!(connect(&broker, token).await.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
     broker.run("token revoke shop --yes").await.rejected(1, "token shop does not exist");

@@ -23,7 +23,7 @@ fn attempt(number: u64, verdict: &str, outputs: Value) -> Value {
 }
 
 #[tokio::test]
-async fn each_attempt_has_its_verdict_and_the_positions_of_its_outputs_also_after_a_kill() {
+async fn each_attempt_has_its_verdict_and_output_positions_after_a_kill() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;
@@ -44,9 +44,9 @@ async fn each_attempt_has_its_verdict_and_the_positions_of_its_outputs_also_afte
     let outputs: Vec<String> = read_all(&broker.client().await, "out")
         .await
         .iter()
-        .map(|it| text(&it.record).to_owned())
+        .map(|stored| text(&stored.record).to_owned())
         .collect();
-    let at = |value: &str| outputs.iter().position(|it| it == value).unwrap();
+    let at = |value: &str| outputs.iter().position(|output| output == value).unwrap();
     for (offset, value) in [(0, "0 to out"), (6, "6 to out")] {
         let written = json!([{"topic": "out", "partition": 0, "offset": at(value)}]);
         assert_eq!(trace(&broker, offset).await, [attempt(1, "done", written)], "{value}");
@@ -88,10 +88,10 @@ async fn pending_consumers_and_later_versions_are_listed() {
     let flags = "--on in --out out --from earliest --order key --backoff fixed:1h";
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.produce("in", &["0 fail", "1 none"]).await;
-    broker.described("m", |it| it.lanes[0].parked == 1 && it.counts.done == 1).await;
+    broker.described("m", |status| status.lanes[0].parked == 1 && status.counts.done == 1).await;
     broker.deploy("m", World::Consumer, &component, "--max-attempts 4").await;
     broker.run("module pause m").await.ok();
-    broker.described("m", |it| it.state == DeploymentStatus::Paused).await;
+    broker.described("m", |status| status.state == DeploymentStatus::Paused).await;
     broker.produce("in", &["2 none"]).await;
 
     let waiting = |attempts| json!({"deployment": "m", "verdict": "waiting", "attempts": attempts});
@@ -102,7 +102,7 @@ async fn pending_consumers_and_later_versions_are_listed() {
     );
     assert_eq!(trace(&broker, 2).await, [waiting(0)]);
     broker.run("module resume m").await.ok();
-    broker.described("m", |it| it.counts.done == 2).await;
+    broker.described("m", |status| status.counts.done == 2).await;
     assert_eq!(trace(&broker, 2).await[0]["version"], json!(2));
     assert_eq!(trace(&broker, 1).await[0]["version"], json!(1));
 }
@@ -116,17 +116,17 @@ async fn a_record_is_traced_back_to_its_source_and_through_the_modules_after_it(
         broker.deploy(name, World::Consumer, &component, &flags).await;
     }
     broker.produce("in", &["0 drop", "1 done", "2 done 2", "3 reject"]).await;
-    broker.described("second", |it| it.counts.done == 3).await;
+    broker.described("second", |status| status.counts.done == 3).await;
     let back = broker.run("trace out 0 2").await.ok().stdout;
     let lines: Vec<&str> = back.lines().collect();
     assert_eq!(lines[0], "made from middle/0@1 by second v1");
     assert_eq!(lines[1], "made from in/0@2 by first v1");
-    let forth: Vec<Value> = broker.run("trace in 0 1 -o json").await.ok().json();
-    assert_eq!((forth.len(), &forth[0]["deployment"]), (2, &json!("first")));
+    let forward: Vec<Value> = broker.run("trace in 0 1 -o json").await.ok().json();
+    assert_eq!((forward.len(), &forward[0]["deployment"]), (2, &json!("first")));
     let record = json!({"topic": "middle", "partition": 0, "offset": 0});
-    assert_eq!((&forth[1]["deployment"], &forth[1]["record"]), (&json!("second"), &record));
+    assert_eq!((&forward[1]["deployment"], &forward[1]["record"]), (&json!("second"), &record));
     let all: Vec<Value> = broker.run("trace --of first -o json").await.ok().json();
-    let verdicts: Vec<&str> = all.iter().map(|it| it["verdict"].as_str().unwrap()).collect();
+    let verdicts: Vec<&str> = all.iter().map(|entry| entry["verdict"].as_str().unwrap()).collect();
     assert_eq!(verdicts, ["drop", "done", "done", "dead-letter"]);
     let rejected: Vec<Value> =
         broker.run("trace --of first --reason rejected --version 1 -o json").await.ok().json();

@@ -1,4 +1,4 @@
-//! Runs `examples/github-triage` as its project file says, and checks its expected outputs.
+//! Runs `examples/github-triage` from its project file, and checks its expected outputs.
 
 use logmill_tests::expected::{Expected, outputs};
 use logmill_tests::{Broker, example};
@@ -21,17 +21,17 @@ async fn the_example_deploys_and_has_its_expected_outputs() {
     let expected = Expected::read(&dir.join("expected.ndjson"));
     assert_eq!(description.counts.outputs as usize, expected.outputs.values().sum::<usize>());
     assert_eq!(outputs(&broker, "triage").await, expected.outputs);
-    let of = |verdict: &str| expected.count(verdict);
+    let verdicts = |verdict: &str| expected.count(verdict);
     let got = description.counts;
-    assert_eq!((got.done, got.dropped), (of("done"), of("drop")));
-    assert_eq!(got.retried, of("retry"));
-    assert_eq!(got.dead_lettered, of("dead-letter"));
+    assert_eq!((got.done, got.dropped), (verdicts("done"), verdicts("drop")));
+    assert_eq!(got.retried, verdicts("retry"));
+    assert_eq!(got.dead_lettered, verdicts("dead-letter"));
 
     // GitHub repeats its deliveries: handled records are skipped, and the dead-lettered ones fail
     // again.
     produce_input(&broker).await;
     let again = broker.settled("triage").await.counts;
-    assert_eq!(again.duplicates, of("done") + of("drop"));
+    assert_eq!(again.duplicates, verdicts("done") + verdicts("drop"));
     assert_eq!((again.done, again.dropped, again.outputs), (got.done, got.dropped, got.outputs));
     assert_eq!(again.dead_lettered, 2 * got.dead_lettered);
     assert_eq!(outputs(&broker, "triage").await, expected.outputs);
@@ -45,7 +45,7 @@ async fn the_example_deploys_and_has_its_expected_outputs() {
     }
 }
 
-/// Produces the example's input as its project file says.
+/// Produces the input that the example's project file specifies.
 async fn produce_input(broker: &Broker) {
     let file = example("data/github-webhooks.jsonl");
     let args = [

@@ -22,26 +22,26 @@ fn golden(name: &str) -> Vec<PathBuf> {
 async fn start(data: &DataDir) -> Broker {
     let config = Some("journal_file_bytes = \"1MiB\"\nretention_interval_ms = 20\n".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::on(data) }).await;
-    broker.described("worker", |it| it.lanes.iter().all(|lane| lane.lag == 0)).await;
+    broker.described("worker", |status| status.lanes.iter().all(|lane| lane.lag == 0)).await;
     broker
 }
 
 /// Compares the broker's content with the expected listing.
-async fn has(broker: &Broker, expected: &str, what: &str) {
+async fn assert_listing(broker: &Broker, expected: &str, context: &str) {
     let found = listing(&broker.client().await).await;
     let mut lines = found.lines().zip(expected.lines());
     if let Some((found, expected)) = lines.find(|(found, expected)| found != expected) {
-        panic!("{what}:\nfound    {found}\nexpected {expected}");
+        panic!("{context}:\nfound    {found}\nexpected {expected}");
     }
-    assert_eq!(found.lines().count(), expected.lines().count(), "{what}");
+    assert_eq!(found.lines().count(), expected.lines().count(), "{context}");
 }
 
 async fn last(broker: &Broker, topic: &str) -> ConsumedRecord {
     read_all(&broker.client().await, topic).await.pop().unwrap()
 }
 
-async fn is_lost(broker: &Broker) {
-    broker.described("lagging", |it| it.lanes[0].state == LaneState::Lost).await;
+async fn wait_until_lost(broker: &Broker) {
+    broker.described("lagging", |status| status.lanes[0].state == LaneState::Lost).await;
 }
 
 /// Finishes everything that was in progress.
@@ -62,14 +62,14 @@ async fn work(broker: &Broker) {
     assert!((2..routed).contains(&filtered.lines().count()), "{filtered}");
     assert!(filtered.lines().all(|line| line.contains("to elsewhere")), "{filtered}");
 
-    broker.described("worker", |it| it.lanes[0].lag == 0).await;
+    broker.described("worker", |status| status.lanes[0].lag == 0).await;
     assert_eq!(text(&last(broker, "out").await.record), "100 done again");
     broker.run("module resume patient").await.ok();
     let counts = broker.settled("patient").await.counts;
     // One of its three attempts was made before.
     assert_eq!((counts.errors, counts.dead_lettered, counts.done), (3, 1, 1));
     let dead_letter = last(broker, "patient.dlq").await.record;
-    assert_eq!(dead_letter.header("dlq-attempts").map(|it| &it[..]), Some(&b"3"[..]));
+    assert_eq!(dead_letter.header("dlq-attempts").map(|value| &value[..]), Some(&b"3"[..]));
     broker.run("module resume lagging --skip-lost").await.ok();
     let counts = broker.settled("lagging").await.counts;
     assert_eq!((counts.lost, counts.done), (2, 1));
@@ -80,19 +80,19 @@ async fn data_directories_of_every_version_are_read_unchanged_and_continue() {
     for golden in ["stopped", "killed"].into_iter().flat_map(golden) {
         let expected = std::fs::read_to_string(golden.with_extension("txt")).unwrap();
         for derived in [true, false] {
-            let what = format!("{}, with what is derived: {derived}", golden.display());
+            let context = format!("{}, with derived files: {derived}", golden.display());
             let copy = DataDir::copy_of(&golden);
             let data = if derived { copy } else { copy.copy_of_log() };
             let broker = start(&data).await;
-            is_lost(&broker).await;
-            has(&broker, &expected, &what).await;
+            wait_until_lost(&broker).await;
+            assert_listing(&broker, &expected, &context).await;
             work(&broker).await;
             let after = listing(&broker.client().await).await;
             let broker = start(&broker.kill().await).await;
-            has(&broker, &after, &what).await;
+            assert_listing(&broker, &after, &context).await;
             let (status, _, data) = broker.terminate().await;
-            assert!(status.success(), "{what}");
-            has(&start(&data).await, &after, &what).await;
+            assert!(status.success(), "{context}");
+            assert_listing(&start(&data).await, &after, &context).await;
         }
     }
 }

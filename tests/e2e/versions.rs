@@ -29,8 +29,14 @@ async fn versions(broker: &Broker) -> Vec<Value> {
 async fn a_rollback_activates_an_earlier_version_which_continues_with_the_next_record() {
     let broker = two_versions().await;
     let found = versions(&broker).await;
-    let facts = |it: &Value| {
-        json!([it["version"], it["active"], it["records"], it["note"], it["changed"][0]["setting"]])
+    let facts = |entry: &Value| {
+        json!([
+            entry["version"],
+            entry["active"],
+            entry["records"],
+            entry["note"],
+            entry["changed"][0]["setting"]
+        ])
     };
     assert_eq!(facts(&found[0]), json!([2, true, 1, null, "config.tag"]));
     assert_eq!(facts(&found[1]), json!([1, false, 3, "first", null]));
@@ -43,7 +49,7 @@ async fn a_rollback_activates_an_earlier_version_which_continues_with_the_next_r
     broker.settled("m").await;
     assert_eq!(broker.values("out").await, ["0 done", "3 done x", "4 done"]);
     let records: Vec<Value> =
-        versions(&broker).await.iter().map(|it| it["records"].clone()).collect();
+        versions(&broker).await.iter().map(|entry| entry["records"].clone()).collect();
     assert_eq!(records, [1, 4]);
     broker.run("module rollback m").await.rejected(1, "m has no version before 1");
     broker.run("module rollback m --to 7").await.rejected(1, "m has no version 7");
@@ -55,7 +61,7 @@ async fn a_rollback_activates_an_earlier_version_which_continues_with_the_next_r
 }
 
 #[tokio::test]
-async fn limits_change_at_once_and_have_to_fit_the_machine() {
+async fn limits_apply_immediately_and_must_fit_the_machine() {
     let broker = two_versions().await;
     let limits: Value = broker.json("module limits m --memory 32MiB --deadline 3s").await;
     assert_eq!((&limits["memory_bytes"], &limits["deadline_ms"]), (&json!(32 << 20), &json!(3000)));

@@ -30,27 +30,27 @@ const RECORD_OVERHEAD: usize = logmill_model::RECORD_OVERHEAD_BYTES;
 /// The journal preallocates in the same steps.
 const STEP_BYTES: u64 = 16 << 20;
 
-/// A number from an environment variable, or the default.
+/// Parses an environment variable as a number, or returns `default`.
 #[must_use]
-pub fn setting(name: &str, otherwise: u64) -> u64 {
+pub fn setting(name: &str, default: u64) -> u64 {
     let text = std::env::var(name).ok();
-    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
+    text.map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
 /// Median, minimum and maximum.
 #[must_use]
-pub fn middle(values: &[f64]) -> [f64; 3] {
+pub fn median_and_range(values: &[f64]) -> [f64; 3] {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     [sorted[sorted.len() / 2], sorted[0], sorted[sorted.len() - 1]]
 }
 
-/// A directory on the disk of `LOGMILL_BENCH_DIR`, or else of the build.
+/// Creates a temporary directory in `LOGMILL_BENCH_DIR`, or in `fallback` if that is unset.
 #[must_use]
-pub fn dir(of_build: &str) -> TempDir {
-    let place = std::env::var("LOGMILL_BENCH_DIR").unwrap_or_else(|_| of_build.to_owned());
-    std::fs::create_dir_all(&place).unwrap();
-    tempfile::Builder::new().prefix("logmill-bench-").tempdir_in(place).unwrap()
+pub fn dir(fallback: &str) -> TempDir {
+    let parent = std::env::var("LOGMILL_BENCH_DIR").unwrap_or_else(|_| fallback.to_owned());
+    std::fs::create_dir_all(&parent).unwrap();
+    tempfile::Builder::new().prefix("logmill-bench-").tempdir_in(parent).unwrap()
 }
 
 /// A batch of incompressible records of this encoded size.
@@ -143,14 +143,14 @@ impl OpenLog {
         PartitionId::new(TopicId(100), number)
     }
 
-    /// Appends the batch this many times, each as one entry, to the partitions in turn. Waits until
-    /// all are durable, with a limit of entries in flight.
+    /// Appends the batch `times` times, one entry each, round-robin to the partitions, with at most
+    /// `in_flight` pending. Waits until all are durable.
     pub fn append(&mut self, batch: &RecordBatch, times: u64, in_flight: u64) -> Duration {
-        self.append_and(batch, times, in_flight, &mut |_| {})
+        self.append_with(batch, times, in_flight, &mut |_| {})
     }
 
-    /// The same, and calls a function between appends.
-    pub fn append_and(
+    /// Like [`Self::append`], but calls `between` after each append.
+    pub fn append_with(
         &mut self,
         batch: &RecordBatch,
         times: u64,
@@ -162,9 +162,9 @@ impl OpenLog {
             if number >= in_flight {
                 self.done.1.recv().unwrap();
             }
-            let turn = u32::try_from(number % u64::from(self.partitions)).unwrap();
+            let index = u32::try_from(number % u64::from(self.partitions)).unwrap();
             let done = self.done.0.clone();
-            self.commit(Self::partition(turn), batch.clone(), done);
+            self.commit(Self::partition(index), batch.clone(), done);
             between(self);
         }
         for _ in 0..times.min(in_flight) {
@@ -173,7 +173,7 @@ impl OpenLog {
         started.elapsed()
     }
 
-    /// Appends an entry; the receiver reports when it is durable.
+    /// Appends an entry and notifies `done` when it is durable.
     pub fn commit(&mut self, partition: PartitionId, batch: RecordBatch, done: SyncSender<()>) {
         let csn = self.next;
         let time = Timestamp(self.next.0);
@@ -220,14 +220,14 @@ pub async fn engine(dir: &Path) -> Engine {
 pub async fn create_topic(engine: &Engine, partitions: u32) {
     match engine.create_topic(&topic(), partitions, TopicPolicy::default()).await {
         Ok(_) | Err(logmill_engine::Error::TopicExists(_)) => {}
-        Err(error) => panic!("no topic: {error}"),
+        Err(error) => panic!("failed to create the topic: {error}"),
     }
 }
 
-/// How to produce batches.
+/// Options for [`produce`].
 #[derive(Debug, Clone, Copy)]
-pub struct Producing {
-    /// Number of partitions, used in turn.
+pub struct ProduceOptions {
+    /// Number of partitions, used round-robin.
     pub partitions: u32,
     /// Number of batches.
     pub batches: u64,
@@ -235,17 +235,19 @@ pub struct Producing {
     pub in_flight: u64,
 }
 
-/// Produces the batch repeatedly through the engine, each time from its own memory.
-pub async fn produce(engine: &Engine, batch: &RecordBatch, how: Producing) -> Duration {
+/// Produces a fresh copy of the batch repeatedly through the engine.
+pub async fn produce(engine: &Engine, batch: &RecordBatch, options: ProduceOptions) -> Duration {
     let started = Instant::now();
     let mut producers = JoinSet::new();
-    for first in 0..how.in_flight.min(how.batches) {
+    for first in 0..options.in_flight.min(options.batches) {
         let engine = engine.clone();
         let batch = batch.clone();
         producers.spawn(async move {
             let topic = topic();
-            for number in (first..how.batches).step_by(usize::try_from(how.in_flight).unwrap()) {
-                let partition = u32::try_from(number % u64::from(how.partitions)).unwrap();
+            for number in
+                (first..options.batches).step_by(usize::try_from(options.in_flight).unwrap())
+            {
+                let partition = u32::try_from(number % u64::from(options.partitions)).unwrap();
                 let produced = engine.produce(&topic, partition, copy(&batch)).await.unwrap();
                 produced.await.unwrap();
             }
@@ -264,7 +266,7 @@ pub fn memory() -> (u64, u64) {
 }
 
 /// Evicts a directory's files from the page cache.
-pub fn forget_cached(dir: &Path) {
+pub fn evict_page_cache(dir: &Path) {
     for path in files(dir) {
         let file = File::open(path).unwrap();
         // Only clean pages are evicted.

@@ -1,4 +1,4 @@
-// Looks at the console as a person does: in a browser, page by page, using each button once.
+// Tests the console in a browser: visits every page and clicks each button once.
 //
 // Usage: node browse.js LINK. NODE_PATH has playwright-core and axe-core, CHROMIUM is the browser. With SCREENSHOTS, pictures go to that
 // directory. Prints each problem on a line; exits with 1 if there are any.
@@ -29,7 +29,7 @@ async function look(page, path) {
   await page.emulateMedia({ colorScheme: "light" });
 }
 
-// Clicks a button, and waits for the page that says what was done.
+// Clicks a button, and waits for the confirmation page.
 async function click(page, path, name, done) {
   where = `${path}: ${name}`;
   await page.goto(path);
@@ -46,7 +46,7 @@ async function act(page) {
   await click(page, "/replays", "Replay", "has started");
 
   await click(page, "/dead-letters/triage", "Preview redrive", "Nothing is changed");
-  // The page follows the replay without being loaded again.
+  // The page follows the replay without a reload.
   await page.getByText("2 done").waitFor();
 
   where = "edit a dead letter";

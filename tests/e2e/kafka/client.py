@@ -57,7 +57,7 @@ def consume(broker, topic, group):
 
 
 def produce_until_told(broker, topic):
-    """Produces with one idempotent producer until its input has ended. Fails if the last records don't arrive."""
+    """Produces with one idempotent producer until stdin is closed. Fails if the last records don't arrive."""
     last = []
     producer = Producer({"bootstrap.servers": broker, "enable.idempotence": True, "linger.ms": 1})
     threading.Thread(target=lambda: (sys.stdin.read(), last.append(1))).start()
@@ -82,7 +82,7 @@ def delete_group(broker, name, token, group):
 
 
 def list_topics(broker):
-    """Prints how many there are."""
+    """Prints the number of topics."""
     print(len(AdminClient({"bootstrap.servers": broker}).list_topics(timeout=20).topics))
 
 

@@ -1,4 +1,4 @@
-"""Unmodified boto3 against a broker: `client.py SCENARIO URL ACCESS_KEY SECRET_KEY`. A failed assertion ends it."""
+"""Unmodified boto3 against a broker: `client.py SCENARIO URL ACCESS_KEY SECRET_KEY`. Exits if an assertion fails."""
 
 import datetime
 import json
@@ -63,7 +63,7 @@ def messages(sqs, url):
     sqs.change_message_visibility(QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=0)
     [again] = receive(sqs, queue)
     assert (again["MessageId"], again["Attributes"]["ApproximateReceiveCount"]) == (message["MessageId"], "2")
-    # The first handle has ended: it deletes nothing.
+    # The first receipt handle has expired, so it deletes nothing.
     sqs.delete_message(QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"])
     assert counts() == ["0", "1"], counts()
     refused("AWS.SimpleQueueService.MessageNotInflight", sqs.change_message_visibility,
@@ -75,7 +75,7 @@ def messages(sqs, url):
         waiting = pool.submit(receive, sqs, queue, wait=20)
         sqs.send_message(QueueUrl=queue, MessageBody="next")
         assert waiting.result()[0]["Body"] == "next"
-    # A visibility timeout of 0 lets others have it at once.
+    # A visibility timeout of 0 makes the message visible again immediately.
     sqs.send_message(QueueUrl=queue, MessageBody="peek")
     assert [receive(sqs, queue, VisibilityTimeout=0)[0]["Body"] for _ in range(2)] == ["peek", "peek"]
     sqs.purge_queue(QueueUrl=queue)
@@ -91,31 +91,31 @@ def messages(sqs, url):
 
 def batches(sqs, _):
     queue = sqs.create_queue(QueueName="batches", tags={"team": "core"})["QueueUrl"]
-    entries = [{"Id": str(it), "MessageBody": f"m{it}"} for it in range(10)]
+    entries = [{"Id": str(n), "MessageBody": f"m{n}"} for n in range(10)]
     sent = sqs.send_message_batch(QueueUrl=queue, Entries=entries)
-    assert [it["Id"] for it in sent["Successful"]] == [str(it) for it in range(10)] and not sent.get("Failed")
+    assert [entry["Id"] for entry in sent["Successful"]] == [str(n) for n in range(10)] and not sent.get("Failed")
     received = receive(sqs, queue)
-    assert {it["MessageId"] for it in received} <= {it["MessageId"] for it in sent["Successful"]}
+    assert {message["MessageId"] for message in received} <= {message["MessageId"] for message in sent["Successful"]}
     while len(received) < 10:
         received += receive(sqs, queue)
-    settled = [{"Id": str(at), "ReceiptHandle": it["ReceiptHandle"]} for at, it in enumerate(received)]
-    longer = sqs.change_message_visibility_batch(QueueUrl=queue, Entries=[{**it, "VisibilityTimeout": 90} for it in settled])
+    settled = [{"Id": str(at), "ReceiptHandle": message["ReceiptHandle"]} for at, message in enumerate(received)]
+    longer = sqs.change_message_visibility_batch(QueueUrl=queue, Entries=[{**entry, "VisibilityTimeout": 90} for entry in settled])
     assert len(longer["Successful"]) == 10
     settled[3]["ReceiptHandle"] = "forged"
     deleted = sqs.delete_message_batch(QueueUrl=queue, Entries=settled)
     assert len(deleted["Successful"]) == 9
-    assert [(it["Id"], it["Code"], it["SenderFault"]) for it in deleted["Failed"]] == [("3", "ReceiptHandleIsInvalid", True)]
+    assert [(entry["Id"], entry["Code"], entry["SenderFault"]) for entry in deleted["Failed"]] == [("3", "ReceiptHandleIsInvalid", True)]
     prefix = "AWS.SimpleQueueService."
     for code, entries in [
-        (prefix + "TooManyEntriesInBatchRequest", [{"Id": str(it), "MessageBody": "x"} for it in range(11)]),
+        (prefix + "TooManyEntriesInBatchRequest", [{"Id": str(n), "MessageBody": "x"} for n in range(11)]),
         (prefix + "BatchEntryIdsNotDistinct", [{"Id": "a", "MessageBody": "x"}] * 2),
         (prefix + "InvalidBatchEntryId", [{"Id": "a b", "MessageBody": "x"}]),
         (prefix + "EmptyBatchRequest", []),
-        (prefix + "BatchRequestTooLong", [{"Id": str(it), "MessageBody": "x" * 600_000} for it in range(2)]),
+        (prefix + "BatchRequestTooLong", [{"Id": str(n), "MessageBody": "x" * 600_000} for n in range(2)]),
     ]:
         refused(code, sqs.send_message_batch, QueueUrl=queue, Entries=entries)
     some = sqs.send_message_batch(QueueUrl=queue, Entries=[{"Id": "a", "MessageBody": "x"}, {"Id": "b", "MessageBody": "\x01"}])
-    assert ([it["Id"] for it in some["Successful"]], some["Failed"][0]["Code"]) == (["a"], "InvalidMessageContents")
+    assert ([entry["Id"] for entry in some["Successful"]], some["Failed"][0]["Code"]) == (["a"], "InvalidMessageContents")
     sqs.tag_queue(QueueUrl=queue, Tags={"stage": "test"})
     sqs.untag_queue(QueueUrl=queue, TagKeys=["team"])
     assert sqs.list_queue_tags(QueueUrl=queue)["Tags"] == {"stage": "test"}
@@ -182,7 +182,7 @@ def moved_to_fifo(sqs, _):
     [_] = receive(sqs, failed, VisibilityTimeout=0)
     sqs.start_message_move_task(SourceArn=arn, DestinationArn=arn.replace("failed", "jobs"))
     [message] = receive(sqs, jobs, wait=20)
-    assert message["Body"] == "job", "the queue has had it before, but it is no duplicate"
+    assert message["Body"] == "job", "a redriven message is not deduplicated"
 
 
 def refused_queue(sqs, _):

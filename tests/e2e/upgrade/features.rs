@@ -19,7 +19,7 @@ use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, Setup
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::{golden, has};
+use super::{assert_listing, golden};
 use crate::PROGRAM;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -111,7 +111,12 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     let receiver = Receiver::start_on(listener, Arc::default(), reply);
 
     let broker = start(store, log, manifest.time).await;
-    has(&broker, &std::fs::read_to_string(golden.with_extension("txt")).unwrap(), "listing").await;
+    assert_listing(
+        &broker,
+        &std::fs::read_to_string(golden.with_extension("txt")).unwrap(),
+        "listing",
+    )
+    .await;
     for (query, expected) in &manifest.outputs {
         let found = Value::Array(broker.run(&format!("{query} -o json")).await.ok().json());
         assert_includes(&found, expected, query);
@@ -166,8 +171,9 @@ fn assert_includes(found: &Value, expected: &Value, path: &str) {
 
 async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
     let expected: Vec<String> = expected.iter().map(ToString::to_string).collect();
-    let what = format!("{topic} ends with {expected:?}");
-    until(&what, async || broker.values(topic).await.ends_with(&expected).then_some(())).await;
+    let description = format!("{topic} ends with {expected:?}");
+    until(&description, async || broker.values(topic).await.ends_with(&expected).then_some(()))
+        .await;
 }
 
 async fn routing_continues(broker: &Broker) {
