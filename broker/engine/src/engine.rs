@@ -16,27 +16,25 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::Error;
+use crate::backup::Backups;
 use crate::clock::Clock;
-use crate::directory;
+use crate::deployments::handle_pause_requests;
 use crate::groups::Groups;
-use crate::lanes::deployments::{Deployments, LaneServices};
 use crate::limits::{ALARMS_MAX, CONTROL_WAIT_MAX};
+use crate::maintenance::snapshots::SnapshotTask;
+use crate::maintenance::{self, expired, retention};
 use crate::modules::crash_reports::{self, InFlight};
 use crate::modules::in_flight::InFlightFile;
 use crate::modules::{Modules, runtime_of};
 use crate::outbox::HttpClient;
 use crate::recovery::{RecoveredState, recover};
 use crate::replay::Replays;
-use crate::requests::backup::Backups;
-use crate::requests::deploy::handle_pause_requests;
 use crate::secrets_key::SecretsKey;
 use crate::services::{Services, Started};
 use crate::spans::Tracer;
+use crate::supervisor::{Deployments, LaneServices};
 use crate::upgrade::add_secrets;
-use crate::upkeep::retention;
-use crate::upkeep::snapshots::SnapshotTask;
-use crate::upkeep::{self, expired};
+use crate::{Error, directory};
 
 /// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;

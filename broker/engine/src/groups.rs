@@ -8,7 +8,9 @@
 //! commit is in flight. A member that has lost a partition therefore cannot move the offset after
 //! the next owner has read it.
 
+pub(crate) mod admin;
 pub(crate) mod classic;
+pub(crate) mod idle;
 mod kafka;
 pub(crate) mod member;
 mod memory;

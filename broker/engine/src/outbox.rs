@@ -5,16 +5,13 @@
 //! durable**, and resent until the receiver responds: at least once, always with the same
 //! idempotency key.
 
-pub(crate) mod access;
 mod breaker;
 pub(crate) mod gate;
 pub(crate) mod module_requests;
 mod outcome;
-pub(crate) mod request_key;
 pub(crate) mod selection;
 pub(crate) mod sender;
 pub(crate) mod signature;
-pub(crate) mod url;
 pub(crate) mod webhook;
 
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use logmill_model::{
     BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, TopicName,
 };
 
-use crate::outbox::access::HttpAccess;
+use crate::egress::access::HttpAccess;
 use crate::views::catalog::Catalog;
 use crate::{Error, Token};
 

@@ -10,7 +10,6 @@ mod expired;
 pub(crate) mod lane;
 mod records;
 mod settle;
-mod start;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -4,6 +4,7 @@
 //! stores its definition, progress and results, so it resumes after a broker restart.
 
 mod compare;
+pub(crate) mod control;
 pub(crate) mod module_test;
 mod partition;
 mod recorded;

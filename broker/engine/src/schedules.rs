@@ -6,6 +6,8 @@
 //! retried without blocking others.
 
 mod cron;
+pub(crate) mod crons;
+pub(crate) mod delayed;
 mod expression;
 mod group;
 mod locks;

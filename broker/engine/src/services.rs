@@ -1,6 +1,8 @@
 //! The services that lanes, producers and subscribers share: the log, the views, the sequencer and the
 //! workers.
 
+pub(crate) mod position;
+
 use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;

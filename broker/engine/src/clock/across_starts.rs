@@ -8,7 +8,7 @@ use logmill_model::{BrokerStatus, Header, Record, RecordBatch, TopicName, TopicP
 use tempfile::TempDir;
 
 use super::*;
-use crate::upkeep::retention::Retention;
+use crate::maintenance::retention::Retention;
 use crate::{Ack, Engine, Options};
 
 const MINUTE: u64 = 60_000;

@@ -11,8 +11,8 @@ use logmill_model::{
 };
 use logmill_wasm::Failure;
 
-use crate::outbox::access::HttpAccess;
-use crate::outbox::url::host_of;
+use crate::egress::access::HttpAccess;
+use crate::egress::url::host_of;
 use crate::schedules::ScheduleIds;
 use crate::views::batches::batches;
 use crate::views::catalog::Catalog;

@@ -9,10 +9,10 @@ use logmill_model::{
     FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicName,
 };
 
-use super::access::{HttpAccess, Rejected};
 use super::gate::Gate;
-use super::url::host_of;
 use super::{HttpRequest, HttpResponse, Outbox};
+use crate::egress::access::{HttpAccess, Rejected};
+use crate::egress::url::host_of;
 use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 use crate::modules::outputs::RecordWrite;
 

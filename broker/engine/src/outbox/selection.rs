@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use crate::Error;
 use crate::delivery::AttemptResult;
-use crate::lanes::deployments::Deployments;
 use crate::limits::FILTER_TIME_MAX;
 use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
 use crate::queues::QueuedRecord;
-use crate::requests::subscribe::Filter;
+use crate::supervisor::Deployments;
+use crate::topics::subscribe::Filter;
 
 /// Retry delay while the filter is unavailable, in milliseconds.
 const NO_FILTER_MS: u64 = 1000;

@@ -14,16 +14,16 @@ use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::access::Rejected;
 use super::gate::Gate;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
-use super::request_key::KeyScope;
 use super::selection::{Selection, Skipped};
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox};
 use crate::clock::Clock;
 use crate::delivery::AttemptResult;
+use crate::egress::access::Rejected;
+use crate::egress::request_key::KeyScope;
 use crate::lanes::LaneStatus;
 use crate::limits::{LANE_RETRY_WAIT, SEND_LEASE_MS, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
 use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, SettledRecord};

@@ -8,7 +8,8 @@ use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::gate::Gate;
-use super::{HttpRequest, Outbox, signature, url};
+use super::{HttpRequest, Outbox, signature};
+use crate::egress::url;
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 
 const ID: HeaderName = HeaderName::from_static("webhook-id");

@@ -13,8 +13,8 @@ use crate::lanes::call::Consumer;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::{Grants, RecordWrite};
-use crate::requests::deploy::settings::ResolvedSettings;
 use crate::seed::{SeedKey, seed};
+use crate::settings::ResolvedSettings;
 use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 

@@ -25,11 +25,11 @@ use super::recorded::{Recorded, state_before};
 use super::runner::{Handled, Runner};
 use super::store::{ReplayStore, Source};
 use crate::Error;
+use crate::egress::request_key::Origin;
 use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
 use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
-use crate::outbox::request_key::Origin;
 use crate::views::cursors::LaneCursor;
 use crate::views::keyed_state::KeyedState;
 

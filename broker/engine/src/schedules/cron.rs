@@ -13,8 +13,8 @@ use super::locks::Lock;
 use super::{Deliverer, ScheduleIds};
 use crate::commit::fingerprints;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
-use crate::requests::produce::Produce;
 use crate::services::Services;
+use crate::topics::produce::Produce;
 use crate::{Engine, Error};
 
 /// A cron entry that is due, locked.

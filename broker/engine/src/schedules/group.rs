@@ -14,8 +14,8 @@ use logmill_model::{
 use super::Locks;
 use super::locks::Lock;
 use crate::limits::{SCHEDULE_GROUP_BYTES, SCHEDULE_READ_BYTES};
-use crate::requests::produce::Produce;
 use crate::services::Services;
+use crate::topics::produce::Produce;
 use crate::views::batches::batches;
 use crate::{Engine, Error};
 

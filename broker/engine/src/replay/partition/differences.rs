@@ -17,7 +17,7 @@ use crate::modules::outputs::OutputsHash;
 use crate::replay::compare::{Outcome, compare, count, count_difference};
 use crate::replay::recorded::RecordedOutcome;
 use crate::replay::runner::Handled;
-use crate::requests::trace::find_in_commit;
+use crate::trace::find_in_commit;
 
 impl PartitionReplay<'_> {
     pub(super) fn compare(

@@ -7,10 +7,10 @@ use logmill_model::{
     VersionDescription, World,
 };
 
-use super::previous::{by_name, changes};
-use super::settings::{check_limits, rejected};
 use super::{declared, run_to_completion};
 use crate::services::CatalogChange;
+use crate::settings::previous::{by_name, changes};
+use crate::settings::{check_limits, rejected};
 use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::{Engine, Error, Principal};
 

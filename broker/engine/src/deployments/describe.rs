@@ -7,7 +7,7 @@ use logmill_model::{
     Timestamp,
 };
 
-use crate::lanes::deployment::{Deployment, ModuleStatus};
+use crate::supervisor::deployment::{Deployment, ModuleStatus};
 use crate::views::catalog::Catalog;
 use crate::{Engine, Error};
 

@@ -5,6 +5,9 @@
 //! They cancel running module calls instead of waiting for them.
 
 mod bindings;
+pub(crate) mod control;
+pub(crate) mod deployment;
+pub(crate) mod leased;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,23 +20,24 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout_at;
 use tracing::Instrument;
 
+use crate::Error;
 use crate::engine::{BeforeCall, Options};
 use crate::lanes::breaker::{CircuitBreaker, PauseRequest};
 use crate::lanes::call::{Consumer, LaneContext};
-use crate::lanes::control::Control;
-use crate::lanes::deployment::{Deployment, Lanes, ModuleStatus};
 use crate::lanes::{Lane, LaneStatus};
 use crate::limits::{INITS_MAX, LANES_SETTLE_MAX, REDRIVES_MAX, RUN_RECORDS_MAX};
+use crate::modules::Modules;
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::handler::Guest;
 use crate::modules::in_flight::InFlightFile;
 use crate::outbox::Outbox;
-use crate::requests::produce::Router;
 use crate::services::Services;
 use crate::spans::Tracer;
+use crate::supervisor::control::Control;
+use crate::supervisor::deployment::{Deployment, Lanes, ModuleStatus};
+use crate::topics::produce::Router;
 use crate::views::catalog::Catalog;
 use crate::views::cursors::LaneCursor;
-use crate::{Error, modules::Modules};
 
 /// All deployments, by name.
 pub(crate) struct Deployments {

@@ -1,5 +1,12 @@
 //! Creates, alters, deletes and describes topics.
 
+pub(crate) mod partitions;
+pub(crate) mod produce;
+pub(crate) mod read;
+pub(crate) mod subscribe;
+pub(crate) mod transfer;
+pub(crate) mod webhooks;
+
 use std::sync::Arc;
 
 use logmill_model::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
@@ -8,8 +15,8 @@ use logmill_model::{
     TopicDescription, TopicId, TopicName, TopicPartition, TopicPolicy, limits,
 };
 
+use crate::maintenance::retention;
 use crate::services::{CatalogChange, Services};
-use crate::upkeep::retention;
 use crate::views::catalog::{CatalogCopy, GroupTopic};
 use crate::{Engine, Error};
 

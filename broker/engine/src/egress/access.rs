@@ -9,8 +9,8 @@ use http::{HeaderValue, Method};
 use logmill_model::{FailureReason, HttpGrants, HttpHeaderValue, HttpOutput};
 use url::Url;
 
-use super::HttpClient;
-use super::url::{host_of, parse};
+use crate::egress::url::{host_of, parse};
+use crate::outbox::HttpClient;
 
 const HOSTS_MAX: usize = 64;
 const SECRETS_MAX: usize = 64;

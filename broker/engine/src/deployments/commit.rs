@@ -8,11 +8,11 @@ use logmill_model::{
     StartPosition, TopicName, TopicPolicy,
 };
 
-use super::settings::ResolvedSettings;
 use super::start_of;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::seed::{new_secret, random_bytes};
 use crate::services::CatalogChange;
+use crate::settings::ResolvedSettings;
 use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::views::cursors::{LaneCursor, revision_precondition};
 use crate::{Engine, Error};

@@ -1,7 +1,6 @@
 //! Background maintenance: retention, snapshots, and support for the log's own maintenance.
 
 pub(crate) mod expired;
-pub(crate) mod idle_groups;
 mod log_host;
 pub(crate) mod retention;
 pub(crate) mod snapshots;

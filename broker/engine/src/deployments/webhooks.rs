@@ -5,10 +5,10 @@ use logmill_model::{
     WebhookSettings, World,
 };
 
+use crate::egress::url;
 use crate::limits::WEBHOOK_KEY_MS;
 use crate::matching::Expression;
 use crate::outbox::signature::new_secret;
-use crate::outbox::url;
 use crate::outbox::webhook::purpose;
 use crate::{Engine, Error, Principal};
 

@@ -1,6 +1,9 @@
 //! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
 //! defaults. Checks that the result fits the module and its world.
 
+pub(crate) mod declared;
+pub(crate) mod previous;
+
 use std::collections::BTreeSet;
 
 use logmill_model::{
@@ -10,14 +13,14 @@ use logmill_model::{
 };
 use logmill_wasm::Module;
 
-use super::declared;
-use super::previous::Previous;
+use crate::deployments::MANUAL_PAUSE_REASON;
+use crate::egress::access::HttpAccess;
+use crate::egress::url;
 use crate::limits::{LEASE_MS, LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
-use crate::outbox::access::HttpAccess;
-use crate::outbox::url;
-use crate::requests::deploy::MANUAL_PAUSE_REASON;
+use crate::settings::declared;
+use crate::settings::previous::Previous;
 use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 

@@ -7,22 +7,22 @@ use logmill_model::{Backoff, BuiltIn, DesiredState, LaneId, Order, TopicName, We
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::lane::{LaneChannels, QueueLane};
-use super::{Queue, QueueLaneContext, QueueRequest};
 use crate::delivery::{DeliveryPolicy, ParkedLimits};
+use crate::egress::request_key::KeyScope;
 use crate::lanes::LaneStatus;
-use crate::lanes::deployment::{Deployment, Lanes};
-use crate::lanes::deployments::Deployments;
 use crate::limits::{
     PARKED_BYTES_MAX, PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX,
     REQUEST_BACKOFF_MS,
 };
 use crate::outbox::module_requests::ModuleRequests;
-use crate::outbox::request_key::KeyScope;
 use crate::outbox::selection::Selection;
 use crate::outbox::sender::{Requests, Sender, SenderLane};
 use crate::outbox::webhook::Webhook;
+use crate::queues::lane::{LaneChannels, QueueLane};
+use crate::queues::{Queue, QueueLaneContext, QueueRequest};
 use crate::seed::seed;
+use crate::supervisor::Deployments;
+use crate::supervisor::deployment::{Deployment, Lanes};
 use crate::views::cursors::LaneCursor;
 
 /// The deployment that is being started.

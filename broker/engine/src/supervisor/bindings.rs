@@ -7,8 +7,8 @@ use logmill_model::{BuiltIn, DeploymentSettings, TopicName, World};
 
 use super::Deployments;
 use crate::Error;
-use crate::lanes::deployment::{Deployment, ModuleStatus};
 use crate::matching::bindings::{Binding, Bindings};
+use crate::supervisor::deployment::{Deployment, ModuleStatus};
 use crate::views::catalog::Catalog;
 
 impl Deployments {

@@ -14,8 +14,8 @@ use logmill_model::{
     Timestamp, TopicDescription, TopicId, TopicName, TopicPartition,
 };
 
-use super::produce::keys_of;
 use crate::services::{CatalogChange, Services};
+use crate::topics::produce::keys_of;
 use crate::views::catalog::CatalogCopy;
 use crate::{Engine, Error};
 

@@ -3,15 +3,14 @@
 mod breaker;
 mod cleanup;
 mod commit;
-mod declared;
 mod describe;
 mod lag;
 pub(crate) mod lost;
-mod previous;
+pub(crate) mod queues;
 mod reset;
-pub(crate) mod settings;
 mod state;
 pub(crate) mod versions;
+pub(crate) mod webhooks;
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, SegmentsRecord};
 use logmill_model::{
@@ -20,19 +19,19 @@ use logmill_model::{
 };
 use logmill_wasm::Module;
 
-use crate::lanes::deployment::ModuleStatus;
 use crate::limits::CATALOG_TRIES_MAX;
 use crate::modules::handler::Guest;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::seed::SeedKey;
 use crate::services::CatalogChange;
+use crate::supervisor::deployment::ModuleStatus;
 use crate::views::catalog::CatalogCopy;
 use crate::views::cursors::LaneCursor;
 use crate::{Engine, Error, Principal};
 pub use lag::Lag;
 
+use crate::settings::ResolvedSettings;
 pub(crate) use breaker::handle_pause_requests;
-use settings::ResolvedSettings;
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
 const MANUAL_PAUSE_REASON: &str = "by hand";

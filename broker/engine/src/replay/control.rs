@@ -9,12 +9,12 @@ use logmill_model::{
     TopicName, TopicPolicy, World,
 };
 
+use crate::deployments::versions::unknown_version;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::replay::shadow_topic;
-use crate::requests::deploy::settings::ResolvedSettings;
-use crate::requests::deploy::versions::unknown_version;
 use crate::services::CatalogChange;
+use crate::settings::ResolvedSettings;
 use crate::views::catalog::Catalog;
 use crate::views::replays::Replay;
 use crate::{Engine, Error, Principal};
