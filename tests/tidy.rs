@@ -7,6 +7,7 @@
 mod tidy {
     pub(crate) mod commands;
     pub(crate) mod documents;
+    pub(crate) mod layers;
     pub(crate) mod layout;
     pub(crate) mod manifests;
     pub(crate) mod repository;
@@ -16,7 +17,7 @@ mod tidy {
 
 use tidy::manifests::Metadata;
 use tidy::repository::Repository;
-use tidy::{commands, documents, layout, manifests, rust, words};
+use tidy::{commands, documents, layers, layout, manifests, rust, words};
 
 #[track_caller]
 fn none(violations: Vec<String>) {
@@ -26,6 +27,18 @@ fn none(violations: Vec<String>) {
 #[test]
 fn dependencies_point_one_way() {
     none(manifests::edges(&Metadata::read()));
+}
+
+#[test]
+fn features_do_not_import_one_another() {
+    let repository = Repository::read();
+    none(layers::cycles(&repository, "broker/engine/src/"));
+    none(layers::cycles(&repository, "broker/state/src/"));
+}
+
+#[test]
+fn the_methods_of_the_engine_are_in_one_file() {
+    none(layers::engine_methods(&Repository::read()));
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Fixture {
         idempotency: Option<Idempotency>,
     ) -> Self {
         let (name, topic) = (name.parse().unwrap(), name.parse::<TopicName>().unwrap());
-        engine.create_topic(&topic, 1, TopicPolicy::default()).await.unwrap();
+        engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
         let request = DeployRequest {
             world: Some(World::Consumer),
             on: Some(vec![topic.clone()]),
@@ -62,7 +62,7 @@ impl Fixture {
             paused: true,
             ..DeployRequest::new(DeploymentName::clone(&name), digest)
         };
-        engine.deploy(&Principal::Operator, request).await.unwrap();
+        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
         Self { engine: engine.clone(), name, topic, produced: 0 }
     }
 
@@ -70,7 +70,7 @@ impl Fixture {
         let mut acks = VecDeque::new();
         for _ in 0..records.div_ceil(BATCH) {
             let batch = self.batch();
-            acks.push_back(self.engine.produce(&self.topic, 0, batch).await.unwrap());
+            acks.push_back(self.engine.topics().produce(&self.topic, 0, batch).await.unwrap());
             if acks.len() > IN_FLIGHT {
                 acks.pop_front().expect("acks is not empty").await.unwrap();
             }
@@ -104,19 +104,19 @@ impl Fixture {
 
     /// Processes all pending records and returns the elapsed time.
     async fn handle(&self) -> Duration {
-        self.engine.resume(&self.name).await.unwrap();
+        self.engine.deployments().resume(&self.name).await.unwrap();
         let started = Instant::now();
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         let counts = loop {
             ticks.tick().await;
-            let found = self.engine.describe_deployment(&self.name).unwrap();
+            let found = self.engine.deployments().describe(&self.name).unwrap();
             if found.lanes[0].lag == 0 {
                 break found.counts;
             }
         };
         let took = started.elapsed();
         assert_eq!((counts.dropped, counts.duplicates), (self.produced, 0));
-        self.engine.pause(&self.name).await.unwrap();
+        self.engine.deployments().pause(&self.name).await.unwrap();
         took
     }
 }
@@ -131,7 +131,8 @@ async fn main() {
 async fn run(component: &Path, dir: &Path) {
     let keys = measure::setting("LOGMILL_BENCH_KEYS", 10_000_000);
     let engine = measure::engine(dir).await;
-    let uploaded = engine.upload_module(std::fs::read(component).unwrap().into()).await.unwrap();
+    let uploaded =
+        engine.deployments().upload_module(std::fs::read(component).unwrap().into()).await.unwrap();
     let mut plain = Fixture::new(&engine, "plain", uploaded.digest, None).await;
     let mut claiming =
         Fixture::new(&engine, "claiming", uploaded.digest, Some(Idempotency::Key)).await;

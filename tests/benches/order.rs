@@ -37,14 +37,14 @@ fn record(number: u64, fails: bool) -> Record {
 }
 
 async fn produce(engine: &Engine, records: u64, fails: bool) {
-    engine.create_topic(&measure::topic(), 1, TopicPolicy::default()).await.unwrap();
+    engine.topics().create(&measure::topic(), 1, TopicPolicy::default()).await.unwrap();
     let mut acks = Vec::new();
     for first in (0..records).step_by(usize::try_from(PER_BATCH).unwrap()) {
         let mut batch = BatchBuilder::default();
         for number in first..(first + PER_BATCH).min(records) {
             batch.push(&record(number, fails)).unwrap();
         }
-        acks.push(engine.produce(&measure::topic(), 0, batch.seal()).await.unwrap());
+        acks.push(engine.topics().produce(&measure::topic(), 0, batch.seal()).await.unwrap());
     }
     for ack in acks {
         ack.await.unwrap();
@@ -58,10 +58,11 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     produce(&engine, records, fails).await;
     let healthy = (0..records).filter(|nth| record(*nth, fails).value.unwrap().ends_with(b"none"));
     let healthy = healthy.count() as u64;
-    let module = engine.upload_module(component.to_vec().into()).await.unwrap();
+    let module = engine.deployments().upload_module(component.to_vec().into()).await.unwrap();
     let name: DeploymentName = "bench".parse().unwrap();
     let started = Instant::now();
     engine
+        .deployments()
         .deploy(
             &Principal::Operator,
             DeployRequest {
@@ -78,7 +79,7 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     let mut ticks = tokio::time::interval(Duration::from_millis(2));
     loop {
         ticks.tick().await;
-        let described = engine.describe_deployment(&name).unwrap();
+        let described = engine.deployments().describe(&name).unwrap();
         parked = parked.max(described.lanes.iter().map(|lane| lane.parked).sum());
         if described.counts.done >= healthy {
             break;

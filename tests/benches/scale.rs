@@ -63,7 +63,11 @@ async fn produce(
                 let partition = u32::try_from(number % u64::from(partitions)).unwrap();
                 let sent = Instant::now();
                 let topic = measure::topic();
-                let ack = engine.produce(&topic, partition, measure::copy(&batch)).await.unwrap();
+                let ack = engine
+                    .topics()
+                    .produce(&topic, partition, measure::copy(&batch))
+                    .await
+                    .unwrap();
                 ack.await.unwrap();
                 latencies.push(sent.elapsed());
             }
@@ -126,7 +130,7 @@ async fn deployments() {
         let batch = RecordBatch::from_records(&(0..1000).map(record).collect::<Vec<_>>()).unwrap();
         let each = RECORDS / deployments;
         produce(&engine, &batch, 1, each / 1000).await;
-        let module = engine.upload_module(component.clone().into()).await.unwrap();
+        let module = engine.deployments().upload_module(component.clone().into()).await.unwrap();
         let names: Vec<DeploymentName> =
             (0..deployments).map(|nth| format!("consumer-{nth}").parse().unwrap()).collect();
         for name in &names {
@@ -137,15 +141,15 @@ async fn deployments() {
                 paused: true,
                 ..DeployRequest::new(name.clone(), module.digest)
             };
-            engine.deploy(&Principal::Operator, request).await.unwrap();
+            engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
         }
         let started = Instant::now();
         for name in &names {
-            engine.resume(name).await.unwrap();
+            engine.deployments().resume(name).await.unwrap();
         }
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         for name in &names {
-            while engine.describe_deployment(name).unwrap().counts.done < each {
+            while engine.deployments().describe(name).unwrap().counts.done < each {
                 ticks.tick().await;
             }
         }

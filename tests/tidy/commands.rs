@@ -9,10 +9,15 @@ use super::repository::{Repository, TextFile};
 use super::rust::production;
 
 /// The crates with texts for users.
-const CRATES: [&str; 9] = [
+const CRATES: [&str; 14] = [
     "broker/cli/src/",
     "broker/engine/src/",
+    "broker/http/src/",
+    "broker/kafka/src/",
     "broker/log/src/",
+    "broker/quic/src/",
+    "broker/service/src/",
+    "broker/state/src/",
     "broker/model/src/",
     "broker/server/src/",
     "broker/sqs/src/",
@@ -29,18 +34,18 @@ const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
 const SUBJECTS: [(&str, &str); 15] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
-    ("broker/engine/src/requests/deploy/cleanup.rs", "module deploy"),
-    ("broker/engine/src/requests/deploy/reset.rs", "module reset"),
-    ("broker/engine/src/requests/deploy/versions.rs", "module rollback"),
-    ("broker/engine/src/requests/tokens.rs", "token create"),
-    ("broker/engine/src/requests/deploy/settings.rs", "module deploy"),
+    ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
+    ("broker/engine/src/deployments/reset.rs", "module reset"),
+    ("broker/engine/src/deployments/versions.rs", "module rollback"),
+    ("broker/engine/src/tokens.rs", "token create"),
+    ("broker/engine/src/settings.rs", "module deploy"),
     ("broker/engine/src/modules/outputs.rs", "module deploy"),
-    ("broker/engine/src/outbox/access.rs", "module deploy"),
-    ("broker/engine/src/requests/replay.rs", "replay"),
-    ("broker/engine/src/secrets_key.rs", "serve"),
+    ("broker/engine/src/egress/access.rs", "module deploy"),
+    ("broker/engine/src/replay/control.rs", "replay"),
+    ("broker/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
-    ("broker/server/src/http/console/broker.rs", "serve"),
-    ("broker/server/src/http/guard.rs", "serve"),
+    ("broker/http/src/console/broker.rs", "serve"),
+    ("broker/http/src/guard.rs", "serve"),
     ("broker/server/src/http_client/address.rs", "module deploy"),
     ("broker/wasm/src/budget.rs", "module deploy"),
 ];
@@ -231,7 +236,7 @@ fn a_missing_flag_or_command_is_found() {
     let violations = |path: &str, text: &str| {
         Program::default().violations(&TextFile::new(path, &format!("const X: &str = {text:?};")))
     };
-    let settings = "broker/engine/src/requests/deploy/settings.rs";
+    let settings = "broker/engine/src/settings.rs";
     assert!(violations(settings, "say which with --on; `logmill module ls` lists them").is_empty());
     assert!(violations("broker/cli/src/commands/dlq/selection.rs", "with --reason").is_empty());
     for (path, text, expected) in [

@@ -64,13 +64,17 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 17] = [
+const EDGES: [(&str, &[&str]); 18] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-log", &["logmill-model"]),
     ("logmill-cluster", &["logmill-model", "logmill-log"]),
     ("logmill-wasm", &["logmill-model"]),
-    ("logmill-engine", &["logmill-model", "logmill-wire", "logmill-log", "logmill-wasm"]),
+    ("logmill-state", &["logmill-model", "logmill-wire", "logmill-log"]),
+    (
+        "logmill-engine",
+        &["logmill-model", "logmill-wire", "logmill-log", "logmill-wasm", "logmill-state"],
+    ),
     ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-kafka", &["logmill-model", "logmill-service"]),

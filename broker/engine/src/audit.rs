@@ -1,36 +1,40 @@
 //! Appends to and searches the audit log.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use logmill_model::internal::AuditRecord;
 use logmill_model::{
     Append, AuditEntry, AuditQuery, Commit, CommitClass, Offset, Outcome, PartitionId, RecordBatch,
 };
+use logmill_state::database::Database;
 
-use crate::{Engine, Error};
+use crate::Error;
 
 /// The number of records in one step of a backward search.
 const STEP_RECORDS: u64 = 256;
 const READ_BYTES: usize = 64 * 1024;
 
-impl Engine {
+/// The shard's audit log.
+pub struct AuditLog {
+    pub(crate) db: Arc<Database>,
+}
+
+impl AuditLog {
     /// Appends a record. When this returns, it precedes every later commit; the future resolves when it
     /// is durable.
     ///
     /// # Errors
     /// [`Error::ShuttingDown`]; from the future [`Error::DiskFull`] and [`Error::Unknown`].
-    pub async fn append_audit(
+    pub async fn append(
         &self,
         record: &AuditRecord,
         class: CommitClass,
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
         let appends =
             vec![Append::new(PartitionId::AUDIT, RecordBatch::from_records([&record.encode()])?)];
-        let outcome = self
-            .services()
-            .sequencer
-            .propose(Commit { appends, class, ..Commit::default() })
-            .await?;
+        let outcome =
+            self.db.sequencer.propose(Commit { appends, class, ..Commit::default() }).await?;
         Ok(async {
             match outcome.await {
                 Outcome::Committed(_) => Ok(()),
@@ -44,7 +48,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::CorruptRange`], [`Error::Log`].
-    pub async fn search_audit(&self, query: &AuditQuery) -> Result<Vec<AuditEntry>, Error> {
+    pub async fn search(&self, query: &AuditQuery) -> Result<Vec<AuditEntry>, Error> {
         if !(1..=AuditQuery::MAX).contains(&query.max) {
             return Err(Error::InvalidParameter(format!(
                 "max must be between 1 and {}, got {}",
@@ -52,17 +56,16 @@ impl Engine {
                 query.max
             )));
         }
-        let services = self.services();
-        let mut offsets = services.log.ends(PartitionId::AUDIT);
+        let db = &self.db;
+        let mut offsets = db.log.ends(PartitionId::AUDIT);
         if let Some(from) = query.from {
-            offsets.start = services.log.offset_at(PartitionId::AUDIT, from).await?;
+            offsets.start = db.log.offset_at(PartitionId::AUDIT, from).await?;
         }
         let mut entries = Vec::new();
         let mut superseded = HashSet::new();
         while !offsets.is_empty() && entries.len() < query.max as usize {
             let start = Offset(offsets.end.0.saturating_sub(STEP_RECORDS)).max(offsets.start);
-            for AuditRecord { id, entry } in
-                self.read_audit(start, offsets.end).await?.into_iter().rev()
+            for AuditRecord { id, entry } in self.read(start, offsets.end).await?.into_iter().rev()
             {
                 if !superseded.remove(&id) {
                     superseded.insert(id);
@@ -77,12 +80,12 @@ impl Engine {
         Ok(entries)
     }
 
-    async fn read_audit(&self, mut next: Offset, end: Offset) -> Result<Vec<AuditRecord>, Error> {
-        let services = self.services();
+    async fn read(&self, mut next: Offset, end: Offset) -> Result<Vec<AuditRecord>, Error> {
+        let db = &self.db;
         let mut records = Vec::new();
         while next < end {
-            let from = services.log.after_accepted(PartitionId::AUDIT, next);
-            let batches = services.read(PartitionId::AUDIT, from, READ_BYTES).await?;
+            let from = db.log.after_accepted(PartitionId::AUDIT, next);
+            let batches = db.read(PartitionId::AUDIT, from, READ_BYTES).await?;
             next = batches.last().map_or(end, |last| last.envelope.end_offset());
             for stored in batches.iter().filter(|stored| stored.envelope.base_offset < end) {
                 for record in stored.batch.plain().iter().flatten() {

@@ -1,23 +1,34 @@
 //! Backups: the log copies itself and its modules up to one entry, while the broker runs.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use logmill_log::backup::BackupRequest;
 use logmill_model::{BackupProgress, BackupReport};
+use logmill_state::database::Database;
+use logmill_state::module_objects::{self, digest_of};
+use logmill_wasm::CancelFlag;
 
-use crate::modules::{self, digest_of, is_intact};
-use crate::{Engine, Error};
+use crate::Error;
+use crate::modules::is_intact;
 
-/// The progress of the current backup.
-#[derive(Default)]
-pub(crate) struct Backups {
+/// Creates backups, one at a time.
+pub struct Backups {
+    db: Arc<Database>,
+    stopping: CancelFlag,
     running: AtomicBool,
     done_bytes: AtomicU64,
     total_bytes: AtomicU64,
 }
 
 impl Backups {
+    pub(crate) fn new(db: Arc<Database>, stopping: CancelFlag) -> Self {
+        let (running, done_bytes, total_bytes) = Default::default();
+        Self { db, stopping, running, done_bytes, total_bytes }
+    }
+
     /// The progress of the current backup, if there is one.
     pub(crate) fn progress(&self) -> Option<BackupProgress> {
         self.running.load(Relaxed).then(|| BackupProgress {
@@ -28,35 +39,34 @@ impl Backups {
 }
 
 /// A guard that marks a backup as running until it is dropped.
-struct Running(Engine);
+struct Running(Arc<Backups>);
 
 impl Running {
-    fn begin(engine: Engine) -> Result<Self, Error> {
-        let backups = engine.backups();
+    fn begin(backups: Arc<Backups>) -> Result<Self, Error> {
         if backups.running.swap(true, Relaxed) {
             return Err(Error::Backup("another backup is running; try again later".to_owned()));
         }
         backups.total_bytes.store(0, Relaxed);
         backups.done_bytes.store(0, Relaxed);
-        Ok(Self(engine))
+        Ok(Self(backups))
     }
 
     /// Reports the progress; returns whether the backup may continue.
     fn report_progress(&self, done_bytes: u64, total_bytes: u64) -> bool {
-        let backups = self.0.backups();
+        let backups = &self.0;
         backups.total_bytes.store(total_bytes, Relaxed);
         backups.done_bytes.store(done_bytes, Relaxed);
-        !self.0.is_stopping()
+        !self.0.stopping.is_canceled()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.backups().running.store(false, Relaxed);
+        self.0.running.store(false, Relaxed);
     }
 }
 
-impl Engine {
+impl Backups {
     /// Copies everything that is durable now to a directory of this machine, and verifies it. Files of an
     /// earlier backup in the same directory are not copied again.
     ///
@@ -64,17 +74,17 @@ impl Engine {
     /// [`Error::Backup`] if the directory holds other files, or another backup is running. [`Error::Log`] if
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
-    pub async fn backup(&self, to: PathBuf) -> Result<BackupReport, Error> {
+    pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         // The guard lives until the copy finishes, even if the caller is canceled.
-        let running = Running::begin(self.clone())?;
+        let running = Running::begin(Arc::clone(self))?;
         let request = BackupRequest {
             to,
-            objects: modules::DIRECTORY,
+            objects: module_objects::DIRECTORY,
             has_object: |name| digest_of(name).is_some(),
             is_intact,
-            created: self.options().clock.now(),
+            created: self.db.clock.now(),
             on_progress: Box::new(move |done, total| running.report_progress(done, total)),
         };
-        Ok(self.services().log.back_up(request).await?)
+        Ok(self.db.log.back_up(request).await?)
     }
 }

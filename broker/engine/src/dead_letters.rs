@@ -3,8 +3,21 @@
 //! Each status change is conditional on `_letters` being unchanged since it was read, so concurrent
 //! changes are serialized and a dead letter is redriven only once.
 
+use std::sync::Arc;
+
+use logmill_state::database::Database;
+
+use crate::supervisor::Supervisor;
+
 mod edit;
 mod find;
 mod purge;
 mod redrive;
 mod scan;
+
+/// Lists, redrives, edits and purges dead letters.
+#[derive(Clone)]
+pub struct DeadLetters {
+    pub(crate) db: Arc<Database>,
+    pub(crate) supervisor: Arc<Supervisor>,
+}

@@ -6,37 +6,56 @@ mod commit;
 mod describe;
 mod lag;
 pub(crate) mod lost;
+pub(crate) mod modules;
 pub(crate) mod queues;
 mod reset;
 mod state;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord, SegmentsRecord};
+use std::sync::Arc;
+
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, PlacedName, SegmentsRecord};
 use logmill_model::{
-    CommitClass, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState, LaneId,
-    ModuleDigest, ModuleLimits, StartOffset, TopicName,
+    CommitClass, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
+    ModuleDigest, ModuleLimits, ShardId, TopicName,
 };
+use logmill_state::database::lanes::start_of;
+use logmill_state::database::{CatalogChange, Database};
+use logmill_state::limits::CATALOG_TRIES_MAX;
+use logmill_state::secrets_key::Secrets;
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Module;
 
-use crate::limits::CATALOG_TRIES_MAX;
+use crate::backup::Backups;
+use crate::dead_letters::DeadLetters;
 use crate::modules::handler::Guest;
+use crate::modules::seed::SeedKey;
 use crate::outbox::module_requests::ModuleRequests;
-use crate::seed::SeedKey;
-use crate::services::CatalogChange;
+use crate::replay::Replays;
+use crate::settings::MANUAL_PAUSE_REASON;
+use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
-use crate::views::catalog::CatalogCopy;
-use crate::views::cursors::LaneCursor;
-use crate::{Engine, Error, Principal};
+use crate::{Error, Principal};
 pub use lag::Lag;
 
 use crate::settings::ResolvedSettings;
 pub(crate) use breaker::handle_pause_requests;
 
-/// The pause reason of a deployment that was deployed paused, or paused by an operator.
-const MANUAL_PAUSE_REASON: &str = "by hand";
+/// Deploys, describes and controls modules, queues, bindings and webhooks.
+#[derive(Clone)]
+pub struct Deployments {
+    pub(crate) db: Arc<Database>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) secrets: Secrets,
+    pub(crate) replays: Arc<Replays>,
+    pub(crate) dead_letters: DeadLetters,
+    pub(crate) backups: Arc<Backups>,
+    /// Whether a deploy creates the topics that it needs.
+    pub(crate) create_topics: bool,
+}
 
-impl Engine {
+impl Deployments {
     /// Deploys a module as a new deployment or as a new version, which continues where the previous
     /// one stopped. [`ModuleDigest::NONE`] deploys a built-in, such as a queue. Creates missing
     /// topics. If the module and all settings are unchanged, the active version stays.
@@ -50,11 +69,11 @@ impl Engine {
         request: DeployRequest,
     ) -> Result<Deployed, Error> {
         let principal = principal.clone();
-        let engine = self.clone();
+        let this = self.clone();
         run_to_completion(async move {
-            let _quota = engine.lock_quota(&principal).await;
-            let deployed = engine.prepare_deploy(&principal, &request).await?;
-            engine.remove_unused_modules().await;
+            let _quota = this.lock_quota(&principal).await;
+            let deployed = this.prepare_deploy(&principal, &request).await?;
+            this.remove_unused_modules().await;
             Ok(deployed)
         })
         .await
@@ -63,7 +82,7 @@ impl Engine {
     /// Serializes changes under a quota, so that concurrent ones cannot exceed it together.
     async fn lock_quota(&self, principal: &Principal) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         principal.quotas.deployments.or(principal.quotas.module_memory_bytes)?;
-        Some(self.deployments().control.quota.lock().await)
+        Some(self.supervisor.control.quota.lock().await)
     }
 
     /// Compiles the module and runs its `init` before locking the deployment, so that other changes
@@ -75,25 +94,20 @@ impl Engine {
     ) -> Result<Deployed, Error> {
         let topics = request.on.iter().flatten().chain(request.outputs()).chain(&request.dlq);
         self.require_deployment(&request.name, topics)?;
-        let control = &self.deployments().control;
+        let control = &self.supervisor.control;
         let name = &request.name;
         let _change = control.begin().await;
         let module = match request.digest {
             ModuleDigest::NONE => None,
-            digest => Some(self.shared_modules().get(digest).await?),
+            digest => Some(self.supervisor.modules.get(digest).await?),
         };
         let resolve = || {
-            ResolvedSettings::resolve(
-                principal,
-                request,
-                module.as_ref(),
-                &self.services().views.catalog(),
-            )
+            ResolvedSettings::resolve(principal, request, module.as_ref(), &self.db.views.catalog())
         };
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
             if !plan.settings.http.is_empty() {
-                let outbox = &self.deployments().lane_services().outbox;
+                let outbox = &self.supervisor.lane_services().outbox;
                 ModuleRequests::new(&plan.settings.http, outbox)
                     .map_err(Error::DeploymentRejected)?;
             }
@@ -117,7 +131,7 @@ impl Engine {
         if plan.keeps_version() {
             return self.keep_version(name, plan).await;
         }
-        if let Some(running) = self.deployments().get(name) {
+        if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
         let deployed = match self.prepare_sources(name, &plan.settings.on, request.confirmed).await
@@ -131,12 +145,12 @@ impl Engine {
             tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
         }
         // Restart the stopped lanes even after an error.
-        self.deployments().activate(name).await;
-        if deployed.is_err() && self.services().views.catalog().deployment(name).is_none() {
-            self.deployments().remove(name);
+        self.supervisor.activate(name).await;
+        if deployed.is_err() && self.db.views.catalog().deployment(name).is_none() {
+            self.supervisor.remove(name);
         }
         let deployed = deployed?;
-        self.shared_modules().mark_deployed(deployed.digest).await;
+        self.supervisor.modules.mark_deployed(deployed.digest).await;
         tracing::info!(deployment = %name, version = deployed.version, digest = %deployed.digest, "deployed");
         Ok(deployed)
     }
@@ -148,7 +162,7 @@ impl Engine {
         name: &DeploymentName,
         plan: ResolvedSettings,
     ) -> Result<Deployed, Error> {
-        let condition = self.deployments().get(name).map(|running| running.module_status());
+        let condition = self.supervisor.get(name).map(|running| running.module_status());
         let is_changed =
             plan.previous.as_ref().is_some_and(|previous| !previous.changed.is_empty());
         let declare = |catalog: &CatalogCopy| {
@@ -161,20 +175,20 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        self.services().change_catalog(declare).await?;
+        self.db.change_catalog(declare).await?;
         if is_changed {
             self.commit_state(name, plan.state.clone()).await?;
         }
         if is_changed || matches!(condition, Some(ModuleStatus::Failed(_))) {
-            self.deployments().activate(name).await;
+            self.supervisor.activate(name).await;
         }
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let unknown = || Error::UnknownDeployment(name.clone());
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         let version = catalog.active_version(name).ok_or_else(unknown)?;
         let lanes = catalog.lanes(record.id, &plan.settings.on).into_iter();
         let start = lanes.filter_map(|lane| {
-            let cursor = self.services().views.cursor(lane)?;
+            let cursor = self.db.views.cursor(lane)?;
             let topic = catalog.topic_name(lane.source.topic)?.clone();
             Some(start_of(topic, lane, &cursor))
         });
@@ -195,14 +209,20 @@ impl Engine {
             world: settings.world,
             limits,
             config: settings.config.clone().into(),
-            log: std::sync::Arc::default(),
-            cancel: self.stopping().clone(),
+            log: Arc::default(),
+            cancel: self.supervisor.stopping.clone(),
         };
-        let now = self.services().clock.now();
-        let _permit = self.deployments().inits.acquire().await.map_err(|_| Error::ShuttingDown)?;
-        match self.services().pool.run(None, move || guest.logged_instance(now).map(drop)).await? {
+        let now = self.db.clock.now();
+        let _permit = self.supervisor.inits.acquire().await.map_err(|_| Error::ShuttingDown)?;
+        match self
+            .supervisor
+            .workers
+            .pool
+            .run(None, move || guest.logged_instance(now).map(drop))
+            .await?
+        {
             Ok(()) => Ok(()),
-            Err(_) if self.is_stopping() => Err(Error::ShuttingDown),
+            Err(_) if self.supervisor.stopping.is_canceled() => Err(Error::ShuttingDown),
             Err(failure) => {
                 Err(Error::DeploymentRejected(format!("the module's init failed: {failure}")))
             }
@@ -228,20 +248,20 @@ impl Engine {
     }
 
     async fn set_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
-        let engine = self.clone();
+        let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move { engine.apply_state(&name, state).await }).await
+        run_to_completion(async move { this.apply_state(&name, state).await }).await
     }
 
     async fn apply_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
-        let _control = self.deployments().control.lock(name).await;
+        let _control = self.supervisor.control.lock(name).await;
         self.commit_state(name, state).await?;
-        self.deployments().activate(name).await;
+        self.supervisor.activate(name).await;
         Ok(())
     }
 
     async fn commit_state(&self, name: &DeploymentName, state: DesiredState) -> Result<(), Error> {
-        self.services()
+        self.db
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
                 let class = match state {
@@ -262,24 +282,24 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].
-    pub async fn delete_deployment(&self, name: &DeploymentName) -> Result<(), Error> {
-        let engine = self.clone();
+    pub async fn delete(&self, name: &DeploymentName) -> Result<(), Error> {
+        let this = self.clone();
         let name = name.clone();
         run_to_completion(async move {
-            engine.apply_delete(&name).await?;
-            engine.remove_unused_modules().await;
+            this.apply_delete(&name).await?;
+            this.remove_unused_modules().await;
             Ok(())
         })
         .await
     }
 
     async fn apply_delete(&self, name: &DeploymentName) -> Result<(), Error> {
-        let _control = self.deployments().control.lock(name).await;
-        if let Some(running) = self.deployments().get(name) {
+        let _control = self.supervisor.control.lock(name).await;
+        if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
         let deleted = self
-            .services()
+            .db
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
                 let class = CommitClass::Housekeeping;
@@ -288,7 +308,7 @@ impl Engine {
                 for number in catalog.version_numbers(name) {
                     change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
                 }
-                let views = &self.services().views;
+                let views = &self.db.views;
                 let lanes = views.lanes_of(record.id).into_iter();
                 for (lane, cursor) in lanes.chain(views.requests_lane(record.id)) {
                     change.end_lane(lane, &cursor);
@@ -302,21 +322,14 @@ impl Engine {
             .await;
         match &deleted {
             Ok(id) => {
-                self.deployments().remove(name);
-                self.end_replays_of(*id).await;
+                self.supervisor.remove(name);
+                self.replays.end_all_of(*id).await;
             }
             Err(Error::UnknownDeployment(_)) => {}
-            Err(_) => self.deployments().activate(name).await,
+            Err(_) => self.supervisor.activate(name).await,
         }
         deleted.map(drop)
     }
-}
-
-/// Where a version continues on a lane.
-fn start_of(topic: TopicName, lane: LaneId, cursor: &LaneCursor) -> StartOffset {
-    let offset = cursor.record.next;
-    let parked = cursor.parked();
-    StartOffset { topic, partition: lane.source.index, offset, parked, skipped: 0 }
 }
 
 /// Completes a change even if its caller is canceled, because lanes that were stopped for the
@@ -326,6 +339,27 @@ async fn run_to_completion<T: Send + 'static>(
 ) -> Result<T, Error> {
     let done = tokio::spawn(change).await;
     done.map_err(|_| Error::Panicked("a change of a deployment panicked"))?
+}
+
+impl Deployments {
+    /// Checks that a deployment belongs here: it exists, or one of its topics does.
+    fn require_deployment<'a>(
+        &self,
+        name: &DeploymentName,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        let directory = &self.db.directory;
+        let catalog = self.db.views.catalog();
+        let placed = PlacedName::Deployment(name.clone());
+        let shard = match directory.place(&placed, &catalog) {
+            _ if catalog.deployment(name).is_some() => return Ok(()),
+            Some(shard) => shard,
+            None if !directory.needs_claims() => return Ok(()),
+            None if topics.into_iter().any(|topic| catalog.topic(topic).is_some()) => return Ok(()),
+            None => ShardId::FIRST,
+        };
+        Err(Error::OtherShard { name: placed.to_string(), shard })
+    }
 }
 
 #[cfg(test)]

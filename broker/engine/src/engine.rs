@@ -1,132 +1,63 @@
-//! Opens the engine, starts its background tasks and shuts it down.
+//! Opens the engine, wires its features together, runs its background tasks and shuts it down.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
-use logmill_log::{CleanerStats, Cluster, LogStore, Objects, OpenLog, Recovered};
+use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::internal::UpgradePoint;
-use logmill_model::{Csn, Epoch, Message, ShardId, Verdict};
-use logmill_wasm::CancelFlag;
+use logmill_model::{
+    BrokerStatus, CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage,
+    Epoch, Outcome, ShardId, Timestamp, TopicName,
+};
+use logmill_state::database::directory::follow;
+use logmill_state::database::{Database, Started};
+use logmill_state::maintenance::snapshots::SnapshotTask;
+use logmill_state::maintenance::{expired, retention};
+use logmill_state::recovery::recover;
+use logmill_state::secrets_key::Secrets;
+use logmill_state::upgrade::add_secrets;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::backup::Backups;
-use crate::clock::Clock;
-use crate::deployments::handle_pause_requests;
-use crate::groups::Groups;
-use crate::limits::{ALARMS_MAX, CONTROL_WAIT_MAX};
-use crate::maintenance::snapshots::SnapshotTask;
-use crate::maintenance::{self, expired, retention};
-use crate::modules::crash_reports::{self, InFlight};
+use crate::deployments::{self, handle_pause_requests};
+use crate::lanes::breaker::PauseRequest;
+use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX};
 use crate::modules::in_flight::InFlightFile;
-use crate::modules::{Modules, runtime_of};
-use crate::outbox::HttpClient;
-use crate::recovery::{RecoveredState, recover};
-use crate::replay::Replays;
-use crate::secrets_key::SecretsKey;
-use crate::services::{Services, Started};
-use crate::spans::Tracer;
-use crate::supervisor::{Deployments, LaneServices};
-use crate::upgrade::add_secrets;
-use crate::{Error, directory};
+use crate::modules::workers::Workers;
+use crate::modules::{Modules, crash_reports};
+use crate::options::runtime_of;
+use crate::supervisor::{LaneServices, Supervisor};
+use crate::{
+    AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Queues, Replays,
+    Schedules, Tokens, Topics, Traces, groups, schedules,
+};
 
-/// A hook that runs on each record before its consumer. A returned verdict replaces the call.
-pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
-
-/// Options for opening an engine.
-#[derive(Clone)]
-pub struct Options {
-    /// Holds the log, its modules and its snapshots.
-    pub log: Arc<dyn LogStore>,
-    /// The data directory. Its cache of compiled modules (`cache/`) can be rebuilt.
-    pub data_dir: PathBuf,
-    /// Whether `deploy` creates the topics that a deployment needs.
-    pub create_topics: bool,
-    /// Whether producing to or reading from a missing topic creates it.
-    pub topics_on_demand: bool,
-    /// Whether modules are compiled in separate processes. The program must then begin with
-    /// `logmill_wasm::run_if_compiler_process`.
-    pub compile_in_subprocess: bool,
-    /// The clock.
-    pub clock: Clock,
-    /// How often retention runs.
-    pub retention_interval: Duration,
-    /// How long module state history is retained for replays.
-    pub state_history: Duration,
-    /// The cluster that the log is a shard of.
-    pub cluster: Option<Arc<dyn Cluster>>,
-    /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
-    pub secrets_key: Option<Arc<SecretsKey>>,
-    /// Sends outgoing HTTP requests. If `None`, none are sent.
-    pub http_client: Option<Arc<dyn HttpClient>>,
-    /// Receives tracing spans. If `None`, tracing is disabled.
-    pub tracer: Option<Arc<dyn Tracer>>,
-    /// For tests and benchmarks: called before each call of a consumer, on the same thread.
-    pub before_call: Option<BeforeCall>,
-}
-
-impl Options {
-    /// The options of a standalone engine without secrets, outgoing HTTP or tracing, which compiles
-    /// modules in this process.
-    #[must_use]
-    pub fn new(log: Arc<dyn LogStore>, data_dir: PathBuf) -> Self {
-        Self {
-            log,
-            data_dir,
-            create_topics: true,
-            topics_on_demand: false,
-            compile_in_subprocess: false,
-            clock: Clock::machine(),
-            retention_interval: Duration::from_secs(1),
-            state_history: Duration::from_secs(3600),
-            cluster: None,
-            secrets_key: None,
-            http_client: None,
-            tracer: None,
-            before_call: None,
-        }
-    }
-}
-
-/// A handle to the engine. All clones share one engine.
+/// One shard, with a handle for each feature. All clones share one engine.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
 
-/// A handle for background tasks that doesn't keep the engine alive.
-pub(crate) struct WeakEngine(Weak<Inner>);
-
-impl WeakEngine {
-    pub(crate) fn upgrade(&self) -> Option<Engine> {
-        self.0.upgrade().map(Engine)
-    }
-}
-
 struct Inner {
     options: Options,
-    services: Arc<Services>,
-    modules: Arc<Modules>,
-    deployments: Arc<Deployments>,
-    replays: Replays,
-    groups: Groups,
-    /// The number of the last member id.
-    last_member: AtomicU64,
-    /// Whether clients without a token have all rights.
-    allows_anonymous: AtomicBool,
+    db: Arc<Database>,
+    supervisor: Arc<Supervisor>,
+    topics: Topics,
+    deployments: Deployments,
+    queues: Queues,
+    groups: Arc<Groups>,
+    schedules: Schedules,
+    tokens: Tokens,
+    traces: Traces,
+    audit: AuditLog,
     snapshot_task: SnapshotTask,
-    backups: Backups,
     cleaner: watch::Receiver<CleanerStats>,
     recovered: Recovered,
     started: Instant,
     fatal: watch::Receiver<Option<String>>,
-    /// Set when the engine is shut down. Also cancels the `init` of modules that are being deployed.
-    stopping: CancelFlag,
-    /// Stops the background tasks.
+    /// Stops the background tasks when it is set or dropped.
     stop: watch::Sender<bool>,
     background: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -149,162 +80,161 @@ impl Engine {
         let on_fatal = Arc::new(move |error: &logmill_log::Error| {
             fatal_sender.send_replace(Some(error.to_string()));
         });
-        let (opened, recovered_state) = recover(&*options.log, on_fatal).await?;
-        let runtime = runtime_of(&options)?;
+        let (opened, state) = recover(&*options.log, on_fatal).await?;
         let objects = options.log.objects();
-        let named = recovered_state.views.catalog.snapshot().modules();
-        let modules = Modules::open(Arc::clone(&objects), runtime, &named).await?;
+        let used = state.views.catalog.snapshot().modules();
+        let modules = Modules::open(Arc::clone(&objects), runtime_of(&options)?, &used).await?;
         let crashed = match options.log.is_shared() {
             true => crash_reports::take(&*objects).await,
             false => BTreeMap::new(),
         };
-        let modules = (Arc::new(modules), objects, crashed);
-        let engine = Self::start(options, opened, recovered_state, modules, fatal, started)?;
-        let point = UpgradePoint { csn: engine.durable_csn(), time: engine.recovered().last_time };
-        add_secrets(engine.services(), point).await?;
-        engine.start_deployments();
-        Ok(engine)
-    }
-
-    fn start(
-        options: Options,
-        opened: OpenLog,
-        recovered_state: RecoveredState,
-        (modules, objects, crashed): (Arc<Modules>, Arc<dyn Objects>, InFlight),
-        fatal: watch::Receiver<Option<String>>,
-        started: Instant,
-    ) -> Result<Self, Error> {
-        let read_bytes = recovered_state.read_bytes;
-        options.clock.resume(&options.data_dir, opened.recovered.last_time);
-        let clock = options.clock.clone();
-        let history = options.state_history;
-        let started_parts =
-            Services::start(opened, recovered_state, clock, history, options.cluster.clone())
-                .map_err(spawn_error)?;
-        let Started { services, recovered, maintenance } = started_parts;
-        let (alarm, alarms) = mpsc::channel(ALARMS_MAX);
+        let workers = Arc::new(Workers::start().map_err(spawn_error)?);
         // The open log holds the lock of the data directory.
         let in_flight =
-            InFlightFile::open(&options.data_dir, services.pool.workers_max()).with_found(crashed);
-        let lanes = LaneServices::new(&options, in_flight, alarm);
-        let deployments = Deployments::new(Arc::clone(&services), Arc::clone(&modules), lanes);
-        let replays = Replays::new(Arc::clone(&services), Arc::clone(&modules));
-        let snapshot_task = SnapshotTask::new(Arc::clone(&services), objects, recovered.cluster);
-        let (stop, stopped) = watch::channel(false);
-        let interval = options.retention_interval;
-        let retention = retention::run(Arc::clone(&services), interval, stopped.clone());
-        let sweep = expired::run(Arc::clone(&services), interval, stopped.clone());
-        let cleaner = maintenance.watch();
-        let host = Arc::clone(&services);
-        let background = vec![
-            snapshot_task.start(read_bytes, stopped.clone()),
-            tokio::spawn(retention),
-            tokio::spawn(sweep),
-            tokio::spawn(maintenance.run(host, stopped.clone())),
-            tokio::spawn(directory::follow::run(Arc::clone(&services), stopped.clone())),
-        ];
+            InFlightFile::open(&options.data_dir, workers.pool.workers_max()).with_found(crashed);
+
+        let read_bytes = state.read_bytes;
+        let clock = options.clock.clone();
+        clock.resume(&options.data_dir, opened.recovered.last_time);
+        let Started { db, recovered, maintenance } =
+            Database::start(opened, state, clock, options.state_history, options.cluster.clone());
+        let (pause, pauses) = mpsc::channel(ALARMS_MAX);
+        let lanes = LaneServices::new(&options, in_flight, pause);
+        let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
+        let (topics, deployments) = topics_and_deployments(&supervisor, &options);
         let engine = Self(Arc::new(Inner {
+            queues: Queues { db: Arc::clone(&db), supervisor: Arc::clone(&supervisor) },
+            groups: Arc::new(Groups::new(Arc::clone(&db))),
+            schedules: Schedules { db: Arc::clone(&db), topics: topics.clone() },
+            tokens: Tokens {
+                db: Arc::clone(&db),
+                secrets: topics.secrets.clone(),
+                allows_anonymous: false.into(),
+            },
+            traces: Traces { db: Arc::clone(&db) },
+            audit: AuditLog { db: Arc::clone(&db) },
+            snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
+            cleaner: maintenance.watch(),
+            stop: watch::Sender::new(false),
+            background: Mutex::default(),
             options,
-            replays,
-            groups: Groups::default(),
-            last_member: AtomicU64::new(0),
-            allows_anonymous: AtomicBool::new(false),
-            snapshot_task,
-            backups: Backups::default(),
-            cleaner,
-            stop,
-            background: Mutex::new(background),
-            services,
-            modules,
+            db,
+            supervisor,
+            topics,
             deployments,
             recovered,
             started,
             fatal,
-            stopping: CancelFlag::default(),
         }));
-        let pauses = tokio::spawn(handle_pause_requests(engine.weak(), alarms, stopped.clone()));
-        let mut background = engine.0.background.lock();
-        background.push(pauses);
-        background.extend(upkeep::start(&engine, &stopped));
-        drop(background);
+        engine.spawn_background(maintenance, pauses, read_bytes);
+
+        let point = UpgradePoint { csn: engine.durable_csn(), time: engine.recovered().last_time };
+        add_secrets(&engine.0.db, point).await?;
+        engine.0.supervisor.start_all();
+        engine.replays().resume_all();
         Ok(engine)
     }
 
-    /// Compiles and starts deployments in the background, so that producers don't wait for a slow
-    /// compilation.
-    fn start_deployments(&self) {
-        let catalog = self.services().views.catalog();
-        self.deployments().announce(&catalog);
-        self.resume_replays();
-        let engine = self.clone();
-        tokio::spawn(async move {
-            for (name, _) in catalog.deployments() {
-                if let Some(version) = catalog.active_version(name) {
-                    // Compile before taking the lock; `activate` reports errors.
-                    let _ = engine.0.modules.get(version.digest).await;
-                }
-                let _control = engine.deployments().control.lock(name).await;
-                if engine.is_stopping() {
-                    return;
-                }
-                engine.deployments().start(name).await;
-            }
-        });
+    fn spawn_background(
+        &self,
+        maintenance: Box<dyn LogMaintenance>,
+        pauses: mpsc::Receiver<PauseRequest>,
+        read_bytes: u64,
+    ) {
+        let db = || Arc::clone(&self.0.db);
+        let stop = || self.0.stop.subscribe();
+        let interval = self.0.options.retention_interval;
+        *self.0.background.lock() = vec![
+            self.0.snapshot_task.start(read_bytes, stop()),
+            tokio::spawn(retention::run(db(), interval, stop())),
+            tokio::spawn(expired::run(db(), interval, stop())),
+            tokio::spawn(maintenance.run(db(), stop())),
+            tokio::spawn(follow::run(db(), stop())),
+            tokio::spawn(handle_pause_requests(self.deployments().clone(), pauses, stop())),
+            tokio::spawn(groups::idle::run(Arc::clone(&self.0.groups), stop())),
+            tokio::spawn(schedules::run(self.topics().clone(), stop())),
+            tokio::spawn(deployments::modules::run(self.deployments().clone(), stop())),
+        ];
     }
 
-    pub(crate) fn weak(&self) -> WeakEngine {
-        WeakEngine(Arc::downgrade(&self.0))
+    /// Topics and their records.
+    pub fn topics(&self) -> &Topics {
+        &self.0.topics
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.0.stopping.is_canceled()
-    }
-
-    pub(crate) fn stopping(&self) -> &CancelFlag {
-        &self.0.stopping
-    }
-
-    pub(crate) fn services(&self) -> &Services {
-        &self.0.services
-    }
-
-    pub(crate) fn shared_services(&self) -> Arc<Services> {
-        Arc::clone(&self.0.services)
-    }
-
-    pub(crate) fn shared_modules(&self) -> Arc<Modules> {
-        Arc::clone(&self.0.modules)
-    }
-
-    pub(crate) fn deployments(&self) -> &Deployments {
+    /// Modules, queues, bindings and webhooks.
+    pub fn deployments(&self) -> &Deployments {
         &self.0.deployments
     }
 
-    pub(crate) fn replays(&self) -> &Replays {
-        &self.0.replays
+    /// The leases of queues.
+    pub fn queues(&self) -> &Queues {
+        &self.0.queues
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    /// Dead letters.
+    pub fn dead_letters(&self) -> &DeadLetters {
+        &self.0.deployments.dead_letters
+    }
+
+    /// Replays.
+    pub fn replays(&self) -> &Replays {
+        &self.0.deployments.replays
+    }
+
+    /// Consumer groups.
+    pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
-    /// Gives clients without a token all rights, until the engine is closed. For brokers of a single user.
-    pub fn allow_anonymous(&self) {
-        self.0.allows_anonymous.store(true, Ordering::Relaxed);
+    /// Delayed records and cron entries.
+    pub fn schedules(&self) -> &Schedules {
+        &self.0.schedules
     }
 
-    pub(crate) fn allows_anonymous(&self) -> bool {
-        self.0.allows_anonymous.load(Ordering::Relaxed)
+    /// Tokens.
+    pub fn tokens(&self) -> &Tokens {
+        &self.0.tokens
     }
 
-    /// Returns a unique ID for a new group member.
-    pub(crate) fn new_member_id(&self) -> String {
-        let number = self.0.last_member.fetch_add(1, Ordering::Relaxed) + 1;
-        format!("{}-{number}", self.epoch())
+    /// The lineage of records.
+    pub fn traces(&self) -> &Traces {
+        &self.0.traces
     }
 
-    pub(crate) fn backups(&self) -> &Backups {
-        &self.0.backups
+    /// The audit log.
+    pub fn audit(&self) -> &AuditLog {
+        &self.0.audit
+    }
+
+    /// Backups.
+    pub fn backups(&self) -> &Arc<Backups> {
+        &self.0.deployments.backups
+    }
+
+    /// The broker's time.
+    pub fn now(&self) -> Timestamp {
+        self.0.db.now()
+    }
+
+    /// See [`Database::upgrade_time`].
+    pub fn upgrade_time(&self) -> Option<Timestamp> {
+        self.0.db.upgrade_time()
+    }
+
+    /// See [`Database::redirect`].
+    pub fn redirect(&self, error: Error) -> Error {
+        self.0.db.redirect(error)
+    }
+
+    /// See [`Database::redirect_if_moved`].
+    pub fn redirect_if_moved(&self, topic: &TopicName, error: Error) -> Error {
+        self.0.db.redirect_if_moved(topic, error)
+    }
+
+    /// See [`Database::require_first_shard`].
+    pub fn require_first_shard(&self) -> Result<(), Error> {
+        self.0.db.require_first_shard()
     }
 
     /// The options that the engine was opened with.
@@ -334,23 +264,19 @@ impl Engine {
     /// The newest durable commit.
     #[must_use]
     pub fn durable_csn(&self) -> Csn {
-        self.0.services.log.durable_csn()
+        self.0.db.log.durable_csn()
     }
 
     /// The log's statistics.
     #[must_use]
     pub fn log_stats(&self) -> logmill_log::Stats {
-        self.0.services.log.stats()
+        self.0.db.log.stats()
     }
 
     /// Watches the cleaner's progress and backlog.
     #[must_use]
     pub fn watch_cleaner(&self) -> watch::Receiver<CleanerStats> {
         self.0.cleaner.clone()
-    }
-
-    pub(crate) fn uptime(&self) -> Duration {
-        self.0.started.elapsed()
     }
 
     /// Checks that the engine accepts work.
@@ -360,7 +286,9 @@ impl Engine {
     pub fn ready(&self) -> Result<(), String> {
         match self.failure() {
             Some(why) => Err(format!("the journal has failed: {why}")),
-            None if self.is_stopping() => Err("the broker is shutting down".to_owned()),
+            None if self.0.supervisor.stopping.is_canceled() => {
+                Err("the broker is shutting down".to_owned())
+            }
             None => Ok(()),
         }
     }
@@ -370,7 +298,8 @@ impl Engine {
             return Some(why.clone());
         }
         let exited = self.0.fatal.has_changed().is_err();
-        (exited && !self.is_stopping()).then(|| "its thread has exited".to_owned())
+        (exited && !self.0.supervisor.stopping.is_canceled())
+            .then(|| "its thread has exited".to_owned())
     }
 
     /// Resolves with the reason when the journal has failed. The process must then exit: nothing more is
@@ -391,11 +320,11 @@ impl Engine {
     /// # Errors
     /// [`Error::Log`] if the journal could not be closed cleanly. Acknowledged records are safe.
     pub async fn shutdown(&self) -> Result<(), Error> {
-        self.0.stopping.cancel();
+        self.0.supervisor.stopping.cancel();
         // A deploy that takes longer finds the sequencer closed.
-        let _control = timeout(CONTROL_WAIT_MAX, self.0.deployments.control.lock_all()).await;
-        self.0.replays.stop_all().await;
-        self.0.deployments.stop().await;
+        let _control = timeout(CONTROL_WAIT_MAX, self.0.supervisor.control.lock_all()).await;
+        self.replays().stop_all().await;
+        self.0.supervisor.stop().await;
         self.0.stop.send_replace(true);
         let background = std::mem::take(&mut *self.0.background.lock());
         for task in background {
@@ -403,11 +332,134 @@ impl Engine {
             let _ = task.await;
         }
         self.0.snapshot_task.save().await;
-        self.0.services.pool.close();
-        self.0.services.front_pool.close();
-        self.0.deployments.lane_services().in_flight.remove();
-        self.0.services.sequencer.close().await
+        self.0.supervisor.workers.pool.close();
+        self.0.supervisor.workers.front_pool.close();
+        self.0.supervisor.lane_services().in_flight.remove();
+        self.0.db.sequencer.close().await
     }
+
+    /// Waits until it is certain that no other broker owned the log when the last response was
+    /// computed. Call it before sending a response.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`] if another broker owns it now; [`Error::NoStore`].
+    pub async fn confirm(&self) -> Result<(), Error> {
+        match self.0.db.log.confirm() {
+            Some(confirmed) => match timeout(CONFIRM_MAX, confirmed).await {
+                Ok(confirmed) => confirmed.map_err(|_| Error::ShuttingDown),
+                Err(_) => Err(Error::NoStore),
+            },
+            None => Ok(()),
+        }
+    }
+
+    /// The broker's status. Computes disk usage, which may be slow.
+    pub async fn status(&self) -> BrokerStatus {
+        let stats = self.log_stats();
+        let disk = self.options().log.disk_usage(stats.journal_bytes).await;
+        BrokerStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: self.recovered().cluster.to_string(),
+            epoch: self.epoch().0,
+            uptime_ms: u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            journal_bytes: stats.journal_bytes,
+            disk_free_bytes: self.disk_free_bytes().unwrap_or_default(),
+            disk: DiskUsage {
+                cleanable_bytes: self.watch_cleaner().borrow().backlog_bytes,
+                ..disk.unwrap_or_default()
+            },
+            disk_level: self.space_level(),
+            durable_csn: self.durable_csn().0,
+            clock_jump: self.options().clock.jump(),
+            clock_unconfirmed: self.options().clock.unconfirmed(),
+            corrupt: self.corrupt(),
+            backup: self.backups().progress(),
+            open_dead_letters: self.dead_letters().count_open(),
+            topics: self.topics().list(),
+            deployments: self.deployments().list(),
+        }
+    }
+
+    /// The corruption that was found in the log so far.
+    #[must_use]
+    pub fn corrupt(&self) -> Vec<CorruptionDescription> {
+        let catalog = self.0.db.views.catalog();
+        let describe = |corruption: Corruption| {
+            let lost = corruption.lost.iter().map(|lost| CorruptOffsets {
+                topic: catalog.display_topic(lost.partition.topic),
+                partition: lost.partition.index,
+                from: lost.from,
+                to: lost.to,
+            });
+            let Corruption { path, position, bytes, what, .. } = &corruption;
+            CorruptionDescription {
+                file: path.clone(),
+                position: *position,
+                bytes: *bytes,
+                what: what.clone(),
+                lost: lost.collect(),
+            }
+        };
+        self.0.db.log.corruptions().into_iter().map(describe).collect()
+    }
+
+    /// Free disk space in bytes; None if unknown.
+    #[must_use]
+    pub fn disk_free_bytes(&self) -> Option<u64> {
+        self.options().log.free_bytes()
+    }
+
+    /// The free-space level, which determines the writes that are accepted.
+    #[must_use]
+    pub fn space_level(&self) -> DiskLevel {
+        self.0.db.space_level()
+    }
+
+    /// Accepts the current wall clock. Entries with later timestamps count as written now, also for
+    /// claims and retry deadlines.
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`]: nothing has changed. [`Error::Unknown`], [`Error::ShuttingDown`].
+    pub async fn accept_clock(&self) -> Result<(), Error> {
+        // The correction starts a new journal file.
+        self.0.db.check_space(CommitClass::Produce)?;
+        self.options().clock.accept();
+        match self.0.db.sequencer.correct_time().await? {
+            Outcome::Committed(_) => {}
+            Outcome::Rejected(rejection) => return Err(rejection.into()),
+            Outcome::Unknown => return Err(Error::Unknown),
+        }
+        for (name, _) in self.0.db.views.catalog().deployments() {
+            let _control = self.0.supervisor.control.lock(name).await;
+            self.0.supervisor.restart(name).await;
+        }
+        Ok(())
+    }
+}
+
+fn topics_and_deployments(
+    supervisor: &Arc<Supervisor>,
+    options: &Options,
+) -> (Topics, Deployments) {
+    let db = || Arc::clone(&supervisor.db);
+    let secrets = Secrets(options.secrets_key.clone());
+    let topics = Topics {
+        db: db(),
+        supervisor: Arc::clone(supervisor),
+        secrets: secrets.clone(),
+        topics_on_demand: options.topics_on_demand,
+        create_topics: options.create_topics,
+    };
+    let deployments = Deployments {
+        db: db(),
+        supervisor: Arc::clone(supervisor),
+        secrets,
+        replays: Arc::new(Replays::new(Arc::clone(supervisor), options.create_topics)),
+        dead_letters: DeadLetters { db: db(), supervisor: Arc::clone(supervisor) },
+        backups: Arc::new(Backups::new(db(), supervisor.stopping.clone())),
+        create_topics: options.create_topics,
+    };
+    (topics, deployments)
 }
 
 fn spawn_error(source: std::io::Error) -> Error {

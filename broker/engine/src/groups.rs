@@ -18,6 +18,7 @@ mod native;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use logmill_model::internal::{CommittedRecord, GroupsRecord};
@@ -25,24 +26,25 @@ use logmill_model::{
     Append, Commit, CommitClass, GroupAssignment, GroupName, GroupPoll, Offset, Outcome,
     PartitionId, RecordBatch, TopicPartition,
 };
+use logmill_state::database::Database;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
 use crate::limits::GROUPS_MAX;
-use crate::services::Services;
-use crate::{Engine, Error};
+use crate::{Error, MemberError};
 use classic::Classic;
-use member::MemberError;
 use memory::MemberMemory;
 pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
 
 /// Maximum time that a poll waits for a new assignment.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The groups that have members.
-#[derive(Default)]
-pub(crate) struct Groups {
+/// Manages consumer groups: their members and committed offsets.
+pub struct Groups {
+    db: Arc<Database>,
+    /// The number of the last member id.
+    last_member: AtomicU64,
     by_name: Mutex<HashMap<GroupName, Arc<Group>>>,
     memory: MemberMemory,
 }
@@ -128,6 +130,17 @@ pub struct CommittedOffset {
 }
 
 impl Groups {
+    pub(crate) fn new(db: Arc<Database>) -> Self {
+        let (last_member, by_name, memory) = Default::default();
+        Self { db, last_member, by_name, memory }
+    }
+
+    /// A member id that no other member has had.
+    fn new_member_id(&self) -> String {
+        let number = self.last_member.fetch_add(1, Ordering::Relaxed) + 1;
+        format!("{}-{number}", self.db.epoch())
+    }
+
     /// Returns a group, creating it if necessary.
     pub(crate) fn get(&self, name: &GroupName) -> Result<Arc<Group>, Error> {
         let mut groups = self.by_name.lock();
@@ -154,7 +167,7 @@ impl Groups {
     }
 
     /// The names of groups with members.
-    pub(crate) fn names(&self) -> Vec<GroupName> {
+    fn active_names(&self) -> Vec<GroupName> {
         let groups = self.by_name.lock();
         let active = groups.iter().filter(|(_, group)| !group.members().is_empty());
         active.map(|(name, _)| name.clone()).collect()
@@ -167,20 +180,20 @@ impl Group {
     }
 }
 
-impl Engine {
+impl Groups {
     /// Reports the partitions that a member owns and returns its current assignment, waiting for a
     /// change. A member that does not poll again within the session timeout is removed.
     ///
     /// # Errors
     /// [`Error::Member`], [`Error::UnknownTopic`], [`Error::Quarantined`].
-    pub async fn poll_group(&self, poll: &GroupPoll) -> Result<GroupAssignment, Error> {
-        let group = self.groups().get(&poll.group)?;
+    pub async fn poll(&self, poll: &GroupPoll) -> Result<GroupAssignment, Error> {
+        let group = self.get(&poll.group)?;
         let wait = Duration::from_millis(poll.wait_ms).min(POLL_WAIT_MAX);
         let until = Instant::now() + wait;
         let mut changes = group.changed.subscribe();
         let owned: BTreeSet<PartitionId> =
-            poll.owned.iter().filter_map(|partition| self.find(partition)).collect();
-        let session = if self.options().cluster.is_some() { CLUSTER_SESSION } else { SESSION };
+            poll.owned.iter().filter_map(|partition| self.find_partition(partition)).collect();
+        let session = if self.db.directory.cluster.is_some() { CLUSTER_SESSION } else { SESSION };
         let (assigned, is_settling) = loop {
             changes.mark_unchanged();
             let readable = self.readable(poll)?;
@@ -205,9 +218,9 @@ impl Engine {
         };
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
-        let catalog = self.services().views.catalog();
-        let views = &self.services().views;
-        if let Some(why) = self.services().quarantine.groups() {
+        let catalog = self.db.views.catalog();
+        let views = &self.db.views;
+        if let Some(why) = self.db.quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
         let groups = views.groups();
@@ -217,9 +230,7 @@ impl Engine {
             // Retention may have removed the next records, and Kafka clients may commit any offset.
             // Readers in other shards handle this themselves.
             let (start, end) = match catalog.topic(&topic) {
-                Some(_) => {
-                    (self.services().log.start_offset(id), self.services().log.end_offset(id))
-                }
+                Some(_) => (self.db.log.start_offset(id), self.db.log.end_offset(id)),
                 None => (Offset::ZERO, Offset(u64::MAX)),
             };
             let offset = committed.map(|offset| offset.min(end).max(start));
@@ -232,23 +243,21 @@ impl Engine {
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
         let record = |topic| {
-            self.services()
-                .group_topic(topic)
-                .map(|group_topic| (group_topic.id, group_topic.partitions))
+            self.db.group_topic(topic).map(|group_topic| (group_topic.id, group_topic.partitions))
         };
         poll.topics.iter().map(record).collect()
     }
 
-    fn find(&self, partition: &TopicPartition) -> Option<PartitionId> {
-        self.services().group_partition(partition).ok()
+    fn find_partition(&self, partition: &TopicPartition) -> Option<PartitionId> {
+        self.db.group_partition(partition).ok()
     }
 
     /// Removes a polling member.
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub fn leave_group(&self, group: &GroupName, member: &str) -> Result<(), Error> {
-        let group = self.groups().get(group)?;
+    pub fn leave(&self, group: &GroupName, member: &str) -> Result<(), Error> {
+        let group = self.get(group)?;
         group.members().native()?.leave(Instant::now(), member)?;
         group.changed.send_replace(());
         Ok(())
@@ -264,17 +273,16 @@ impl Engine {
         by: Committer<'_>,
         offsets: Vec<CommittedOffset>,
     ) -> Result<(), Error> {
-        let services = self.services();
-        if let Some(why) = services.quarantine.groups() {
+        let db = &self.db;
+        if let Some(why) = db.quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        let committed_ts = services.clock.now();
+        let committed_ts = db.clock.now();
         let mut records = Vec::new();
         let mut partitions = Vec::new();
         for CommittedOffset { partition, offset, metadata } in offsets {
-            let id = services.group_partition(&partition)?;
-            let before =
-                services.views.groups().committed(name, id).map(|committed| committed.offset);
+            let id = db.group_partition(&partition)?;
+            let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             partitions.push(id);
             if matches!(by, Committer::Member(_)) && before.is_some() && offset <= before {
                 continue;
@@ -282,12 +290,12 @@ impl Engine {
             let committed = offset.map(|offset| CommittedRecord { offset, metadata, committed_ts });
             records.push(GroupsRecord(name.clone(), id, committed));
         }
-        let group = self.groups().get(name)?;
+        let group = self.get(name)?;
         let check = |members: &mut Members| match by {
             Committer::Member(id) => members.native()?.check_commit(id, partitions.iter().copied()),
             Committer::Classic(id, generation) => members.classic()?.check_commit(id, generation),
         };
-        commit_records(services, &group, records, check).await
+        commit_records(db, &group, records, check).await
     }
 
     /// Returns a group's committed offsets for `partitions`, or for all partitions.
@@ -299,15 +307,15 @@ impl Engine {
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
-        let services = self.services();
-        if let Some(why) = services.quarantine.groups() {
+        let db = &self.db;
+        if let Some(why) = db.quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        drop(self.groups().get(name)?.commits.write().await);
-        let catalog = services.views.catalog();
-        let ids: Option<Vec<PartitionId>> =
-            partitions.map(|all| all.iter().filter_map(|partition| self.find(partition)).collect());
-        let groups = services.views.groups();
+        drop(self.get(name)?.commits.write().await);
+        let catalog = db.views.catalog();
+        let ids: Option<Vec<PartitionId>> = partitions
+            .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());
+        let groups = db.views.groups();
         let offsets = groups.by_name.get(name).into_iter().flatten();
         let wanted = offsets.filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.contains(id)));
         let named = wanted.filter_map(|(id, committed)| {
@@ -324,7 +332,7 @@ impl Engine {
 
 /// Commits records to `_groups` if `check` passes at the time they are sequenced.
 pub(crate) async fn commit_records(
-    services: &Services,
+    db: &Database,
     group: &Group,
     records: Vec<GroupsRecord>,
     check: impl FnOnce(&mut Members) -> Result<(), MemberError>,
@@ -336,12 +344,12 @@ pub(crate) async fn commit_records(
     let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
     let class = CommitClass::Housekeeping;
     let commit = Commit { appends: vec![append], class, ..Commit::default() };
-    let permit = services.sequencer.reserve(commit.batch_bytes()).await?;
+    let permit = db.sequencer.reserve(commit.batch_bytes()).await?;
     let _in_flight = group.commits.read().await;
     let committed = {
         let mut members = group.members();
         check(&mut members)?;
-        services.sequencer.propose_in(permit, commit)?
+        db.sequencer.propose_in(permit, commit)?
     };
     match committed.await {
         Outcome::Committed(_) => Ok(()),

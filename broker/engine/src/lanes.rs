@@ -26,18 +26,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{CommitClass, LaneId, LostOffsets, Offset};
+use logmill_state::database::Database;
+use logmill_state::delivery::{Delivery, ExpiryPolicy};
+use logmill_state::views::cursors::LaneCursor;
 use logmill_wasm::Failure;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
 use crate::Error;
-use crate::delivery::{Delivery, ExpiryPolicy};
 use crate::lanes::pipeline::CommitPipeline;
 use crate::limits::{DUE_RECORDS_MAX, LANE_RETRY_WAIT};
 use crate::modules::handler::Handler;
 use crate::modules::outputs::OutputsHash;
-use crate::services::Services;
-use crate::views::cursors::LaneCursor;
 use call::LaneContext;
 use commits::Commits;
 use poison::PoisonCheck;
@@ -49,7 +49,7 @@ use store::{ClaimWait, LaneStore, StateAhead};
 pub(crate) use status::LaneStatus;
 
 pub(crate) struct Lane {
-    services: Arc<Services>,
+    db: Arc<Database>,
     context: Arc<LaneContext>,
     id: LaneId,
     /// Includes the results of all runs, durable or not.
@@ -107,7 +107,7 @@ enum Next {
 
 impl Lane {
     pub(crate) fn new(
-        services: Arc<Services>,
+        db: Arc<Database>,
         context: Arc<LaneContext>,
         id: LaneId,
         cursor: LaneCursor,
@@ -115,19 +115,16 @@ impl Lane {
         redrives: mpsc::Receiver<Redrive>,
         status: Arc<Mutex<LaneStatus>>,
     ) -> Self {
-        let ends = services.views.watch(id.source);
-        let delivery = Delivery::load(context.policy.clone(), &cursor, services.clock.now());
+        let ends = db.views.watch(id.source);
+        let delivery = Delivery::load(context.policy.clone(), &cursor, db.clock.now());
         let poison = PoisonCheck::new(context.in_flight.take(id));
         let topic = context.topic.clone();
-        let store =
-            LaneStore::new(&services, &context.deployment_store, id, topic, context.window_ms);
+        let store = LaneStore::new(&db, &context.deployment_store, id, topic, context.window_ms);
         let records_max = context.run_records;
-        let commits = Commits {
-            unsent: None,
-            pipeline: CommitPipeline::new(&services, id, &context.deployment),
-        };
+        let commits =
+            Commits { unsent: None, pipeline: CommitPipeline::new(&db, id, &context.deployment) };
         Self {
-            services,
+            db,
             context,
             id,
             delivery,
@@ -218,7 +215,7 @@ impl Lane {
         if self.has_new() {
             return Step::Handle;
         }
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         match self.delivery.next_due().map(|at| now.ms_until(at)) {
             Some(0) => Step::Handle,
             ms => Step::Wait(ms.map(Duration::from_millis)),
@@ -229,25 +226,25 @@ impl Lane {
     fn has_next_run(&self) -> bool {
         let has_request =
             self.is_stopped() || self.next_redrive.is_some() || !self.redrives.is_empty();
-        let is_due = || self.delivery.next_due().is_some_and(|at| at <= self.services.clock.now());
+        let is_due = || self.delivery.next_due().is_some_and(|at| at <= self.db.clock.now());
         let must_halt = self.is_lost() || self.context.breaker.is_open();
         !has_request && !must_halt && (self.has_new() || is_due())
     }
 
     fn is_lost(&self) -> bool {
-        self.delivery.low_watermark() < self.services.log.start_offset(self.id.source)
+        self.delivery.low_watermark() < self.db.log.start_offset(self.id.source)
     }
 
     fn has_new(&self) -> bool {
-        let end = self.services.log.end_offset(self.id.source);
+        let end = self.db.log.end_offset(self.id.source);
         self.delivery.has_room() && self.delivery.cursor().next < end
     }
 
     async fn handle(&mut self) -> Next {
-        if !self.services.space_level().admits(CommitClass::Progress) {
+        if !self.db.space_level().admits(CommitClass::Progress) {
             return Next::WaitForSpace(CommitClass::Progress);
         }
-        let due = self.delivery.due_records(self.services.clock.now(), DUE_RECORDS_MAX);
+        let due = self.delivery.due_records(self.db.clock.now(), DUE_RECORDS_MAX);
         if let Some(lost) = self.accepted_loss(&due) {
             self.delivery.skip_lost(lost);
             return self.commit(RunResult::default()).await;
@@ -291,7 +288,7 @@ impl Lane {
 
     /// Builds the next run, lending it the lane's handler and `Delivery`.
     fn next_run(&mut self) -> Run {
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let expiry = catalog.topic(&self.context.topic).map(|topic| ExpiryPolicy::new(topic));
         let expiry = expiry.unwrap_or_default();
         Run {
@@ -304,10 +301,10 @@ impl Lane {
             store: self.store.run(),
             failed: self.failed.take(),
             end: self.poison.next_range(),
-            disk_level: self.services.space_level(),
-            is_delay_full: self.services.views.schedules().is_full(),
+            disk_level: self.db.space_level(),
+            is_delay_full: self.db.views.schedules().is_full(),
             expiry,
-            budget: RunBudget::new(self.records_max, self.services.pool.clone()),
+            budget: RunBudget::new(self.records_max, self.context.workers.pool.clone()),
             written: Vec::new(),
             hash: OutputsHash::default(),
             result: RunResult::default(),
@@ -321,7 +318,7 @@ impl Lane {
         let queued = QueuedRun::new(self.next_run(), batches);
         let job = queued.clone();
         let payer = Some(self.context.deployment.clone());
-        let started = self.services.pool.begin(payer, move || job.execute());
+        let started = self.context.workers.pool.begin(payer, move || job.execute());
         let mut rejected = self.send_commit().await.err();
         let mut running = pin!(async { started?.await?.ok_or(Error::ShuttingDown) });
         let mut stop = self.stop.clone();
@@ -357,7 +354,8 @@ impl Lane {
     fn keep(&mut self, handler: Option<Box<dyn Handler>>) {
         self.handler = handler.and_then(|handler| {
             let mib = u32::try_from(handler.memory_bytes() >> 20).unwrap_or(u32::MAX).max(1);
-            let permit = Arc::clone(&self.services.instances).try_acquire_many_owned(mib).ok()?;
+            let permit =
+                Arc::clone(&self.context.workers.instances).try_acquire_many_owned(mib).ok()?;
             Some((handler, permit))
         });
     }
@@ -365,9 +363,9 @@ impl Lane {
     /// Reloads the state of the last durable commit.
     fn load(&mut self) {
         self.store.ahead = StateAhead::default();
-        if let Some(cursor) = self.services.views.cursor(self.id) {
+        if let Some(cursor) = self.db.views.cursor(self.id) {
             let policy = self.context.policy.clone();
-            self.delivery = Delivery::load(policy, &cursor, self.services.clock.now());
+            self.delivery = Delivery::load(policy, &cursor, self.db.clock.now());
         }
     }
 }

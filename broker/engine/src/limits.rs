@@ -6,10 +6,6 @@ use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_B
 
 /// How long a response may wait for confirmation that no other broker owns the log.
 pub(crate) const CONFIRM_MAX: Duration = Duration::from_secs(30);
-/// In-flight commit bytes, across all proposers except lanes.
-pub(crate) const PROPOSALS_BYTES_MAX: usize = 48 << 20;
-/// In-flight commit bytes, across all lanes.
-pub(crate) const MODULES_BYTES_MAX: usize = 16 << 20;
 /// Instances that lanes cache between runs, and their memory in MiB. Each uses about four of the
 /// process's 65,530 memory mappings.
 pub(crate) const INSTANCES_MAX: usize = 4096;
@@ -19,8 +15,6 @@ pub(crate) const GROUPS_MAX: usize = 10_000;
 pub(crate) const MEMBERS_KIB_MAX: usize = 64 * 1024;
 /// Maximum number of members of a group.
 pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
-/// Maximum number of records of groups in one commit.
-pub(crate) const GROUP_RECORDS_MAX: usize = 1000;
 /// Offsets of a group without members are deleted after this time without a commit.
 pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of such groups that are deleted at once.
@@ -29,8 +23,6 @@ pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 pub(crate) const TOKENS_MAX: usize = 1000;
 /// Cached instances use at most 1/N of the machine's memory.
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
-/// Attempts at a catalog change that conflicts with concurrent changes.
-pub(crate) const CATALOG_TRIES_MAX: usize = 16;
 /// Default lease duration for queue records, in milliseconds.
 pub(crate) const LEASE_MS: u64 = 30_000;
 /// A queue with records but no workers is reported after this time, in milliseconds.
@@ -85,15 +77,10 @@ pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
 pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
 /// Parked records that a lane fetches in one run.
 pub(crate) const DUE_RECORDS_MAX: usize = 64;
-/// Bytes of records that a lane may park under `order = key`. The records stay in the log; this limits how
-/// much has to be read again.
-pub(crate) const PARKED_BYTES_MAX: u64 = 64 << 20;
 /// Redrive requests that wait for a lane.
 pub(crate) const REDRIVES_MAX: usize = 4;
 /// Records that a lane may park: a change of all of them must fit one batch.
 pub(crate) const PARKED_RECORDS_MAX: usize = 40_000;
-/// Parked records of deleted lanes that one commit deletes.
-pub(crate) const ORPHANS_MAX: usize = 1000;
 /// How long a lane handles records before it commits.
 pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 /// The same limit while workers are contended. Long enough to amortize the commit.
@@ -106,10 +93,6 @@ pub(crate) const RUN_BATCHES_MAX: usize = 1000;
 pub(crate) const BROKEN_RECORDS_MAX: u32 = 20;
 /// Requests to pause such a deployment that may wait.
 pub(crate) const ALARMS_MAX: usize = 64;
-/// Bytes of completed HTTP requests that a deployment keeps for traces and replays.
-pub(crate) const SENT_REQUESTS_BYTES: u64 = 64 << 20;
-/// The size of the audit log of a shard: about half a million changes.
-pub(crate) const AUDIT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 20 };
 /// Bytes that a lane reads at once.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
@@ -154,8 +137,6 @@ pub(crate) const RUNS_MAX: usize = 8;
 pub(crate) const LANES_SETTLE_MAX: Duration = Duration::from_secs(4);
 /// How long a shutdown waits for a deploy in progress.
 pub(crate) const CONTROL_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Concurrent disk reads for subscriptions. Each holds a few MB until it is sent.
-pub(crate) const READS_MAX: usize = 8;
 /// Batches at once that one router handles, or that are read from disk for one filter.
 pub(crate) const BATCHES_MAX: usize = 4;
 /// How long a filter may occupy a worker before it yields.
@@ -189,28 +170,10 @@ pub(crate) const TRACE_BYTES_MAX: usize = 64 << 20;
 /// Bytes of decisions that it reads at once.
 pub(crate) const TRACE_READ_BYTES: usize = 1 << 20;
 
-/// Bytes that recovery reads of an internal topic at once.
-pub(crate) const RECOVERY_READ_BYTES: usize = 1 << 20;
-/// Partitions whose start retention moves in one commit.
-pub(crate) const STARTS_MAX: usize = 4096;
-/// The longest time between two checks of the age of a topic's records, in milliseconds.
-pub(crate) const AGE_CHECK_MS_MAX: u64 = 60_000;
-
-/// Blocks of 4096 dead letters that have redriven or purged ones: about 1150 bytes each.
-pub(crate) const DEAD_LETTER_BLOCKS_MAX: usize = 56 << 10;
-/// Attempts at a dead-letter change that conflicts with concurrent changes.
-pub(crate) const DEAD_LETTERS_TRIES_MAX: usize = 16;
 /// Bytes of dead letters that are read for one page.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
-/// Expired records of an internal topic that one commit deletes.
-pub(crate) const EXPIRED_MAX: usize = 1024;
-
-/// Delayed records that may wait, with the idempotency keys of those that were delivered: about 100 bytes each.
-pub(crate) const SCHEDULES_MAX: usize = 1 << 20;
 /// Delayed records that one response lists.
 pub(crate) const SCHEDULES_PAGE_MAX: usize = 1000;
-/// How long the idempotency key of a delayed record is kept after its delivery, in milliseconds.
-pub(crate) const SCHEDULE_KEY_MS: u64 = 600_000;
 /// Delayed records that one commit delivers, and its soft limit in bytes.
 pub(crate) const SCHEDULE_GROUP_MAX: usize = 1024;
 pub(crate) const SCHEDULE_GROUP_BYTES: usize = 1 << 20;
@@ -233,8 +196,6 @@ pub(crate) const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
 
 const _: () = assert!(RUNS_MAX < WORKERS_MAX);
 const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
-const _: () = assert!(COMMIT_BYTES_MAX < PROPOSALS_BYTES_MAX);
-const _: () = assert!(COMMIT_BYTES_MAX * 2 <= MODULES_BYTES_MAX);
 // A run of one record can hold all that its call may write and change.
 const _: () = assert!(
     logmill_wasm::Limits::OUTPUT_BYTES as usize + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX
@@ -242,26 +203,8 @@ const _: () = assert!(
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 
-/// How much the log grows from one snapshot of the internal topics to the next, in bytes.
-pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
-/// How often the engine checks whether a snapshot is due.
-pub(crate) const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);
-
-/// Bytes of the state of producers.
-pub(crate) const PRODUCERS_BYTES_MAX: usize = 64 << 20;
-/// Idempotency keys that are kept for dedupe windows, of all topics together: about 100 bytes each.
-pub(crate) const KEYS_MAX: usize = 2 << 20;
-/// Duplicate records of a batch that are reported again when the batch is sent again.
-pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
 /// Largest batch, in records, that is inspected inline instead of on another thread.
 pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
-/// Records of `_producers` that a checkpoint writes in one commit: they fit one batch.
-pub(crate) const CHECKPOINT_RECORDS_MAX: usize = 1024;
-/// How much the log grows from one checkpoint of the producers to the next, in bytes.
-pub(crate) const CHECKPOINT_LOG_BYTES: usize = 64 << 20;
-/// Minimum log growth per byte of checkpoint.
-pub(crate) const CHECKPOINT_PART: usize = 8;
-
 /// Records whose recorded outcomes a replay has in memory: 2.6 MB.
 pub(crate) const REPLAY_CHUNK: u64 = 1 << 16;
 /// Bytes of other records' decisions that a replay reads before it considers an outcome lost.

@@ -5,6 +5,7 @@
 
 pub(crate) mod active_version;
 pub(crate) mod crash_reports;
+pub(crate) mod filter;
 pub(crate) mod handler;
 pub(crate) mod in_flight;
 pub(crate) mod log;
@@ -12,8 +13,9 @@ pub(crate) mod machine_memory;
 pub(crate) mod oom_kills;
 pub(crate) mod outputs;
 pub(crate) mod pool;
-pub(crate) mod precompile;
+pub(crate) mod seed;
 pub(crate) mod unused;
+pub(crate) mod workers;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -21,17 +23,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_log::Objects;
-use logmill_model::{CommitClass, ModuleDescription, ModuleDigest};
+use logmill_model::ModuleDigest;
+use logmill_state::module_objects::{DIRECTORY, digest_of, path};
 use logmill_wasm::{Module, Runtime};
 use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 
+use crate::Error;
 use crate::limits::{COMPILED_MODULES_MAX, FOUND_KEPT, UPLOAD_KEPT};
-use crate::{Engine, Error, Options};
-
-/// The directory of modules among the objects of a log.
-pub(crate) const DIRECTORY: &str = "modules";
-const SUFFIX: &str = ".wasm";
 
 /// The modules stored alongside a log.
 pub(crate) struct Modules {
@@ -49,25 +48,6 @@ struct Compiled {
     module: Module,
     /// When it was last requested.
     used: Instant,
-}
-
-impl Engine {
-    /// Uploads a module: checks it, compiles it, and stores it under its digest. Uploading the same
-    /// bytes again changes nothing.
-    ///
-    /// # Errors
-    /// [`Error::ModuleRejected`]; [`Error::DiskFull`]; [`Error::Log`] if it cannot be stored.
-    pub async fn upload_module(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
-        self.services().check_space(CommitClass::Produce)?;
-        let modules = self.shared_modules();
-        let compiler = Arc::clone(&modules);
-        let component = bytes.clone();
-        let compile = move || compiler.compile(&component);
-        let module =
-            tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)??;
-        modules.keep(module.description().digest, bytes).await?;
-        Ok(module.description().clone())
-    }
 }
 
 impl Modules {
@@ -97,7 +77,7 @@ impl Modules {
         let modules = Arc::clone(self);
         let compile = move || match digest_of_bytes(&bytes) == digest {
             true => modules.compile(&bytes),
-            false => Err(damaged(&path(digest))),
+            false => Err(Error::damaged_module(&path(digest))),
         };
         tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)?
     }
@@ -114,7 +94,7 @@ impl Modules {
         Some(found.module.clone())
     }
 
-    fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
+    pub(crate) fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
         if let Some(module) = self.compiled(digest_of_bytes(bytes)) {
             return Ok(module);
         }
@@ -133,7 +113,7 @@ impl Modules {
     }
 
     /// Stores a module durably, with a grace period during which no version needs to use it.
-    async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
+    pub(crate) async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
         let mut undeployed = self.undeployed.lock().await;
         undeployed.insert(digest, Instant::now() + UPLOAD_KEPT);
         let stored = self.objects.put(&path(digest), bytes).await;
@@ -141,29 +121,10 @@ impl Modules {
     }
 }
 
-/// Creates the Wasm runtime, with its compilation cache in the data directory.
-pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
-    Ok(Runtime::new(logmill_wasm::Settings {
-        cache: Some(options.data_dir.join("cache")),
-        compile_in_subprocess: options.compile_in_subprocess,
-        between_ticks: Some(pool::yield_if_preempted),
-        ..logmill_wasm::Settings::default()
-    })?)
-}
-
 /// The stored modules.
-async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
+pub(crate) async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
     let names = objects.list(DIRECTORY).await?;
     Ok(names.iter().filter_map(|name| digest_of(name)).collect())
-}
-
-fn path(digest: ModuleDigest) -> String {
-    format!("{DIRECTORY}/{digest}{SUFFIX}")
-}
-
-/// The digest of the module with this name.
-pub(crate) fn digest_of(name: &str) -> Option<ModuleDigest> {
-    name.strip_suffix(SUFFIX)?.parse().ok()
 }
 
 fn digest_of_bytes(bytes: &[u8]) -> ModuleDigest {
@@ -173,11 +134,6 @@ fn digest_of_bytes(bytes: &[u8]) -> ModuleDigest {
 /// Whether these are the bytes of the module with this name.
 pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
     digest_of(name) == Some(digest_of_bytes(bytes))
-}
-
-/// The error for a stored module that does not match its digest.
-pub(crate) fn damaged(path: &str) -> Error {
-    Error::ModuleRejected(format!("{path} is damaged; upload the module again"))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod breaker;
 pub(crate) mod gate;
 pub(crate) mod module_requests;
 mod outcome;
+pub(crate) mod request_key;
 pub(crate) mod selection;
 pub(crate) mod sender;
 pub(crate) mod signature;
@@ -21,10 +22,10 @@ use bytes::Bytes;
 use http::{HeaderMap, Method};
 use logmill_log::TaskFuture;
 use logmill_model::Secret;
+use logmill_state::secrets_key::Secrets;
 use tokio::sync::Semaphore;
 
 use crate::limits::SENDING_KIB_MAX;
-use crate::secrets_key::{SecretsKey, SecretsKeyError};
 use gate::Hosts;
 
 /// The engine's interface for outbound HTTP.
@@ -89,26 +90,19 @@ pub enum HttpError {
 /// State shared by all senders.
 pub(crate) struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
-    secrets_key: Option<Arc<SecretsKey>>,
+    secrets: Secrets,
     pub(super) hosts: Hosts,
     /// A permit for each KiB of records that are being sent.
     pub(super) memory: Arc<Semaphore>,
 }
 
 impl Outbox {
-    pub(crate) fn new(
-        client: Option<Arc<dyn HttpClient>>,
-        secrets_key: Option<Arc<SecretsKey>>,
-    ) -> Self {
+    pub(crate) fn new(client: Option<Arc<dyn HttpClient>>, secrets: Secrets) -> Self {
         let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
-        Self { client, secrets_key, hosts: Hosts::default(), memory }
+        Self { client, secrets, hosts: Hosts::default(), memory }
     }
 
     pub(super) fn client(&self) -> Result<Arc<dyn HttpClient>, String> {
         self.client.clone().ok_or_else(|| "outbound HTTP is disabled on this broker".to_owned())
-    }
-
-    pub(super) fn secrets_key(&self) -> Result<&SecretsKey, SecretsKeyError> {
-        self.secrets_key.as_deref().ok_or(SecretsKeyError::Missing)
     }
 }

@@ -5,15 +5,17 @@
 //! resolved them.
 
 use std::ops::Deref;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
+use logmill_model::internal::TokenRecord;
 use logmill_model::{
-    BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, TopicName,
+    BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, Timestamp, TokenName,
+    TopicName,
 };
+use logmill_state::views::catalog::Catalog;
 
+use crate::Error;
 use crate::egress::access::HttpAccess;
-use crate::views::catalog::Catalog;
-use crate::{Error, Token};
 
 /// An authenticated client.
 #[derive(Debug, Clone)]
@@ -161,5 +163,39 @@ fn private_webhook_url(settings: &DeploymentSettings) -> Option<&str> {
     match &settings.built_in {
         Some(BuiltIn::Webhook(webhook)) if webhook.allow_private => Some(&webhook.url),
         _ => None,
+    }
+}
+
+/// A token that a client has presented.
+#[derive(Debug, Clone)]
+pub struct Token {
+    pub(crate) name: TokenName,
+    pub(crate) token: Arc<TokenRecord>,
+}
+
+impl Token {
+    /// A token that is not stored: that of anonymous access, or of a verified webhook signature.
+    #[must_use]
+    pub fn transient(name: TokenName, rights: Rights) -> Self {
+        let token = TokenRecord {
+            hash: None,
+            rights,
+            created_ts: Timestamp::ZERO,
+            expires_ts: None,
+            access_key: None,
+        };
+        Self { name, token: Arc::new(token) }
+    }
+
+    /// The token's name.
+    #[must_use]
+    pub fn name(&self) -> &TokenName {
+        &self.name
+    }
+
+    /// The token's rights.
+    #[must_use]
+    pub fn rights(&self) -> &Rights {
+        &self.token.rights
     }
 }

@@ -1,7 +1,7 @@
 //! Queues: deployments whose records are handled by workers outside the broker.
 //!
 //! A [lane](lane) leases the records of one partition and settles them as the workers direct. It
-//! uses the same [`Delivery`](crate::delivery::Delivery) as a module's lane, so attempts, ordering,
+//! uses the same [`Delivery`](logmill_state::delivery::Delivery) as a module's lane, so attempts, ordering,
 //! dead letters and redrives behave alike. **A worker gets a record only once its lease is
 //! durable**, so a restart cannot give it to a second worker.
 
@@ -17,13 +17,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use logmill_model::{
     Disposition, LaneId, LeaseId, Offset, Record, SettleOutcome, Timestamp, TopicName,
 };
+use logmill_state::delivery::{AttemptResult, RecordWrite};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::delivery::AttemptResult;
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
-use crate::modules::outputs::RecordWrite;
 use crate::spans::Tracer;
 
 /// Handle to a running queue.
@@ -112,7 +111,7 @@ pub(crate) struct QueueLaneContext {
     pub(crate) lease_ms: u64,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
-    /// Whether the only worker is this broker's [sender](crate::outbox::sender). It gets records
+    /// Whether the only worker is this broker's HTTP sender. It gets records
     /// without waiting for a commit, because a restart releases its leases.
     pub(crate) has_sender: bool,
     pub(crate) tracer: Option<Arc<dyn Tracer>>,

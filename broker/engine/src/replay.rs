@@ -23,6 +23,7 @@ use logmill_model::{
     Append, Commit, CommitClass, Csn, Offset, PartitionId, Record, RecordBatch, ReplayId,
     ReplayState, Timestamp, TopicName, World,
 };
+use logmill_state::database::Database;
 use logmill_wasm::{CancelFlag, Module};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -36,7 +37,7 @@ use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_KEPT;
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
-use crate::services::Services;
+use crate::supervisor::Supervisor;
 use partition::End;
 use store::{FindClaim, Source};
 
@@ -47,10 +48,12 @@ const NICENESS: i32 = 19;
 /// The failure reason for replays of a deleted deployment.
 pub(crate) const DEPLOYMENT_DELETED: &str = "its deployment was deleted";
 
-/// The running replays.
-pub(crate) struct Replays {
-    services: Arc<Services>,
-    modules: Arc<Modules>,
+/// Starts, describes and controls replays.
+pub struct Replays {
+    db: Arc<Database>,
+    supervisor: Arc<Supervisor>,
+    /// Whether a replay creates its shadow topics.
+    create_topics: bool,
     running: Mutex<BTreeMap<ReplayId, (CancelFlag, JoinHandle<()>)>>,
     /// Locked while a replay is started, paused, resumed or canceled.
     pub(crate) control: tokio::sync::Mutex<()>,
@@ -60,7 +63,7 @@ pub(crate) struct Replays {
 struct Job {
     id: ReplayId,
     record: Arc<ReplayRecord>,
-    services: Arc<Services>,
+    db: Arc<Database>,
     runtime: Handle,
     modules: BTreeMap<u32, Module>,
     store: Arc<DeploymentStore>,
@@ -74,18 +77,18 @@ struct Job {
 }
 
 impl Replays {
-    pub(crate) fn new(services: Arc<Services>, modules: Arc<Modules>) -> Self {
+    pub(crate) fn new(supervisor: Arc<Supervisor>, create_topics: bool) -> Self {
         let (running, control) = Default::default();
-        Self { services, modules, running, control }
+        Self { db: Arc::clone(&supervisor.db), supervisor, create_topics, running, control }
     }
 
     /// Resumes the replays that were running when the broker stopped.
-    pub(crate) fn resume_all(&self, store_of: impl Fn(&ReplayRecord) -> Arc<DeploymentStore>) {
-        let replays = self.services.views.replays();
+    pub(crate) fn resume_all(&self) {
+        let replays = self.db.views.replays();
         for (id, record, _) in
             replays.all().filter(|(_, record, _)| record.state == ReplayState::Running)
         {
-            self.start(id, Arc::clone(record), store_of(record));
+            self.start(id, Arc::clone(record), self.store_of(record));
         }
     }
 
@@ -97,17 +100,17 @@ impl Replays {
         store: Arc<DeploymentStore>,
     ) {
         let stop = CancelFlag::default();
-        let services = Arc::clone(&self.services);
-        let modules = Arc::clone(&self.modules);
+        let db = Arc::clone(&self.db);
+        let modules = Arc::clone(&self.supervisor.modules);
         let canceled = stop.clone();
         let task = tokio::spawn(async move {
             let result = match compile(&modules, &record).await {
                 Ok(modules) => {
-                    let (differences, bytes) = kept_differences(&services, id);
+                    let (differences, bytes) = kept_differences(&db, id);
                     let job = Job {
                         id,
                         record,
-                        services: Arc::clone(&services),
+                        db: Arc::clone(&db),
                         runtime: Handle::current(),
                         modules,
                         store,
@@ -127,7 +130,7 @@ impl Replays {
                 Err(End::Failed(why)) => (ReplayState::Failed, Some(why)),
             };
             // If the broker stops first, the replay finishes after the restart.
-            if let Err(error) = services.end_replay(id, state, reason).await {
+            if let Err(error) = end_replay(&db, id, state, reason).await {
                 tracing::warn!(replay = %id, %error, "failed to record the end of a replay");
             }
         });
@@ -154,40 +157,9 @@ impl Replays {
     }
 }
 
-impl Services {
-    /// Commits a change to a replay, and evicts the oldest replays.
-    pub(crate) async fn commit_replay(
-        &self,
-        id: ReplayId,
-        record: ReplayRecord,
-    ) -> Result<(), Error> {
-        let others = REPLAYS_KEPT - usize::from(record.state.has_ended());
-        let mut records = self.views.replays().forget(others);
-        records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
-        let records: Vec<Record> = records.iter().map(ReplaysRecord::encode).collect();
-        let append = Append::new(PartitionId::REPLAYS, RecordBatch::from_records(&records)?);
-        let class = CommitClass::Housekeeping;
-        self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
-        Ok(())
-    }
-
-    /// Moves a replay to a terminal state, unless it is already in one.
-    pub(crate) async fn end_replay(
-        &self,
-        id: ReplayId,
-        state: ReplayState,
-        reason: Option<String>,
-    ) -> Result<(), Error> {
-        let record = self.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
-        let Some(record) = record.filter(|record| !record.state.has_ended()) else { return Ok(()) };
-        let ended_ts = Some(self.clock.now());
-        self.commit_replay(id, ReplayRecord { state, reason, ended_ts, ..record }).await
-    }
-}
-
 /// The number and size in bytes of the differences found before a restart.
-fn kept_differences(services: &Services, id: ReplayId) -> (usize, usize) {
-    let replays = services.views.replays();
+fn kept_differences(db: &Database, id: ReplayId) -> (usize, usize) {
+    let replays = db.views.replays();
     let Some((_, replay)) = replays.get(id) else { return (0, 0) };
     (replay.differences().len(), replay.differences().map(|difference| difference.bytes()).sum())
 }
@@ -264,7 +236,7 @@ impl Job {
         if self.stop.is_canceled() {
             return Err(Error::ShuttingDown);
         }
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let name = &self.record.name;
         match catalog.deployment(name) {
             Some(record) if record.id == self.record.deployment => Ok(()),
@@ -280,7 +252,7 @@ impl Job {
     /// Waits until `due` and returns the current time, or `None` if the replay is stopped.
     fn wait_until(&self, due: Timestamp) -> Option<Timestamp> {
         loop {
-            let now = self.services.clock.now();
+            let now = self.db.clock.now();
             if now >= due {
                 return Some(now);
             }
@@ -309,7 +281,7 @@ impl Job {
         let world = World::Consumer;
         let limits = *limits;
         let log = Arc::default();
-        let seed_key = self.services.views.catalog().existing(&self.record.name)?.as_ref().into();
+        let seed_key = self.db.views.catalog().existing(&self.record.name)?.as_ref().into();
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
         let partition = source.partition.index;
         Ok(Consumer::new(&self.record.name, *number, version, &source.topic, partition, &guest))
@@ -318,12 +290,12 @@ impl Job {
     /// Returns the deployment's claims, and a function that finds their records.
     fn claims(&self, window_ms: u64) -> Result<(Arc<Claims>, FindClaim), Error> {
         // Use the active window; any other would replace the lanes' claims.
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let active = catalog.active_version(&self.record.name);
         let window_ms = active.map_or(window_ms, |version| version.settings.idempotency_window_ms);
         let claims = self.store.claims(window_ms);
-        self.wait(claims.recover(&self.services))?;
-        let services = Arc::clone(&self.services);
+        self.wait(claims.recover(&self.db))?;
+        let db = Arc::clone(&self.db);
         let runtime = self.runtime.clone();
         let partition = PartitionId::claims_of(self.record.deployment);
         let mut last: Option<StoredBatch> = None;
@@ -335,7 +307,7 @@ impl Job {
                 return Ok(Some(claim));
             }
             let Some(partition) = partition else { return Ok(None) };
-            last = match runtime.block_on(services.read(partition, position, 1)) {
+            last = match runtime.block_on(db.read(partition, position, 1)) {
                 Err(Error::OffsetOutOfRange { .. }) => None,
                 batches => batches?.into_iter().next(),
             };
@@ -351,7 +323,7 @@ impl Job {
     ) -> Result<Option<((Csn, Timestamp), DecisionsRecord)>, Error> {
         let partition = PartitionId::decisions_of(self.record.deployment);
         let Some(partition) = partition else { return Ok(None) };
-        let Some((envelope, record)) = self.services.record_at(partition, offset).await? else {
+        let Some((envelope, record)) = self.db.record_at(partition, offset).await? else {
             return Ok(None);
         };
         let decisions = DecisionsRecord::decode(record.value.as_deref())?;
@@ -362,4 +334,33 @@ impl Job {
 /// The topic that a shadow replay writes to instead of another one.
 pub(crate) fn shadow_topic(topic: &TopicName, id: ReplayId) -> Result<TopicName, Error> {
     Ok(format!("{topic}.replay-{id}").parse()?)
+}
+
+/// Commits a change to a replay, and evicts the oldest replays.
+pub(crate) async fn commit_replay(
+    db: &Database,
+    id: ReplayId,
+    record: ReplayRecord,
+) -> Result<(), Error> {
+    let others = REPLAYS_KEPT - usize::from(record.state.has_ended());
+    let mut records = db.views.replays().forget(others);
+    records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
+    let records: Vec<Record> = records.iter().map(ReplaysRecord::encode).collect();
+    let append = Append::new(PartitionId::REPLAYS, RecordBatch::from_records(&records)?);
+    let class = CommitClass::Housekeeping;
+    db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
+    Ok(())
+}
+
+/// Moves a replay to a terminal state, unless it is already in one.
+pub(crate) async fn end_replay(
+    db: &Database,
+    id: ReplayId,
+    state: ReplayState,
+    reason: Option<String>,
+) -> Result<(), Error> {
+    let record = db.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
+    let Some(record) = record.filter(|record| !record.state.has_ended()) else { return Ok(()) };
+    let ended_ts = Some(db.clock.now());
+    commit_replay(db, id, ReplayRecord { state, reason, ended_ts, ..record }).await
 }

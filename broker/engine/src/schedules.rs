@@ -10,63 +10,39 @@ pub(crate) mod crons;
 pub(crate) mod delayed;
 mod expression;
 mod group;
-mod locks;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_model::internal::ScheduleLocation;
-use logmill_model::{Epoch, PartitionId, ScheduleId, ShardId, Timestamp, TopicId};
+use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
+use logmill_state::database::Database;
 use tokio::sync::watch;
 
-use crate::engine::WeakEngine;
+use crate::Error;
 use crate::limits::{
     SCHEDULE_CHECK, SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
 };
-use crate::services::Services;
-use crate::{Engine, Error};
+use crate::topics::Topics;
 use group::Group;
 
 pub(crate) use expression::Expression;
-pub(crate) use locks::Locks;
 
-/// Allocates IDs for delayed records, and locks them.
-pub(crate) struct ScheduleIds {
-    shard: ShardId,
-    epoch: Epoch,
-    last: AtomicU64,
-    pub(crate) locks: Arc<Locks>,
-}
-
-impl ScheduleIds {
-    pub(crate) fn new(shard: ShardId, epoch: Epoch) -> Self {
-        Self { shard, epoch, last: AtomicU64::new(0), locks: Arc::default() }
-    }
-
-    pub(crate) fn next(&self) -> ScheduleId {
-        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        ScheduleId::new(self.shard, self.epoch, number)
-    }
-
-    /// The id of a record with an idempotency key.
-    pub(crate) fn for_key(&self, fingerprint: u128) -> ScheduleId {
-        ScheduleId::from_key(self.shard, fingerprint)
-    }
+/// Manages and delivers delayed records and cron entries.
+pub struct Schedules {
+    pub(crate) db: Arc<Database>,
+    pub(crate) topics: Topics,
 }
 
 /// Delivers due records until the engine stops.
-pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
-    let watched =
-        engine.upgrade().map(|engine| engine.services().views.watch(PartitionId::SCHEDULES));
-    let (Some(mut changes), mut deliverer) = (watched, Deliverer::default()) else { return };
+pub(crate) async fn run(topics: Topics, mut stop: watch::Receiver<bool>) {
+    let mut changes = topics.db.views.watch(PartitionId::SCHEDULES);
+    let mut deliverer = Deliverer::default();
     loop {
         changes.mark_unchanged();
-        let Some(strong) = engine.upgrade() else { return };
         // An error means that the broker is shutting down.
-        let Ok(wait) = deliverer.pass(&strong).await else { return };
-        drop(strong);
+        let Ok(wait) = deliverer.pass(&topics).await else { return };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             Ok(()) = changes.changed() => {}
@@ -92,23 +68,23 @@ struct TopicBackoff {
 
 impl Deliverer {
     /// Delivers all due records, and returns how long to wait.
-    async fn pass(&mut self, engine: &Engine) -> Result<Duration, Error> {
-        let services = engine.services();
+    async fn pass(&mut self, topics: &Topics) -> Result<Duration, Error> {
+        let db = &topics.db;
         loop {
-            if engine.is_stopping() {
+            if topics.supervisor.stopping.is_canceled() {
                 return Err(Error::ShuttingDown);
             }
-            let now = services.clock.now();
-            if services.quarantine.schedules().is_some() {
+            let now = db.clock.now();
+            if db.quarantine.schedules().is_some() {
                 return Ok(SCHEDULE_CHECK);
             }
-            let groups = self.due_groups(services, now);
-            let entries = self.due_entries(services, now);
+            let groups = self.due_groups(db, now);
+            let entries = self.due_entries(db, now);
             if groups.is_empty() && entries.is_empty() {
-                return Ok(self.wait(services, now));
+                return Ok(self.wait(db, now));
             }
-            self.deliver(engine, groups, now).await?;
-            self.produce_entries(engine, entries, now).await?;
+            self.deliver(topics, groups, now).await?;
+            self.produce_entries(topics, entries, now).await?;
         }
     }
 
@@ -117,10 +93,10 @@ impl Deliverer {
     }
 
     /// The next records of each topic that are due, locked.
-    fn due_groups(&mut self, services: &Services, now: Timestamp) -> Vec<Group> {
-        let view = services.views.schedules();
+    fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<Group> {
+        let view = db.views.schedules();
         // Read after the view, so a topic that is missing here was deleted.
-        let catalog = services.views.catalog();
+        let catalog = db.views.catalog();
         let mut groups = Vec::new();
         for topic in view.topics() {
             let backoff = self.topics.get(&topic);
@@ -133,7 +109,7 @@ impl Deliverer {
             let due = view.pending(topic).take_while(is_due);
             let due = due.filter(|place| !self.is_skipped(place.id, now));
             let places: Vec<ScheduleLocation> = due.take(max * SCHEDULE_GROUPS_AHEAD).collect();
-            let locks = &services.schedule_ids.locks;
+            let locks = &db.schedule_ids.locks;
             let topic_groups = places
                 .chunks(max)
                 .filter_map(|chunk| Group::lock(locks, topic, name.clone(), chunk.to_vec()));
@@ -144,13 +120,13 @@ impl Deliverer {
 
     async fn deliver(
         &mut self,
-        engine: &Engine,
+        topics: &Topics,
         groups: Vec<Group>,
         now: Timestamp,
     ) -> Result<(), Error> {
         let mut sent = Vec::with_capacity(groups.len());
         for mut group in groups {
-            let durable = group.send(engine, now).await;
+            let durable = group.send(topics, now).await;
             sent.push((group, durable));
         }
         for (group, durable) in sent {
@@ -200,8 +176,8 @@ impl Deliverer {
     }
 
     /// The time until the next record is due, capped because the wall clock may be adjusted.
-    fn wait(&mut self, services: &Services, now: Timestamp) -> Duration {
-        let view = services.views.schedules();
+    fn wait(&mut self, db: &Database, now: Timestamp) -> Duration {
+        let view = db.views.schedules();
         self.skipped.retain(|_, until| now < *until);
         if view.len() == 0 {
             self.topics.clear();

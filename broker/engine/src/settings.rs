@@ -11,19 +11,19 @@ use logmill_model::{
     HttpGrants, Idempotency, LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant,
     RecordConditions, StartOffset, StartPosition, TopicName, Unrouted, World,
 };
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
 
-use crate::deployments::MANUAL_PAUSE_REASON;
 use crate::egress::access::HttpAccess;
 use crate::egress::url;
 use crate::limits::{LEASE_MS, LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
-use crate::settings::declared;
-use crate::settings::previous::Previous;
-use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
+use previous::Previous;
 
+/// The pause reason of a deployment that was deployed paused, or paused by an operator.
+pub(crate) const MANUAL_PAUSE_REASON: &str = "by hand";
 const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
@@ -36,14 +36,14 @@ const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 pub(crate) struct ResolvedSettings {
     pub(crate) settings: DeploymentSettings,
     pub(crate) limits: ModuleLimits,
-    pub(super) state: DesiredState,
+    pub(crate) state: DesiredState,
     /// The settings that belong to a project file.
-    pub(super) declared: BTreeSet<String>,
+    pub(crate) declared: BTreeSet<String>,
     /// The previous version; None for a new deployment.
-    pub(super) previous: Option<Previous>,
+    pub(crate) previous: Option<Previous>,
 }
 
-pub(super) fn rejected(why: impl Into<String>) -> Error {
+pub(crate) fn rejected(why: impl Into<String>) -> Error {
     Error::DeploymentRejected(why.into())
 }
 
@@ -101,18 +101,18 @@ impl ResolvedSettings {
     }
 
     /// Whether it needs a key, for the ids of leases or of HTTP requests.
-    pub(super) fn needs_key(&self) -> bool {
+    pub(crate) fn needs_key(&self) -> bool {
         let world = self.settings.world;
         (world.has_lanes() && !world.has_module()) || !self.settings.http.is_empty()
     }
 
     /// Whether the active version has the same module and settings.
-    pub(super) fn keeps_version(&self) -> bool {
+    pub(crate) fn keeps_version(&self) -> bool {
         self.previous.as_ref().is_some_and(|previous| previous.is_same)
     }
 
     /// The response to the deploy request.
-    pub(super) fn deployed(
+    pub(crate) fn deployed(
         &self,
         name: &DeploymentName,
         version: u32,
@@ -135,7 +135,7 @@ impl ResolvedSettings {
     }
 
     /// The topics that must exist.
-    pub(super) fn topics(&self) -> Vec<&TopicName> {
+    pub(crate) fn topics(&self) -> Vec<&TopicName> {
         let mut topics: Vec<_> = self.settings.topics().collect();
         topics.sort_unstable();
         topics.dedup();
@@ -145,7 +145,7 @@ impl ResolvedSettings {
     /// The number of partitions of a missing topic. An output topic gets as many as the largest source. A
     /// dead-letter topic gets one: its records are then in the order in which they failed, a redrive keeps
     /// the order of records without a key, and an offset alone identifies a dead letter.
-    pub(super) fn partitions_of(&self, topic: &TopicName, catalog: &Catalog) -> u32 {
+    pub(crate) fn partitions_of(&self, topic: &TopicName, catalog: &Catalog) -> u32 {
         if !self.settings.outputs().any(|output| output == topic) {
             return 1;
         }
@@ -347,7 +347,7 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
 }
 
 /// Checks the limits of a deployment, and that the machine has the memory for one instance of each.
-pub(super) fn check_limits(
+pub(crate) fn check_limits(
     limits: &ModuleLimits,
     world: World,
     name: &DeploymentName,
@@ -466,6 +466,10 @@ fn first_duplicate<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> 
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
+}
+
+pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
+    format!("{name} has no version {number}; `logmill module versions {name}` lists them")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tracing spans for producing a traced record (`requests/produce/traced.rs`) and for each attempt
+//! Tracing spans for producing a traced record (`topics/produce/traced.rs`) and for each attempt
 //! at it (`lanes/traced.rs`), whose outputs continue the trace.
 //!
 //! A record is traced if it has a [`traceparent`](https://www.w3.org/TR/trace-context/) header.

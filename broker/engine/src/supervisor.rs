@@ -14,35 +14,39 @@ use std::sync::{Arc, Weak};
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{DeploymentName, DesiredState, LaneId, TopicName, World};
+use logmill_state::database::Database;
+use logmill_state::secrets_key::Secrets;
+use logmill_state::views::catalog::Catalog;
+use logmill_state::views::cursors::LaneCursor;
 use logmill_wasm::CancelFlag;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout_at;
 use tracing::Instrument;
 
-use crate::Error;
-use crate::engine::{BeforeCall, Options};
 use crate::lanes::breaker::{CircuitBreaker, PauseRequest};
-use crate::lanes::call::{Consumer, LaneContext};
+use crate::lanes::call::{BeforeCall, Consumer, LaneContext};
 use crate::lanes::{Lane, LaneStatus};
 use crate::limits::{INITS_MAX, LANES_SETTLE_MAX, REDRIVES_MAX, RUN_RECORDS_MAX};
 use crate::modules::Modules;
-use crate::modules::active_version::ActiveVersion;
+use crate::modules::active_version::{ActiveVersion, Router};
+use crate::modules::filter::Filter;
 use crate::modules::handler::Guest;
 use crate::modules::in_flight::InFlightFile;
+use crate::modules::workers::Workers;
 use crate::outbox::Outbox;
-use crate::services::Services;
 use crate::spans::Tracer;
 use crate::supervisor::control::Control;
 use crate::supervisor::deployment::{Deployment, Lanes, ModuleStatus};
-use crate::topics::produce::Router;
-use crate::views::catalog::Catalog;
-use crate::views::cursors::LaneCursor;
+use crate::{Error, Options};
 
-/// All deployments, by name.
-pub(crate) struct Deployments {
-    pub(crate) services: Arc<Services>,
-    modules: Arc<Modules>,
+/// Runs the deployments of the catalog.
+pub(crate) struct Supervisor {
+    pub(crate) db: Arc<Database>,
+    pub(crate) modules: Arc<Modules>,
+    pub(crate) workers: Arc<Workers>,
+    /// Set at shutdown. Also cancels the `init` of modules that are being deployed.
+    pub(crate) stopping: CancelFlag,
     lane_services: LaneServices,
     /// Locked only for a lookup or insert.
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
@@ -54,7 +58,7 @@ pub(crate) struct Deployments {
     pub(crate) this: Weak<Self>,
 }
 
-/// Resources shared by all lanes, in addition to [`Services`].
+/// Resources shared by all lanes, in addition to [`Database`].
 pub(crate) struct LaneServices {
     /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
@@ -72,7 +76,7 @@ impl LaneServices {
         in_flight: InFlightFile,
         pauses: mpsc::Sender<PauseRequest>,
     ) -> Self {
-        let outbox = Outbox::new(options.http_client.clone(), options.secrets_key.clone());
+        let outbox = Outbox::new(options.http_client.clone(), Secrets(options.secrets_key.clone()));
         let in_flight = Arc::new(in_flight);
         let outbox = Arc::new(outbox);
         let before_call = options.before_call.clone();
@@ -81,17 +85,19 @@ impl LaneServices {
     }
 }
 
-impl Deployments {
+impl Supervisor {
     pub(crate) fn new(
-        services: Arc<Services>,
+        db: Arc<Database>,
         modules: Arc<Modules>,
+        workers: Arc<Workers>,
         lane_services: LaneServices,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| {
             let (by_name, control) = Default::default();
             let inits = Semaphore::new(INITS_MAX);
             let this = Weak::clone(this);
-            Self { services, modules, lane_services, by_name, control, inits, this }
+            let stopping = CancelFlag::default();
+            Self { db, modules, workers, stopping, lane_services, by_name, control, inits, this }
         })
     }
 
@@ -105,7 +111,7 @@ impl Deployments {
 
     fn get_or_insert(&self, name: &DeploymentName) -> Arc<Deployment> {
         let mut by_name = self.by_name.write();
-        let new = || Arc::new(Deployment::new(name.clone(), self.services.entry_time()));
+        let new = || Arc::new(Deployment::new(name.clone(), self.db.entry_time()));
         Arc::clone(by_name.entry(name.clone()).or_insert_with(new))
     }
 
@@ -113,8 +119,31 @@ impl Deployments {
         self.by_name.write().remove(name);
     }
 
+    /// Compiles and starts all deployments in the background, so that producers do not wait for a
+    /// slow compilation.
+    pub(crate) fn start_all(self: &Arc<Self>) {
+        let catalog = self.db.views.catalog();
+        for (name, _) in catalog.deployments() {
+            self.get_or_insert(name);
+        }
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            for (name, _) in catalog.deployments() {
+                if let Some(version) = catalog.active_version(name) {
+                    // Compile before taking the lock; `activate` reports errors.
+                    let _ = this.modules.get(version.digest).await;
+                }
+                let _control = this.control.lock(name).await;
+                if this.stopping.is_canceled() {
+                    return;
+                }
+                this.start(name).await;
+            }
+        });
+    }
+
     /// Starts a deployment at broker startup, unless it has since been redeployed or deleted.
-    pub(crate) async fn start(&self, name: &DeploymentName) {
+    async fn start(&self, name: &DeploymentName) {
         let module_status = self.get(name).map(|deployment| deployment.module_status());
         if let Some(ModuleStatus::Compiling) = module_status {
             self.activate(name).await;
@@ -136,7 +165,7 @@ impl Deployments {
     pub(crate) async fn activate(&self, name: &DeploymentName) {
         let deployment = self.get_or_insert(name);
         deployment.stop_lanes().await;
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let Some((record, version)) =
             catalog.deployment(name).cloned().zip(catalog.active_version(name).cloned())
         else {
@@ -147,7 +176,7 @@ impl Deployments {
         if !record.world.has_module() {
             deployment.expression_failures.reset();
             deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
-            if self.services.quarantine.everything().is_none()
+            if self.db.quarantine.everything().is_none()
                 && let Err(why) = self.start_built_in(&deployment, &record, &version)
             {
                 tracing::error!(deployment = %name, why, "deployment failed");
@@ -168,7 +197,7 @@ impl Deployments {
                 };
                 let active = Arc::new(ActiveVersion::new(guest.clone(), &version));
                 deployment.set_module_status(ModuleStatus::Ready(active));
-                let may_run = self.services.quarantine.everything().is_none();
+                let may_run = self.db.quarantine.everything().is_none();
                 if record.world == World::Consumer
                     && record.state == DesiredState::Running
                     && may_run
@@ -193,11 +222,11 @@ impl Deployments {
         let (stop, stopped) = watch::channel(false);
         let mut lanes =
             Lanes { stop: Some(stop), cancel: guest.cancel.clone(), ..Lanes::default() };
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let name = deployment.name.to_string();
         let pauses = self.lane_services.pauses.clone();
         let breaker = Arc::new(CircuitBreaker::new(name, record.active_version, pauses));
-        for (id, cursor) in self.services.views.lanes_of(record.id) {
+        for (id, cursor) in self.db.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
             let consumer = Consumer::new(
                 &deployment.name,
@@ -217,16 +246,9 @@ impl Deployments {
             }
             let (redrives, requests) = mpsc::channel(REDRIVES_MAX);
             lanes.redrives.insert(id, redrives);
-            let services = Arc::clone(&self.services);
-            let lane = Lane::new(
-                services,
-                Arc::new(context),
-                id,
-                cursor,
-                stopped.clone(),
-                requests,
-                status,
-            );
+            let db = Arc::clone(&self.db);
+            let lane =
+                Lane::new(db, Arc::new(context), id, cursor, stopped.clone(), requests, status);
             let span = tracing::info_span!("lane", deployment = %deployment.name, %topic, partition = id.source.index);
             lanes.tasks.push(tokio::spawn(lane.run().instrument(span)));
         }
@@ -250,13 +272,6 @@ impl Deployments {
         }
     }
 
-    /// Registers all deployments of the catalog before any of them starts.
-    pub(crate) fn announce(&self, catalog: &Catalog) {
-        for (name, _) in catalog.deployments() {
-            self.get_or_insert(name);
-        }
-    }
-
     /// Returns a deployment's active version, or its state if it is not ready.
     pub(crate) fn ready(
         &self,
@@ -271,7 +286,7 @@ impl Deployments {
 
     /// Returns a deployment's module status, or its state if it is not ready.
     fn status(&self, catalog: &Catalog, name: &DeploymentName) -> Result<ModuleStatus, String> {
-        if let Some(why) = self.services.quarantine.everything() {
+        if let Some(why) = self.db.quarantine.everything() {
             return Err(format!("paused: {why}"));
         }
         if let Some(record) = catalog.deployment(name)
@@ -310,7 +325,7 @@ impl Deployments {
     }
 }
 
-impl Deployments {
+impl Supervisor {
     /// Returns the reason a lane must stay halted because internal records are lost, if any.
     pub(crate) fn halted(
         &self,
@@ -319,7 +334,7 @@ impl Deployments {
         id: LaneId,
         cursor: &LaneCursor,
     ) -> Option<String> {
-        let suspect = self.services.quarantine.lane(id).map(str::to_owned);
+        let suspect = self.db.quarantine.lane(id).map(str::to_owned);
         let unknown =
             || cursor.is_unknown().then(|| lost_cursor_message(name, topic, id.source.index));
         let why = suspect.or_else(unknown)?;
@@ -343,7 +358,8 @@ impl Deployments {
         LaneContext {
             consumer,
             run_records: RUN_RECORDS_MAX,
-            clock: self.services.clock.clone(),
+            workers: Arc::clone(&self.workers),
+            clock: self.db.clock.clone(),
             in_flight: Arc::clone(&self.lane_services.in_flight),
             breaker: Arc::clone(breaker),
             slots: Arc::clone(&deployment.slots),
@@ -357,4 +373,37 @@ fn lost_cursor_message(name: &DeploymentName, topic: &TopicName, partition: u32)
     format!(
         "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {name} --topic {topic} --partition {partition} --to POSITION`"
     )
+}
+
+impl Supervisor {
+    /// A filter for the records of a topic.
+    pub(crate) fn open_filter(
+        &self,
+        topic: &TopicName,
+        name: DeploymentName,
+    ) -> Result<Filter, Error> {
+        let catalog = self.db.views.catalog();
+        let version =
+            catalog.active_version(&name).ok_or_else(|| self.db.quarantine.no_deployment(&name))?;
+        let settings = &version.settings;
+        let unusable = |what| Error::FilterUnusable { deployment: name.clone(), what };
+        if settings.world != World::Filter {
+            return Err(unusable(format!("it is a {}, not a filter", settings.world)));
+        }
+        if !settings.on.contains(topic) {
+            return Err(unusable(format!("it is not deployed on topic {topic}")));
+        }
+        let active = self.filter_of(&name)?;
+        Ok(Filter::new(name, active, self.db.clock.clone()))
+    }
+
+    /// The active version of a filter.
+    pub(crate) fn filter_of(&self, name: &DeploymentName) -> Result<Arc<ActiveVersion>, Error> {
+        let catalog = self.db.views.catalog();
+        if catalog.deployment(name).is_none() {
+            return Err(self.db.quarantine.no_deployment(name));
+        }
+        self.ready(&catalog, name)
+            .map_err(|state| Error::FilterNotReady { deployment: name.clone(), state })
+    }
 }

@@ -1,17 +1,21 @@
 //! Creates, lists and revokes tokens, and authenticates clients.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_model::internal::{AccessKeyRecord, TokenRecord, TokensRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, DeploymentName, PartitionId, Precondition, RecordBatch, Right,
-    Rights, Secret, Timestamp, TokenDescription, TokenName, TopicName,
+    Append, Commit, CommitClass, PartitionId, Precondition, RecordBatch, Right, Rights, Secret,
+    TokenDescription, TokenName,
 };
+use logmill_state::database::Database;
+use logmill_state::limits::CATALOG_TRIES_MAX;
+use logmill_state::secrets_key::Secrets;
+use logmill_state::views::tokens::Tokens as TokensView;
 use tokio::time::{Duration, sleep};
 
-use crate::limits::{CATALOG_TRIES_MAX, TOKENS_MAX};
-use crate::views::tokens::Tokens;
-use crate::{Engine, Error};
+use crate::limits::TOKENS_MAX;
+use crate::{Error, Token};
 
 /// How often a token that will expire is checked.
 const EXPIRY_CHECK: Duration = Duration::from_secs(1);
@@ -42,54 +46,33 @@ pub struct AccessKey {
     pub secret: Secret,
 }
 
-/// A token that a client has presented.
-#[derive(Debug, Clone)]
-pub struct Token {
-    name: TokenName,
-    token: Arc<TokenRecord>,
+/// Manages and looks up tokens.
+pub struct Tokens {
+    pub(crate) db: Arc<Database>,
+    pub(crate) secrets: Secrets,
+    /// Whether clients without a token have all rights.
+    pub(crate) allows_anonymous: AtomicBool,
 }
 
-impl Token {
-    /// A token that is not stored: that of anonymous access, or of a verified webhook signature.
-    #[must_use]
-    pub fn transient(name: TokenName, rights: Rights) -> Self {
-        let token = TokenRecord {
-            hash: None,
-            rights,
-            created_ts: Timestamp::ZERO,
-            expires_ts: None,
-            access_key: None,
-        };
-        Self { name, token: Arc::new(token) }
+impl Tokens {
+    /// Gives clients without a token all rights, until the engine is closed. For single-user brokers.
+    pub fn allow_anonymous(&self) {
+        self.allows_anonymous.store(true, Ordering::Relaxed);
     }
 
-    /// The token's name.
-    #[must_use]
-    pub fn name(&self) -> &TokenName {
-        &self.name
-    }
-
-    /// The token's rights.
-    #[must_use]
-    pub fn rights(&self) -> &Rights {
-        &self.token.rights
-    }
-}
-
-impl Engine {
     /// Creates a token, or replaces that of the same name.
     ///
     /// # Errors
     /// [`Error::TokenRejected`] if there are too many; [`Error::Quarantined`]; [`Error::Secret`] if its access key cannot be
     /// stored; [`Error::ConfirmationRequired`].
-    pub async fn create_token(&self, new: NewToken) -> Result<TokenDescription, Error> {
+    pub async fn create(&self, new: NewToken) -> Result<TokenDescription, Error> {
         let NewToken { name, hash, rights, ttl_ms, access_key, replace } = new;
         let seal = |AccessKey { id, secret }: AccessKey| {
-            let secret = self.seal(&purpose(&id), &secret)?;
+            let secret = self.secrets.seal(&purpose(&id), &secret)?;
             Ok::<_, Error>(AccessKeyRecord { id, secret })
         };
         let access_key = access_key.map(seal).transpose()?;
-        let created_ts = self.services().clock.now();
+        let created_ts = self.db.clock.now();
         let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
         let token = TokenRecord { hash, rights, created_ts, expires_ts, access_key };
         self.change_token(&name, |tokens| {
@@ -116,7 +99,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::TokenRejected`] if there is none of this name.
-    pub async fn revoke_token(&self, name: &TokenName) -> Result<(), Error> {
+    pub async fn revoke(&self, name: &TokenName) -> Result<(), Error> {
         self.change_token(name, |tokens| existing(tokens, name).map(|_| None)).await
     }
 
@@ -124,7 +107,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::TokenRejected`] if there is none of this name.
-    pub async fn alter_token(&self, name: &TokenName, rights: &Rights) -> Result<(), Error> {
+    pub async fn alter(&self, name: &TokenName, rights: &Rights) -> Result<(), Error> {
         self.change_token(name, |tokens| {
             Ok(Some(TokenRecord { rights: rights.clone(), ..existing(tokens, name)?.clone() }))
         })
@@ -135,15 +118,15 @@ impl Engine {
     async fn change_token(
         &self,
         name: &TokenName,
-        plan: impl Fn(&Tokens) -> Result<Option<TokenRecord>, Error>,
+        plan: impl Fn(&TokensView) -> Result<Option<TokenRecord>, Error>,
     ) -> Result<(), Error> {
-        let services = self.services();
-        if let Some(why) = services.quarantine.tokens() {
+        let db = &self.db;
+        if let Some(why) = db.quarantine.tokens() {
             return Err(Error::Quarantined(why.to_owned()));
         }
         let mut conflict = Error::ShuttingDown;
         for _ in 0..CATALOG_TRIES_MAX {
-            let tokens = services.views.tokens();
+            let tokens = db.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
             let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
@@ -153,7 +136,7 @@ impl Engine {
                 preconditions: vec![end],
                 class: CommitClass::Housekeeping,
             };
-            match services.commit(commit).await {
+            match db.commit(commit).await {
                 Ok(_) => return Ok(()),
                 // A concurrent change won.
                 Err(error @ Error::Rejected(_)) => conflict = error,
@@ -165,8 +148,8 @@ impl Engine {
 
     /// The tokens, by name.
     #[must_use]
-    pub fn tokens(&self) -> Vec<TokenDescription> {
-        let tokens = self.services().views.tokens();
+    pub fn list(&self) -> Vec<TokenDescription> {
+        let tokens = self.db.views.tokens();
         tokens.by_name.iter().map(|(name, token)| describe(name, token)).collect()
     }
 
@@ -174,16 +157,16 @@ impl Engine {
     /// while part of `_tokens` is lost, since any token may have been revoked.
     #[must_use]
     pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Token> {
-        let services = self.services();
-        if services.quarantine.tokens().is_some() {
+        let db = &self.db;
+        if db.quarantine.tokens().is_some() {
             return None;
         }
-        let tokens = services.views.tokens();
+        let tokens = db.views.tokens();
         let Some((name, token)) = tokens.find(hash) else {
-            let is_allowed = hash.is_none() && self.allows_anonymous();
+            let is_allowed = hash.is_none() && self.allows_anonymous.load(Ordering::Relaxed);
             return is_allowed.then(|| Token::transient(TokenName::anonymous(), Rights::all()));
         };
-        let is_valid = token.expires_ts.is_none_or(|end| services.clock.now() < end);
+        let is_valid = token.expires_ts.is_none_or(|end| db.clock.now() < end);
         is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
@@ -192,14 +175,14 @@ impl Engine {
     /// # Errors
     /// [`Error::Secret`].
     pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
-        let tokens = self.services().views.tokens();
+        let tokens = self.db.views.tokens();
         let keys =
             tokens.by_name.values().filter_map(|token| Some((token, token.access_key.as_ref()?)));
         let Some((token, key)) = keys.into_iter().find(|(_, key)| key.id == id) else {
             return Ok(None);
         };
         let grant = self.grant(token.hash.as_ref());
-        let secret = self.unseal(&purpose(id), &key.secret)?;
+        let secret = self.secrets.unseal(&purpose(id), &key.secret)?;
         Ok(grant.map(|grant| (grant, secret)))
     }
 
@@ -211,8 +194,8 @@ impl Engine {
 
     /// Waits until a token was revoked or replaced, or has expired.
     pub async fn token_invalidated(&self, grant: &Token) {
-        let services = self.services();
-        let mut changes = services.views.watch(PartitionId::TOKENS);
+        let db = &self.db;
+        let mut changes = db.views.watch(PartitionId::TOKENS);
         loop {
             changes.mark_unchanged();
             if !self.is_valid(grant) {
@@ -230,35 +213,6 @@ impl Engine {
             }
         }
     }
-
-    /// The topics that a deployment reads and writes, including its dead-letter topic.
-    #[must_use]
-    pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
-        let catalog = self.services().views.catalog();
-        let version = catalog.active_version(name).into_iter();
-        version.flat_map(|version| version.settings.topics()).cloned().collect()
-    }
-
-    /// The topics that any stored version of a deployment reads and writes. Its logs and history may
-    /// contain data from all of them.
-    #[must_use]
-    pub fn topics_of_all_versions(&self, name: &DeploymentName) -> Vec<TopicName> {
-        let catalog = self.services().views.catalog();
-        let mut topics = Vec::new();
-        for number in catalog.version_numbers(name) {
-            let Some(version) = catalog.version(name, number) else { continue };
-            topics.extend(version.settings.sources_and_outputs().cloned());
-        }
-        topics
-    }
-
-    /// The topics that a deployment reads and writes.
-    #[must_use]
-    pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {
-        let catalog = self.services().views.catalog();
-        let Some(version) = catalog.active_version(name) else { return Vec::new() };
-        version.settings.sources_and_outputs().cloned().collect()
-    }
 }
 
 /// The purpose that an access key's secret is sealed for.
@@ -275,7 +229,7 @@ fn describe(name: &TokenName, token: &TokenRecord) -> TokenDescription {
     }
 }
 
-fn existing<'a>(tokens: &'a Tokens, name: &TokenName) -> Result<&'a TokenRecord, Error> {
+fn existing<'a>(tokens: &'a TokensView, name: &TokenName) -> Result<&'a TokenRecord, Error> {
     let unknown = || {
         Error::TokenRejected(format!("token {name} does not exist; `logmill token ls` lists them"))
     };

@@ -9,24 +9,37 @@ pub(crate) mod webhooks;
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
+use logmill_model::internal::{CatalogRecord, PlacedName, TopicRecord};
 use logmill_model::{
-    CommitClass, DeploymentName, Offset, PartitionDescription, PartitionId, PolicyChange, ShardId,
-    TopicDescription, TopicId, TopicName, TopicPartition, TopicPolicy, limits,
+    CommitClass, DeploymentName, PolicyChange, ShardId, TopicDescription, TopicName, TopicPolicy,
+    limits,
 };
+use logmill_state::database::{CatalogChange, Database};
+use logmill_state::maintenance::retention;
+use logmill_state::secrets_key::Secrets;
 
-use crate::maintenance::retention;
-use crate::services::{CatalogChange, Services};
-use crate::views::catalog::{CatalogCopy, GroupTopic};
-use crate::{Engine, Error};
+use crate::Error;
+use crate::supervisor::Supervisor;
 
-impl Engine {
+/// Manages topics, and writes and reads their records.
+#[derive(Clone)]
+pub struct Topics {
+    pub(crate) db: Arc<Database>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) secrets: Secrets,
+    /// Whether producing to or reading from a missing topic creates it.
+    pub(crate) topics_on_demand: bool,
+    /// Whether a protocol that creates topics on first use may do so.
+    pub(crate) create_topics: bool,
+}
+
+impl Topics {
     /// Creates a topic, durably.
     ///
     /// # Errors
     /// [`Error::TopicExists`], [`Error::PartitionCount`]; [`Error::Invalid`] if the policy's settings
     /// conflict.
-    pub async fn create_topic(
+    pub async fn create(
         &self,
         name: &TopicName,
         partitions: u32,
@@ -36,7 +49,7 @@ impl Engine {
         if !(1..=limits::PARTITIONS_MAX).contains(&partitions) {
             return Err(Error::PartitionCount { asked: partitions });
         }
-        self.services()
+        self.db
             .change_catalog(|catalog| {
                 if catalog.topic(name).is_some() {
                     return Err(Error::TopicExists(name.clone()));
@@ -46,15 +59,15 @@ impl Engine {
                 Ok((change, ()))
             })
             .await?;
-        self.topic(name)
+        self.describe(name)
     }
 
     /// Creates a topic in a shard of the cluster; None is this one.
     ///
     /// # Errors
-    /// As [`create_topic`](Self::create_topic). [`Error::OtherShard`] if it belongs in another one; [`Error::NoCluster`],
+    /// As [`create_topic`](Self::create). [`Error::OtherShard`] if it belongs in another one; [`Error::NoCluster`],
     /// [`Error::ShardNumber`].
-    pub async fn create_topic_in(
+    pub async fn create_in(
         &self,
         shard: Option<ShardId>,
         name: &TopicName,
@@ -62,19 +75,19 @@ impl Engine {
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
         self.require_shard(name, shard)?;
-        self.create_topic(name, partitions, policy).await
+        self.create(name, partitions, policy).await
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::Invalid`] if the settings would conflict.
-    pub async fn alter_topic(
+    pub async fn alter(
         &self,
         name: &TopicName,
         requested: &PolicyChange,
     ) -> Result<TopicDescription, Error> {
-        self.services()
+        self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 let policy = topic.policy.changed(requested)?;
@@ -88,14 +101,14 @@ impl Engine {
                 Ok((change, ()))
             })
             .await?;
-        self.services().policies.send_replace(());
-        self.topic(name)
+        self.db.policies.send_replace(());
+        self.describe(name)
     }
 
     /// Checks a change of a topic's policy without applying it.
     ///
     /// # Errors
-    /// As [`alter_topic`](Self::alter_topic); [`Error::ConfirmationRequired`] if it would remove existing
+    /// As [`alter_topic`](Self::alter); [`Error::ConfirmationRequired`] if it would remove existing
     /// records and is not `confirmed`.
     pub async fn check_policy_change(
         &self,
@@ -103,14 +116,14 @@ impl Engine {
         change: &PolicyChange,
         confirmed: bool,
     ) -> Result<(), Error> {
-        let services = self.services();
-        let topic = services.topic(name)?;
+        let db = &self.db;
+        let topic = db.topic(name)?;
         let policy = topic.policy.changed(change)?;
         if confirmed {
             return Ok(());
         }
-        let has_records = topic.partition_ids().any(|id| !services.log.ends(id).is_empty());
-        let consequence = match retention::removed_by(services, &topic, &policy).await {
+        let has_records = topic.partition_ids().any(|id| !db.log.ends(id).is_empty());
+        let consequence = match retention::removed_by(db, &topic, &policy).await {
             0 if policy.compact && !topic.policy.compact && has_records => {
                 format!("delete all but the latest record of each key in topic {name}")
             }
@@ -124,15 +137,15 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment reads from or writes to it.
-    pub async fn delete_topic(&self, name: &TopicName) -> Result<(), Error> {
-        self.services()
+    pub async fn delete(&self, name: &TopicName) -> Result<(), Error> {
+        self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 if let Some(user) = catalog.users_of(name).first() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });
                 }
-                let segments = self.services().starts_of(topic.partition_ids());
+                let segments = self.db.starts_of(topic.partition_ids());
                 let catalog = vec![CatalogRecord::Topic(name.clone(), None)];
                 let class = CommitClass::Housekeeping;
                 Ok((CatalogChange { catalog, segments, class, ..CatalogChange::default() }, ()))
@@ -142,30 +155,30 @@ impl Engine {
 
     /// The users' topics, by name.
     #[must_use]
-    pub fn topics(&self) -> Vec<TopicDescription> {
-        let catalog = self.services().views.catalog();
+    pub fn list(&self) -> Vec<TopicDescription> {
+        let catalog = self.db.views.catalog();
         let topics = catalog.topics().filter(|(_, topic)| !topic.is_arriving());
-        topics.map(|(name, topic)| self.services().describe(name, topic)).collect()
+        topics.map(|(name, topic)| self.db.describe(name, topic)).collect()
     }
 
     /// One topic.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
-    pub fn topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        let topic = self.services().topic(name)?;
-        Ok(self.services().describe(name, &topic))
+    pub fn describe(&self, name: &TopicName) -> Result<TopicDescription, Error> {
+        let topic = self.db.topic(name)?;
+        Ok(self.db.describe(name, &topic))
     }
 
     /// One topic. If it is missing and the broker creates topics on demand, creates it with one partition.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
-    pub async fn open_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        match self.topic(name) {
-            Err(Error::UnknownTopic(_)) if self.options().topics_on_demand => {
-                match self.create_topic(name, 1, TopicPolicy::default()).await {
-                    Err(Error::TopicExists(_)) => self.topic(name),
+    pub async fn open(&self, name: &TopicName) -> Result<TopicDescription, Error> {
+        match self.describe(name) {
+            Err(Error::UnknownTopic(_)) if self.topics_on_demand => {
+                match self.create(name, 1, TopicPolicy::default()).await {
+                    Err(Error::TopicExists(_)) => self.describe(name),
                     created => created,
                 }
             }
@@ -174,15 +187,15 @@ impl Engine {
     }
 
     /// The number of partitions of a topic that clients want to use. May create the topic, as
-    /// [`open_topic`](Self::open_topic) does.
+    /// [`open_topic`](Self::open) does.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub async fn partition_count(&self, name: &TopicName) -> Result<u32, Error> {
-        match self.services().topic(name) {
+        match self.db.topic(name) {
             Ok(topic) => Ok(topic.partitions),
             Err(_) => {
-                let topic = self.open_topic(name).await?;
+                let topic = self.open(name).await?;
                 Ok(u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX))
             }
         }
@@ -192,8 +205,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
-    pub fn topic_record(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
-        self.services().topic(name)
+    pub fn record(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
+        self.db.topic(name)
     }
 
     /// A number that identifies the topic. No other topic has it, not even a deleted one of the same name or
@@ -201,112 +214,32 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
-    pub fn topic_id(&self, name: &TopicName) -> Result<u64, Error> {
-        Ok(self.services().topic(name)?.identity())
+    pub fn id(&self, name: &TopicName) -> Result<u64, Error> {
+        Ok(self.db.topic(name)?.identity())
     }
 }
 
-impl Services {
-    pub(crate) fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
-        let topic = self.views.catalog().topic(name).cloned();
-        // A topic that is still being moved here is incomplete.
-        let topic = topic.filter(|topic| !topic.is_arriving());
-        topic.ok_or_else(|| self.quarantine.no_topic(name))
-    }
-
-    /// A topic that groups read, in any shard.
-    pub(crate) fn group_topic(&self, name: &TopicName) -> Result<GroupTopic, Error> {
-        self.views.catalog().group_topic(name).ok_or_else(|| self.quarantine.no_topic(name))
-    }
-
-    /// A partition that groups read, in any shard.
-    pub(crate) fn group_partition(
-        &self,
-        TopicPartition { topic, partition }: &TopicPartition,
-    ) -> Result<PartitionId, Error> {
-        let GroupTopic { id, partitions, .. } = self.group_topic(topic)?;
-        if *partition >= partitions {
-            let topic = topic.clone();
-            let partition = *partition;
-            return Err(Error::UnknownPartition { topic, partition, partitions });
-        }
-        Ok(PartitionId::new(id, *partition))
-    }
-
-    /// The id of one partition of a topic, if it exists.
-    pub(crate) fn partition(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
-        let topic = self.topic(name)?;
-        if index >= topic.partitions {
-            return Err(Error::UnknownPartition {
-                topic: name.clone(),
-                partition: index,
-                partitions: topic.partitions,
-            });
-        }
-        Ok(PartitionId::new(topic.id, index))
-    }
-
-    /// The records that delete the start records of these partitions.
-    pub(crate) fn starts_of(
-        &self,
-        partitions: impl Iterator<Item = PartitionId>,
-    ) -> Vec<SegmentsRecord> {
-        partitions
-            .filter(|partition| self.log.start_offset(*partition) > Offset::ZERO)
-            .map(|partition| SegmentsRecord::Start(partition, None))
-            .collect()
-    }
-
-    pub(crate) fn describe(&self, name: &TopicName, topic: &TopicRecord) -> TopicDescription {
-        let partitions = (0..topic.partitions).map(|partition| {
-            let id = PartitionId::new(topic.id, partition);
-            let start = self.log.start_offset(id);
-            let end = self.log.end_offset(id);
-            let records = self.log.count_outside_losses(id, start..end);
-            PartitionDescription {
-                partition,
-                start,
-                end,
-                bytes: self.log.partition_bytes(id),
-                lost: start.distance_to(end) - records,
+impl Topics {
+    /// Checks that a new topic belongs in this shard. If its name is still placed in another shard,
+    /// only that shard knows whether the topic exists. Creates the requested shard if necessary.
+    ///
+    /// # Errors
+    /// [`Error::OtherShard`]; [`Error::NoCluster`], [`Error::ShardNumber`].
+    fn require_shard(&self, topic: &TopicName, requested: Option<ShardId>) -> Result<(), Error> {
+        let directory = &self.db.directory;
+        let catalog = self.db.views.catalog();
+        let name = PlacedName::Topic(topic.clone());
+        let shard = match directory.place(&name, &catalog) {
+            _ if catalog.topic(topic).is_some() => return Ok(()),
+            Some(shard) => shard,
+            None if directory.needs_claims() && requested != Some(self.db.shard()) => {
+                ShardId::FIRST
             }
-        });
-        TopicDescription {
-            name: name.clone(),
-            created_ts: topic.created_ts,
-            policy: topic.policy,
-            partitions: partitions.collect(),
-            shard: self.directory.cluster_shard(),
-            webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
-        }
-    }
-}
-
-impl CatalogChange {
-    /// Adds a new topic. Its id is computed from the offset that its record will have in the catalog.
-    pub(crate) fn create_topic(
-        &mut self,
-        catalog: &CatalogCopy,
-        name: &TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-    ) {
-        let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
-        let created_ts = crate::clock::now();
-        let topic = TopicRecord {
-            id,
-            partitions,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
+            None => match requested.filter(|requested| *requested != self.db.shard()) {
+                Some(requested) => directory.add_shard(requested).map(|()| requested)?,
+                None => return Ok(()),
+            },
         };
-        self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-    }
-
-    /// The offset that the next record of this change will have in `_catalog`.
-    pub(crate) fn next_offset(&self, catalog: &CatalogCopy) -> u64 {
-        catalog.end().0 + self.catalog.len() as u64
+        Err(Error::OtherShard { name: name.to_string(), shard })
     }
 }

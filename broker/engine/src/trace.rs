@@ -4,6 +4,8 @@
 //! made, and none is older than its record, so the search starts at the record's time. The same commit has
 //! appended the outputs of a decision, so its number identifies their batches.
 
+use std::sync::Arc;
+
 use logmill_log::StoredBatch;
 use logmill_model::internal::{AttemptOutcome, DecisionsRecord};
 use logmill_model::{
@@ -11,13 +13,18 @@ use logmill_model::{
     PartitionId, Timestamp, TopicId, TopicName, Trace, TracedAttempt, TracedDecision, TracedOutput,
     TracedSource,
 };
+use logmill_state::database::Database;
+use logmill_state::views::catalog::Catalog;
 
+use crate::Error;
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};
-use crate::services::Services;
-use crate::views::catalog::Catalog;
-use crate::{Engine, Error};
 
-impl Engine {
+/// Finds the lineage of records and the decisions of deployments.
+pub struct Traces {
+    pub(crate) db: Arc<Database>,
+}
+
+impl Traces {
     /// All attempts to handle a record, and the consumers that it still waits for.
     ///
     /// # Errors
@@ -29,24 +36,22 @@ impl Engine {
         partition: u32,
         offset: Offset,
     ) -> Result<Trace, Error> {
-        let services = self.shared_services();
-        let source = services.partition(topic, partition)?;
-        let start = services.log.start_offset(source);
-        let end = services.log.end_offset(source);
+        let db = Arc::clone(&self.db);
+        let source = db.partition(topic, partition)?;
+        let start = db.log.start_offset(source);
+        let end = db.log.end_offset(source);
         if !(start..end).contains(&offset) {
             return Err(Error::OffsetOutOfRange { asked: offset, start, end });
         }
-        let catalog = services.views.catalog();
+        let catalog = db.views.catalog();
         let mut waiting = Vec::new();
         let mut consumers = Vec::new();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             consumers.push((name.clone(), record.id));
             let lane = LaneId { deployment: record.id, source };
-            waiting.extend(
-                services.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)),
-            );
+            waiting.extend(db.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)));
         }
-        let search = Search { services: &services, catalog: &catalog, source, offset };
+        let search = Search { db: &db, catalog: &catalog, source, offset };
         let (attempts, is_whole) = search.run(&consumers).await?;
         let sources = self.sources(source, offset).await?;
         Ok(Trace { sources, attempts, waiting, is_whole })
@@ -74,8 +79,8 @@ impl Engine {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<(PartitionId, TracedSource)>, Error> {
-        let services = self.services();
-        let stored = match services.read(partition, offset, 1).await {
+        let db = &self.db;
+        let stored = match db.read(partition, offset, 1).await {
             Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
             batches => batches?.into_iter().next(),
         };
@@ -86,14 +91,14 @@ impl Engine {
         };
         let csn = envelope.csn;
         let ts = envelope.append_ts;
-        let Some(first) = find_in_commit(services, partition, csn, ts, 0).await? else {
+        let Some(first) = find_in_commit(db, partition, csn, ts, 0).await? else {
             return Ok(None);
         };
-        let catalog = services.views.catalog();
+        let catalog = db.views.catalog();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
-            let Some(at) = find_in_commit(services, decisions, csn, ts, 0).await? else { continue };
-            let batches = services.read(decisions, at, 1).await?;
+            let Some(at) = find_in_commit(db, decisions, csn, ts, 0).await? else { continue };
+            let batches = db.read(decisions, at, 1).await?;
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
@@ -117,19 +122,19 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Corrupt`].
     pub async fn decisions(&self, query: &DecisionQuery) -> Result<DecisionsPage, Error> {
-        let services = self.services();
+        let db = &self.db;
         let name = &query.name;
-        let catalog = services.views.catalog();
+        let catalog = db.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
         let Some(partition) = partition.filter(|_| deployment.world.has_lanes()) else {
             return Ok(DecisionsPage::default());
         };
         let next = match query.next {
-            Some(next) => next.max(services.log.start_offset(partition)),
-            None => services.position(partition, query.from).await?,
+            Some(next) => next.max(db.log.start_offset(partition)),
+            None => db.position(partition, query.from).await?,
         };
-        let batches = services.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
         let mut page = DecisionsPage::default();
         for stored in &batches {
             let ts = stored.envelope.append_ts;
@@ -165,7 +170,7 @@ impl Engine {
 }
 
 struct Search<'a> {
-    services: &'a Services,
+    db: &'a Database,
     catalog: &'a Catalog,
     source: PartitionId,
     offset: Offset,
@@ -177,8 +182,7 @@ impl Search<'_> {
         &self,
         consumers: &[(DeploymentName, DeploymentId)],
     ) -> Result<(Vec<TracedAttempt>, bool), Error> {
-        let Some(appended) =
-            self.services.read(self.source, self.offset, 1).await?.first().map(appended)
+        let Some(appended) = self.db.read(self.source, self.offset, 1).await?.first().map(appended)
         else {
             return Ok((Vec::new(), true));
         };
@@ -200,11 +204,11 @@ impl Search<'_> {
         deployment: &DeploymentName,
         attempts: &mut Vec<TracedAttempt>,
     ) -> Result<bool, Error> {
-        let mut next = self.services.log.offset_at(decisions, since).await?;
-        let end = self.services.log.end_offset(decisions);
+        let mut next = self.db.log.offset_at(decisions, since).await?;
+        let end = self.db.log.end_offset(decisions);
         let mut bytes = 0;
         while next < end {
-            let batches = self.services.read(decisions, next, TRACE_READ_BYTES).await?;
+            let batches = self.db.read(decisions, next, TRACE_READ_BYTES).await?;
             let Some(last) = batches.last() else { break };
             next = last.envelope.end_offset();
             for stored in &batches {
@@ -243,11 +247,11 @@ impl Search<'_> {
             let topic = self.catalog.topic_name(partition.topic).cloned();
             let http = partition.topic == TopicId::REQUESTS;
             let offset = match http || topic.is_some() {
-                true => find_in_commit(self.services, partition, csn, ts, position).await?,
+                true => find_in_commit(self.db, partition, csn, ts, position).await?,
                 false => None,
             };
             let record = match offset.filter(|_| http) {
-                Some(offset) => self.services.record_at(partition, offset).await?,
+                Some(offset) => self.db.record_at(partition, offset).await?,
                 None => None,
             };
             let request = record.map(|(_, record)| {
@@ -273,16 +277,16 @@ impl Search<'_> {
 
 /// The offset of a commit's `position`th record in a partition; None if it was removed.
 pub(crate) async fn find_in_commit(
-    services: &Services,
+    db: &Database,
     partition: PartitionId,
     csn: Csn,
     ts: Timestamp,
     mut position: u64,
 ) -> Result<Option<Offset>, Error> {
-    let mut next = services.log.offset_at(partition, ts).await?;
-    let end = services.log.end_offset(partition);
+    let mut next = db.log.offset_at(partition, ts).await?;
+    let end = db.log.end_offset(partition);
     while next < end {
-        let batches = services.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
         let Some(last) = batches.last() else { break };
         next = last.envelope.end_offset();
         for StoredBatch { envelope, .. } in &batches {

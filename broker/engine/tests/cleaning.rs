@@ -33,7 +33,7 @@ async fn create(engine: &Engine, name: &TopicName, compact: bool) {
 }
 
 async fn create_with(engine: &Engine, name: &TopicName, policy: TopicPolicy) {
-    engine.create_topic(name, 1, policy).await.unwrap();
+    engine.topics().create(name, 1, policy).await.unwrap();
 }
 
 /// The value of a key's `n`th record.
@@ -50,7 +50,7 @@ async fn produce(engine: &Engine, name: &TopicName, numbers: std::ops::Range<u64
         let record =
             Record { key: Some(key.into()), value: Some(value(n).into()), ..Record::default() };
         let batch = RecordBatch::from_records([&record]).unwrap();
-        let Ok(ack) = engine.produce(name, 0, batch).await else { return n - begin };
+        let Ok(ack) = engine.topics().produce(name, 0, batch).await else { return n - begin };
         if ack.await.is_err() {
             return n - begin;
         }
@@ -71,8 +71,8 @@ async fn wait(engine: &Engine, happened: impl Fn(&CleanerStats) -> bool) -> Clea
 async fn read(engine: &Engine) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
     let wanted =
         Subscribe { topic: topic(), partition: 0, from: StartPosition::Earliest, filter: None };
-    let mut subscription = engine.subscribe(wanted).await.unwrap();
-    let end = engine.topic(&topic()).unwrap().partitions[0].end;
+    let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
+    let end = engine.topics().describe(&topic()).unwrap().partitions[0].end;
     let mut state = BTreeMap::new();
     let mut records = 0;
     let mut next = Offset(0);
@@ -141,7 +141,7 @@ async fn a_topic_is_compacted_as_soon_as_its_policy_requires_it() {
     while tokio::time::timeout(Duration::from_secs(1), stats.changed()).await.is_ok() {}
     assert_eq!(stats.borrow().files_removed, 0, "all records are needed");
     let compact = PolicyChange { compact: Some(true), ..PolicyChange::default() };
-    engine.alter_topic(&topic(), &compact).await.unwrap();
+    engine.topics().alter(&topic(), &compact).await.unwrap();
     wait(&engine, |stats| stats.segments > 0 && stats.reclaimed_bytes > 100_000).await;
     assert_eq!(read(&engine).await.0, expected(400));
     engine.shutdown().await.unwrap();
@@ -159,7 +159,7 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     produce(&engine, &topic(), 0..400).await;
     produce(&engine, &other, 20..60).await;
     let bytes = bytes_on(&storage);
-    engine.delete_topic(&topic()).await.unwrap();
+    engine.topics().delete(&topic()).await.unwrap();
     wait(&engine, |stats| stats.reclaimed_bytes > 150_000).await;
     shrinks_below(&storage, bytes - 150_000).await;
     engine.shutdown().await.unwrap();
@@ -205,7 +205,7 @@ async fn no_acknowledged_value_is_lost_in_a_power_cut_during_cleaning() {
         storage.stop_at_operation(60 + life * 97 % 1200, life);
         if let Ok(engine) = try_open(&storage, &modules).await {
             // The batch in flight may have been stored: continue from the partition's end.
-            let begin = engine.topic(&topic()).unwrap().partitions[0].end.0;
+            let begin = engine.topics().describe(&topic()).unwrap().partitions[0].end.0;
             assert!((acked..=acked + 1).contains(&begin), "{begin}, {acked} acknowledged");
             let more = produce(&engine, &topic(), begin..begin + 300).await;
             acked = begin + more.min(300);
@@ -220,7 +220,7 @@ async fn no_acknowledged_value_is_lost_in_a_power_cut_during_cleaning() {
     }
     assert!(jobs > 5, "only {jobs} cleaner jobs in all runs");
     let engine = open(&storage, &modules).await;
-    let end = engine.topic(&topic()).unwrap().partitions[0].end.0;
+    let end = engine.topics().describe(&topic()).unwrap().partitions[0].end.0;
     assert!((acked..=acked + 1).contains(&end), "{end}, {acked} acknowledged");
     assert_eq!(read(&engine).await.0, expected(end));
     engine.shutdown().await.unwrap();

@@ -10,9 +10,9 @@ use logmill_model::{
     ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition, TopicName, TopicPolicy,
     World,
 };
+use logmill_state::testing::MockClock;
 use tempfile::TempDir;
 
-use crate::harness::mock_clock::MockClock;
 use crate::harness::{options, topic};
 
 const WINDOW_MS: u64 = 60_000;
@@ -26,7 +26,7 @@ async fn open(storage: &FaultyStorage, modules: &TempDir, mock_clock: &MockClock
 
 async fn create(engine: &Engine) {
     let policy = TopicPolicy { dedupe_window_ms: Some(WINDOW_MS), ..TopicPolicy::default() };
-    engine.create_topic(&topic(), 2, policy).await.unwrap();
+    engine.topics().create(&topic(), 2, policy).await.unwrap();
 }
 
 fn record(key: &str) -> Record {
@@ -44,7 +44,7 @@ fn batch(keys: &[&str]) -> RecordBatch {
 
 async fn send(engine: &Engine, partition: u32, keys: &[&str]) -> Ack {
     let batch = batch(keys).compress(Compression::Zstd);
-    engine.produce(&topic(), partition, batch).await.unwrap().await.unwrap()
+    engine.topics().produce(&topic(), partition, batch).await.unwrap().await.unwrap()
 }
 
 fn duplicate(index: u32, partition: u32, offset: u64) -> DuplicateRecord {
@@ -54,8 +54,8 @@ fn duplicate(index: u32, partition: u32, offset: u64) -> DuplicateRecord {
 async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<String> {
     let wanted =
         Subscribe { topic: topic.clone(), partition, from: StartPosition::Earliest, filter: None };
-    let mut subscription = engine.subscribe(wanted).await.unwrap();
-    let end = engine.topic(topic).unwrap().partitions[partition as usize].end;
+    let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
+    let end = engine.topics().describe(topic).unwrap().partitions[partition as usize].end;
     let mut values = Vec::new();
     let mut next = Offset(0);
     while next < end {
@@ -123,7 +123,7 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
     let mock_clock = MockClock::new();
     let mut engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
-    let producer = engine.register_producer(None).await.unwrap();
+    let producer = engine.topics().register_producer(None).await.unwrap();
     send(&engine, 1, &["x"]).await;
     let stamped = |identity: ProducerIdentity, first_sequence, keys: &[&str]| {
         let producer =
@@ -138,7 +138,7 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
     for round in 0..3 {
         for (first, keys, base, duplicates) in &sent {
             let produced = stamped(producer, *first, keys);
-            let acks = engine.produce_all(&topic(), vec![produced]).await.unwrap().await;
+            let acks = engine.topics().produce_all(&topic(), vec![produced]).await.unwrap().await;
             let ack = acks.unwrap().remove(0);
             assert_eq!((ack.is_duplicate, ack.base_offset), (round > 0, Offset(*base)));
             assert_eq!(&ack.duplicates, duplicates);
@@ -160,21 +160,21 @@ async fn copies_of_duplicates_are_left_out() {
     let engine = open(&storage, &modules, &mock_clock).await;
     create(&engine).await;
     let copies: TopicName = "copies".parse().unwrap();
-    engine.create_topic(&copies, 1, TopicPolicy::default()).await.unwrap();
+    engine.topics().create(&copies, 1, TopicPolicy::default()).await.unwrap();
     let binding = DeployRequest {
         world: Some(World::Binding),
         on: Some(vec![topic()]),
         out: Some(vec![OutputGrant { alias: None, topic: copies.clone() }]),
         ..DeployRequest::new("b".parse().unwrap(), ModuleDigest::NONE)
     };
-    engine.deploy(&Principal::Operator, binding).await.unwrap();
+    engine.deployments().deploy(&Principal::Operator, binding).await.unwrap();
     for (first, second, stored, copied) in [
         (&["a", "b", "a"][..], &["b", "c"][..], 3, "of a of b of c"),
         (&["c", "d"], &["a", "", "d", "e"], 6, "of a of b of c of d of  of e"),
         (&["a"], &["b", "c"], 6, "of a of b of c of d of  of e"),
     ] {
         let sent = vec![Produce::new(0, batch(first)), Produce::new(1, batch(second))];
-        engine.produce_all(&topic(), sent).await.unwrap().await.unwrap();
+        engine.topics().produce_all(&topic(), sent).await.unwrap().await.unwrap();
         assert_eq!(
             values(&engine, &topic(), 0).await.len() + values(&engine, &topic(), 1).await.len(),
             stored
@@ -199,7 +199,7 @@ async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
         let records = [record("a"), with_key(" "), with_key(""), with_key("")];
         let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
         let sent = vec![Produce::new(1, batch), Produce::new(0, self::batch(&["b"]))];
-        let rejected = engine.produce_all(&topic(), sent).await.err();
+        let rejected = engine.topics().produce_all(&topic(), sent).await.err();
         let is_named = |error: &Error| {
             matches!(error, Error::Invalid(logmill_model::Error::EmptyIdempotencyKey { index: 2 }))
         };
@@ -219,14 +219,14 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
     let modules = tempfile::tempdir().unwrap();
     let mock_clock = MockClock::new();
     let engine = open(&storage, &modules, &mock_clock).await;
-    engine.create_topic(&topic(), 2, TopicPolicy::default()).await.unwrap();
+    engine.topics().create(&topic(), 2, TopicPolicy::default()).await.unwrap();
     for _ in 0..2 {
         assert_eq!(send(&engine, 0, &["a", "a"]).await.duplicates, []);
     }
     assert_eq!(values(&engine, &topic(), 0).await.len(), 4);
     let compact =
         TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..TopicPolicy::default() };
-    let rejected = engine.create_topic(&"u".parse().unwrap(), 1, compact).await;
+    let rejected = engine.topics().create(&"u".parse().unwrap(), 1, compact).await;
     assert!(matches!(rejected, Err(Error::Invalid(_))), "{rejected:?}");
     engine.shutdown().await.unwrap();
 }

@@ -24,7 +24,7 @@ fn batch(records: usize, bytes: usize) -> RecordBatch {
 }
 
 async fn send_all(engine: &Engine, batches: Vec<Produce>) -> Result<Vec<Ack>, Error> {
-    engine.produce_all(&topic(), batches).await?.await
+    engine.topics().produce_all(&topic(), batches).await?.await
 }
 
 /// A batch of two records to a partition.
@@ -55,7 +55,7 @@ async fn turn_over(engine: &Engine) {
 
 async fn create(engine: &Engine, partitions: u32) {
     let policy = TopicPolicy { retention_bytes: Some(20_000), ..TopicPolicy::default() };
-    engine.create_topic(&topic(), partitions, policy).await.unwrap();
+    engine.topics().create(&topic(), partitions, policy).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,7 +65,7 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     let engine = open(&storage, &modules).await;
     create(&engine, 1).await;
     let name = Some("billing".parse().unwrap());
-    let producer = engine.register_producer(name.clone()).await.unwrap();
+    let producer = engine.topics().register_producer(name.clone()).await.unwrap();
     for n in 0..20 {
         let sent = send(&engine, producer, n * 2).await.unwrap();
         assert_eq!(sent, (Offset(n * 2), false));
@@ -73,7 +73,7 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     for _ in 0..4 {
         turn_over(&engine).await;
     }
-    let start = engine.topic(&topic()).unwrap().partitions[0].start;
+    let start = engine.topics().describe(&topic()).unwrap().partitions[0].start;
     assert!(start > Offset(40), "the producer's batches were not removed: {start}");
     let old = send(&engine, producer, 0).await;
     assert!(matches!(old, Err(Error::Rejected(Rejection::ExpiredDuplicate { .. }))), "{old:?}");
@@ -88,10 +88,10 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     for n in 4..20 {
         assert_eq!(send(&engine, producer, n * 2).await.unwrap(), (Offset(n * 2), true));
     }
-    let end = engine.topic(&topic()).unwrap().partitions[0].end;
+    let end = engine.topics().describe(&topic()).unwrap().partitions[0].end;
     assert_eq!(send(&engine, producer, 40).await.unwrap(), (end, false));
-    let other = engine.register_producer(None).await.unwrap();
-    let next = engine.register_producer(name).await.unwrap();
+    let other = engine.topics().register_producer(None).await.unwrap();
+    let next = engine.topics().register_producer(name).await.unwrap();
     assert_eq!((next.id, next.epoch), (producer.id, producer.epoch + 1));
     assert!(other.id > producer.id && other.epoch == 1);
     let fenced = send(&engine, producer, 42).await;
@@ -114,7 +114,7 @@ async fn producer_ids_are_unique_and_each_start_detects_earlier_duplicates() {
             assert_eq!(send(&engine, *producer, 0).await.unwrap(), (*offset, true));
         }
         for _ in 0..3 {
-            let producer = engine.register_producer(None).await.unwrap();
+            let producer = engine.topics().register_producer(None).await.unwrap();
             assert!(ids.insert(producer.id), "{producer:?}");
             known.push((producer, send(&engine, producer, 0).await.unwrap().0));
         }
@@ -133,11 +133,11 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(&storage, &modules).await;
     create(&engine, 3).await;
-    let producer = engine.register_producer(None).await.unwrap();
+    let producer = engine.topics().register_producer(None).await.unwrap();
     let all =
         |first| (0..3).map(|partition| stamped(producer, partition, first)).collect::<Vec<_>>();
     let ends = || {
-        let partitions = engine.topic(&topic()).unwrap().partitions;
+        let partitions = engine.topics().describe(&topic()).unwrap().partitions;
         partitions.iter().map(|partition| partition.end.0).collect::<Vec<_>>()
     };
     let acks = send_all(&engine, all(0)).await.unwrap();
@@ -178,8 +178,8 @@ async fn a_full_topic_still_acknowledges_duplicates() {
     let engine = open(&storage, &modules).await;
     let policy = TopicPolicy { retention_bytes: Some(1), ..TopicPolicy::default() };
     let policy = TopicPolicy { on_full: OnFull::Reject, ..policy };
-    engine.create_topic(&topic(), 1, policy).await.unwrap();
-    let producer = engine.register_producer(None).await.unwrap();
+    engine.topics().create(&topic(), 1, policy).await.unwrap();
+    let producer = engine.topics().register_producer(None).await.unwrap();
     assert_eq!(send(&engine, producer, 0).await.unwrap(), (Offset(0), false));
     let more = send(&engine, producer, 2).await;
     assert!(matches!(more, Err(Error::TopicFull { .. })), "{more:?}");

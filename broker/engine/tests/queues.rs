@@ -8,9 +8,9 @@ use logmill_model::{
     ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange, QueuePoll, Record, RecordBatch,
     RetentionLimit, SettleOutcome, TopicPolicy, World,
 };
+use logmill_state::testing::MockClock;
 use tempfile::TempDir;
 
-use crate::harness::mock_clock::MockClock;
 use crate::harness::{options, topic};
 
 const LEASE_MS: u64 = 30_000;
@@ -43,8 +43,8 @@ impl Bench {
         let modules = tempfile::tempdir().unwrap();
         let mock_clock = MockClock::new();
         let engine = open(&storage, &modules, &mock_clock).await;
-        engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.deploy(&Principal::Operator, request).await.unwrap();
+        engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, mock_clock, engine }
     }
 
@@ -61,12 +61,12 @@ impl Bench {
         };
         let records: Vec<Record> = keys.iter().map(record).collect();
         let batch = RecordBatch::from_records(&records).unwrap();
-        self.engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap();
+        self.engine.topics().produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
     async fn poll(&self, max: u32, answers: Vec<(LeaseId, Disposition)>) -> Polled {
         let poll = QueuePoll { max, answers, ..QueuePoll::new(queue()) };
-        self.engine.poll_queue(poll).await.unwrap()
+        self.engine.queues().poll(poll).await.unwrap()
     }
 
     async fn receive(&self, max: u32) -> Vec<(LeaseId, u64, u32)> {
@@ -79,7 +79,7 @@ impl Bench {
     }
 
     fn dead_letters(&self) -> u64 {
-        let topics = self.engine.topics();
+        let topics = self.engine.topics().list();
         let dlq = topics.iter().find(|topic| topic.name.as_str() == "q.dlq");
         dlq.map_or(0, |dlq| dlq.partitions.iter().map(|partition| partition.end.0).sum())
     }
@@ -122,7 +122,7 @@ async fn a_record_is_leased_to_one_worker_until_its_lease_expires() {
         "too late"
     );
     assert_eq!(bench.answer(again[0].0, Disposition::Ack).await, SettleOutcome::Done);
-    let described = bench.engine.describe_deployment(&queue()).unwrap();
+    let described = bench.engine.deployments().describe(&queue()).unwrap();
     assert_eq!((described.counts.done, described.counts.timed_out), (3, 1));
     assert_eq!((described.lanes[0].lag, described.lanes[0].cursor), (0, Offset(3)));
     bench.engine.shutdown().await.unwrap();
@@ -145,7 +145,8 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
     }
     assert_eq!((bench.receive(1).await, bench.dead_letters()), (Vec::new(), 1));
     // It can be redriven like that of a module.
-    let marked = bench.engine.redrive(&queue(), 0, &[Offset(0)], false).await.unwrap();
+    let marked =
+        bench.engine.dead_letters().redrive(&queue(), 0, &[Offset(0)], false).await.unwrap();
     assert_eq!(marked.marked, 1);
     let [(id, offset, attempt)] = bench.receive(1).await[..] else { unreachable!() };
     assert_eq!((offset, attempt), (0, 1));
@@ -184,20 +185,20 @@ async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_
     let leased = bench.receive(2).await;
     let dlq = "q.dlq".parse().unwrap();
     let other = RecordBatch::from_records(&[Record::default()]).unwrap();
-    bench.engine.produce(&dlq, 0, other).await.unwrap().await.unwrap();
+    bench.engine.topics().produce(&dlq, 0, other).await.unwrap().await.unwrap();
     let full = |on_full| PolicyChange {
         on_full: Some(on_full),
         retention_bytes: Some(RetentionLimit::Of(1)),
         ..PolicyChange::default()
     };
-    bench.engine.alter_topic(&dlq, &full(OnFull::Reject)).await.unwrap();
+    bench.engine.topics().alter(&dlq, &full(OnFull::Reject)).await.unwrap();
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.receive(1).await, []);
     let reject = Disposition::Reject { reason: String::new() };
     let outcome = bench.answer(leased[0].0, reject).await;
     assert!(matches!(&outcome, SettleOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
     assert_eq!(bench.answer(leased[0].0, Disposition::Ack).await, SettleOutcome::Done);
-    bench.engine.alter_topic(&dlq, &full(OnFull::DropOldest)).await.unwrap();
+    bench.engine.topics().alter(&dlq, &full(OnFull::DropOldest)).await.unwrap();
     while bench.dead_letters() == 1 {
         tokio::task::yield_now().await;
     }
@@ -220,7 +221,7 @@ async fn a_forged_lease_settles_nothing() {
 async fn a_waiting_worker_gets_the_next_record() {
     let bench = Bench::new(settings()).await;
     let poll = QueuePoll { wait_ms: 30_000, ..QueuePoll::new(queue()) };
-    let (polled, ()) = tokio::join!(bench.engine.poll_queue(poll), async {
+    let (polled, ()) = tokio::join!(bench.engine.queues().poll(poll), async {
         tokio::task::yield_now().await;
         bench.produce(&[""]).await;
     });
@@ -237,7 +238,7 @@ async fn no_worker_gets_an_expired_record() {
             on_expired: Some(on_expired),
             ..PolicyChange::default()
         };
-        bench.engine.alter_topic(&topic(), &change).await.unwrap();
+        bench.engine.topics().alter(&topic(), &change).await.unwrap();
         bench.produce(&["a", "b"]).await;
         bench.mock_clock.advance(1000);
         bench.produce(&["c"]).await;
@@ -245,7 +246,7 @@ async fn no_worker_gets_an_expired_record() {
         assert_eq!(received.iter().map(|leased| leased.1).collect::<Vec<_>>(), [2]);
         assert_eq!(bench.answer(received[0].0, Disposition::Ack).await, SettleOutcome::Done);
         assert_eq!(bench.dead_letters(), dead_letters);
-        let queue = bench.engine.describe_deployment(&queue()).unwrap();
+        let queue = bench.engine.deployments().describe(&queue()).unwrap();
         assert_eq!((queue.counts.done, queue.counts.expired), (1, 2 - dead_letters));
         bench.engine.shutdown().await.unwrap();
     }
@@ -255,7 +256,7 @@ async fn no_worker_gets_an_expired_record() {
 async fn a_queue_without_workers_reports_it() {
     let bench = Bench::new(settings()).await;
     bench.produce(&[""]).await;
-    let waiting = || bench.engine.describe_deployment(&queue()).unwrap().lanes.remove(0).waiting;
+    let waiting = || bench.engine.deployments().describe(&queue()).unwrap().lanes.remove(0).waiting;
     assert_eq!(waiting(), None);
     bench.mock_clock.advance(61_000);
     assert_eq!(waiting().as_deref(), Some(LaneDescription::NO_WORKER));

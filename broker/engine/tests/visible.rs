@@ -38,7 +38,7 @@ async fn open(storage: &FaultyStorage, modules: &TempDir) -> Result<Engine, Erro
 fn describe(engine: &Engine, shown: &SharedShown) {
     // Hold the lock, so that no reader records a higher end in between.
     let mut shown = shown.lock();
-    let Ok(described) = engine.topic(&topic()) else { return };
+    let Ok(described) = engine.topics().describe(&topic()) else { return };
     for partition in described.partitions {
         let end = shown.ends.entry(partition.partition).or_default();
         assert!(*end <= partition.end, "the end of a partition moved back");
@@ -50,7 +50,7 @@ fn describe(engine: &Engine, shown: &SharedShown) {
 async fn follow(engine: Engine, partition: u32, shown: SharedShown) {
     let wanted =
         Subscribe { topic: topic(), partition, from: StartPosition::Earliest, filter: None };
-    let Ok(mut subscription) = engine.subscribe(wanted).await else { return };
+    let Ok(mut subscription) = engine.topics().subscribe(wanted).await else { return };
     while let Ok(chunk) = subscription.next(3000).await {
         let mut shown = shown.lock();
         let seen = shown.ends.entry(partition).or_default();
@@ -71,7 +71,7 @@ async fn produce(engine: Engine, producer: u64, shown: SharedShown) -> Result<()
         let record = |index| Record { value: Some(value(index).into()), ..Record::default() };
         let records: Vec<Record> = (0..1 + number % 4).map(record).collect();
         let batch = RecordBatch::from_records(&records).unwrap();
-        let ack = engine.produce(&topic(), partition, batch.clone()).await?;
+        let ack = engine.topics().produce(&topic(), partition, batch.clone()).await?;
         waiting.push((partition, batch, ack));
         if number % 3 == producer % 3 {
             for (partition, batch, ack) in waiting.drain(..) {
@@ -88,7 +88,7 @@ async fn produce(engine: Engine, producer: u64, shown: SharedShown) -> Result<()
 async fn run(storage: &FaultyStorage, modules: &TempDir, nth: u64, shown: &SharedShown) -> bool {
     storage.stop_at_sync(nth);
     let Ok(engine) = open(storage, modules).await else { return true };
-    let created = engine.create_topic(&topic(), PARTITIONS, TopicPolicy::default()).await;
+    let created = engine.topics().create(&topic(), PARTITIONS, TopicPolicy::default()).await;
     describe(&engine, shown);
     let follow = |partition| follow(engine.clone(), partition, Arc::clone(shown));
     let readers: Vec<_> = (0..PARTITIONS).map(|index| tokio::spawn(follow(index))).collect();
@@ -112,7 +112,7 @@ async fn check(storage: &FaultyStorage, modules: &TempDir, shown: &Shown) -> Res
     let engine = open(storage, modules).await.map_err(|error| error.to_string())?;
     let mut there = Shown::default();
     if !shown.ends.is_empty() {
-        let described = engine.topic(&topic()).map_err(|error| error.to_string())?;
+        let described = engine.topics().describe(&topic()).map_err(|error| error.to_string())?;
         for partition in described.partitions {
             let seen = shown.ends.get(&partition.partition).copied().unwrap_or_default();
             if partition.end < seen {
@@ -127,7 +127,7 @@ async fn check(storage: &FaultyStorage, modules: &TempDir, shown: &Shown) -> Res
                 from: StartPosition::Earliest,
                 filter: None,
             };
-            let mut subscription = engine.subscribe(wanted).await.unwrap();
+            let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
             while subscription.position() < partition.end {
                 let chunk = subscription.next(1 << 20).await.map_err(|error| error.to_string())?;
                 let batches = chunk.batches.into_iter();

@@ -112,8 +112,8 @@ impl Bench {
         let storage = FaultyStorage::default();
         let modules = tempfile::tempdir().unwrap();
         let (engine, sent) = open(&storage, &modules, respond).await;
-        engine.create_topic(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.create_webhook(&Principal::Operator, request).await.unwrap();
+        engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+        engine.deployments().create_webhook(&Principal::Operator, request).await.unwrap();
         Self { storage, modules, engine, sent }
     }
 
@@ -130,7 +130,7 @@ impl Bench {
         };
         let records: Vec<Record> = values.iter().map(record).collect();
         let batch = RecordBatch::from_records(&records).unwrap();
-        self.engine.produce(&topic(), 0, batch).await.unwrap().await.unwrap();
+        self.engine.topics().produce(&topic(), 0, batch).await.unwrap().await.unwrap();
     }
 
     /// Waits for `count` requests and returns them.
@@ -153,7 +153,7 @@ impl Bench {
 
     /// Polls the webhook's description until `find` returns a value.
     async fn described<T>(&self, find: impl Fn(DeploymentDescription) -> Option<T>) -> T {
-        let describe = || self.engine.describe_deployment(&hook()).unwrap();
+        let describe = || self.engine.deployments().describe(&hook()).unwrap();
         let found = timeout(Duration::from_secs(30), async {
             loop {
                 match find(describe()) {
@@ -197,7 +197,7 @@ async fn a_record_that_is_rejected_or_fails_too_often_is_a_dead_letter_and_can_b
     assert_eq!(bench.outcomes(3).await, (1, 2));
     let first = bench.sent(5).await;
     let offsets = [0, 1].map(logmill_model::Offset);
-    let marked = bench.engine.redrive(&hook(), 0, &offsets, false).await.unwrap();
+    let marked = bench.engine.dead_letters().redrive(&hook(), 0, &offsets, false).await.unwrap();
     assert_eq!(marked.marked, 2, "{marked:?}");
     assert_eq!(bench.outcomes(5).await, (3, 2));
     let again = bench.sent(7).await;
@@ -247,24 +247,26 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     bench.produce(&[("a", "1")]).await;
     // Otherwise it would be sent again.
     assert_eq!(bench.outcomes(1).await, (1, 0));
-    let rotated = bench.engine.rotate_webhook(&Principal::Operator, hook()).await.unwrap();
+    let rotated =
+        bench.engine.deployments().rotate_webhook(&Principal::Operator, hook()).await.unwrap();
     assert!(rotated.version == 2 && rotated.previous_until.is_some());
     bench.produce(&[("a", "2")]).await;
     let sent = bench.sent(2).await;
     assert_eq!(bodies(&sent), ["1", "2"]);
     assert_eq!([sent[0].signatures, sent[1].signatures], [1, 2]);
-    let described = bench.engine.describe_deployment(&hook()).unwrap();
+    let described = bench.engine.deployments().describe(&hook()).unwrap();
     assert_eq!(described.state, DeploymentStatus::Running);
-    let text = format!("{described:?} {:?}", bench.engine.versions(&hook()).unwrap());
+    let text = format!("{described:?} {:?}", bench.engine.deployments().versions(&hook()).unwrap());
     assert!(!text.contains("sealed") && !text.contains("whsec"), "{text}");
     assert!(
-        bench.engine.create_webhook(&Principal::Operator, request()).await.is_err(),
+        bench.engine.deployments().create_webhook(&Principal::Operator, request()).await.is_err(),
         "the name is in use"
     );
     let name = "other".parse().unwrap();
     let url = "https://user:pw@example.com/".to_owned();
     let rejected = bench
         .engine
+        .deployments()
         .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })
         .await;
     assert!(rejected.unwrap_err().to_string().contains("belong in a header"));
@@ -280,14 +282,14 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     // The slow webhook is at its memory limit.
     bench.sent(8).await;
     let other: TopicName = "other".parse().unwrap();
-    bench.engine.create_topic(&other, 1, TopicPolicy::default()).await.unwrap();
+    bench.engine.topics().create(&other, 1, TopicPolicy::default()).await.unwrap();
     let url = "https://other.example/hook".to_owned();
     let name = "other".parse().unwrap();
     let request = CreateWebhook { name, url, on: vec![other.clone()], ..request() };
-    bench.engine.create_webhook(&Principal::Operator, request).await.unwrap();
+    bench.engine.deployments().create_webhook(&Principal::Operator, request).await.unwrap();
     let record = Record { value: Some("fast".into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
-    bench.engine.produce(&other, 0, batch).await.unwrap().await.unwrap();
+    bench.engine.topics().produce(&other, 0, batch).await.unwrap().await.unwrap();
     let sent = bench.sent(9).await;
     assert_eq!(bodies(&sent).last(), Some(&"fast"));
 }

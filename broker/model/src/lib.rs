@@ -99,7 +99,7 @@ pub use ids::{
     Timestamp, TopicId,
 };
 pub use later_failure::LaterFailure;
-pub use module::{FailureReason, LogLevel, Message, Output, RetryRequest, Verdict, World};
+pub use module::{Failure, FailureReason, LogLevel, Message, Output, RetryRequest, Verdict, World};
 pub use module_state::{StateEntry, StateKey, StateQuery};
 pub use names::{
     CronName, DeploymentName, GroupName, ProducerName, TokenName, TopicName, TopicPattern,

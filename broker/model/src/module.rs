@@ -1,5 +1,6 @@
 //! Values passed between the broker and a module, and the reasons why a call fails.
 
+use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -167,3 +168,24 @@ parse_by_name!(
     "reason",
     "rejected, retry, error, trap, deadline, memory, output-limit, not-granted, invalid-output, state-limit, missing-key, hops, crash, invalid-record or expired"
 );
+
+/// A failed attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,
+    /// `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
+    pub reason: FailureReason,
+    /// A human-readable description of at most 1 KiB.
+    pub detail: String,
+    /// Whether the instance is lost: after a trap or at a limit, but not after an `err`. Each
+    /// further call on it fails as a trap.
+    pub instance_lost: bool,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.reason, self.detail)
+    }
+}
+
+impl std::error::Error for Failure {}

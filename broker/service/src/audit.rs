@@ -74,7 +74,7 @@ impl Audit {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         self.entry.detail = detail;
         let record = AuditRecord { id: self.id, entry: Some(self.entry.clone()) };
-        drop(self.shard.engine.append_audit(&record, CommitClass::Housekeeping).await?);
+        drop(self.shard.engine.audit().append(&record, CommitClass::Housekeeping).await?);
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl Audit {
     async fn write(&self, entry: Option<&AuditEntry>, class: CommitClass) {
         let record = AuditRecord { id: self.id, entry: entry.cloned() };
         if let Err(error) =
-            async { self.shard.engine.append_audit(&record, class).await?.await }.await
+            async { self.shard.engine.audit().append(&record, class).await?.await }.await
         {
             tracing::warn!(%error, ?entry, "failed to write to the audit log");
         }

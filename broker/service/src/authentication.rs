@@ -101,7 +101,7 @@ impl Peer {
             if self.service.accepts(&hash) {
                 return Ok(Caller::new(self, shard, Credential::Operator(hash)));
             }
-            let found = shard.engine.grant((!token.is_empty()).then_some(&hash));
+            let found = shard.engine.tokens().grant((!token.is_empty()).then_some(&hash));
             if let Some(token) =
                 found.filter(|token| name.is_none_or(|name| name == token.name().as_str()))
             {
@@ -117,7 +117,7 @@ impl Peer {
 
     /// The caller without a token, if anonymous access is enabled.
     pub fn anonymous(&self, shard: &Arc<Shard>) -> Option<Caller> {
-        Some(Caller::new(self, shard, Credential::Token(shard.engine.grant(None)?)))
+        Some(Caller::new(self, shard, Credential::Token(shard.engine.tokens().grant(None)?)))
     }
 
     /// Looks up an AWS access key.
@@ -127,8 +127,11 @@ impl Peer {
     pub fn access_key(&self, shard: &Arc<Shard>, id: &str) -> Result<AccessKey> {
         let text =
             "unknown or revoked access key; create one with `logmill token create NAME --aws`";
-        let (token, secret) =
-            shard.engine.access_key(id)?.ok_or_else(|| self.unauthenticated(shard, text))?;
+        let (token, secret) = shard
+            .engine
+            .tokens()
+            .access_key(id)?
+            .ok_or_else(|| self.unauthenticated(shard, text))?;
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
     }
 
@@ -142,7 +145,7 @@ impl Peer {
         topic: &TopicName,
         verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, String>,
     ) -> Result<(Caller, T)> {
-        let verified = match shard.engine.webhook(topic) {
+        let verified = match shard.engine.topics().webhook(topic) {
             Ok(Some((scheme, key))) => verify(scheme, &key),
             Ok(None) | Err(Error::UnknownTopic(_)) => Err(format!(
                 "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
@@ -200,7 +203,7 @@ impl Credential {
         match self {
             // A stopping shard's copy of the tokens is no longer updated.
             Self::Token(_) if home.is_stopping() => Err(Fault::shutting_down()),
-            Self::Token(token) if !home.engine.is_valid(token) => Err(revoked()),
+            Self::Token(token) if !home.engine.tokens().is_valid(token) => Err(revoked()),
             // A connection outlives the broker that issued its operator token.
             Self::Operator(_) | Self::Token(_) | Self::Signature(_) => Ok(()),
         }
@@ -212,7 +215,7 @@ impl Credential {
                 let mut reloads = service.operator_tokens.subscribe();
                 while service.accepts(hash) && reloads.changed().await.is_ok() {}
             }
-            Self::Token(token) => home.engine.token_invalidated(token).await,
+            Self::Token(token) => home.engine.tokens().token_invalidated(token).await,
             Self::Signature(_) => std::future::pending().await,
         }
         revoked()

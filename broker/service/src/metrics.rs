@@ -156,7 +156,8 @@ fn describe_lanes() {
 pub fn poll_lags(service: &Service) {
     let engines = service.engines();
     static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
-    let lags = engines.iter().flat_map(|engine| Handle::current().block_on(engine.lags()));
+    let lags =
+        engines.iter().flat_map(|engine| Handle::current().block_on(engine.deployments().lags()));
     let lags: Vec<_> = lags.collect();
     let mut known = KNOWN.lock();
     // The registry keeps old values, so reset those of deleted deployments.
@@ -213,7 +214,7 @@ pub fn poll(service: &Service) {
     counter!(CLEANER_RECLAIMED)
         .absolute(cleaners.iter().map(|cleaner| cleaner.reclaimed_bytes).sum());
     gauge!(OPEN_DEAD_LETTERS)
-        .set(engines.iter().map(Engine::open_dead_letters).sum::<u64>() as f64);
+        .set(engines.iter().map(|engine| engine.dead_letters().count_open()).sum::<u64>() as f64);
     gauge!(CLEANER_BACKLOG)
         .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
     for engine in engines {
@@ -340,9 +341,9 @@ pub async fn render_group_lags(service: &Service) -> String {
         "# HELP {NAME} Records after a group's committed offsets, by topic.\n# TYPE {NAME} gauge\n"
     );
     let Some(coordinator) = service.shard(ShardId::FIRST) else { return text };
-    for name in coordinator.engine.group_names() {
+    for name in coordinator.engine.groups().names() {
         // Fails if the group was deleted concurrently.
-        let Ok(group) = coordinator.engine.group(&name).await else { continue };
+        let Ok(group) = coordinator.engine.groups().describe(&name).await else { continue };
         let mut lags = BTreeMap::<_, u64>::new();
         for partition in group.partitions.into_iter().filter(|partition| partition.shard.is_none())
         {

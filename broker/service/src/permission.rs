@@ -78,19 +78,19 @@ impl Permission<'_> {
             Self::Describe(topic) => require(Consume, principal.sees(topic)),
             Self::Producer(name) => {
                 named(Produce, ResourceKind::Producer, name.as_str())?;
-                topics(Produce, &engine.topics_of_producer(name)?)
+                topics(Produce, &engine.topics().topics_of_producer(name)?)
             }
             Self::Deployment(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.topics_of(name))
+                topics(Deploy, &engine.deployments().topics_of(name))
             }
             Self::DeadLetters(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.topics_with_dlq(name))
+                topics(Deploy, &engine.deployments().topics_with_dlq(name))
             }
             Self::History(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.topics_of_all_versions(name))
+                topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
             Self::Queue(right, name) => {
                 match right {
@@ -99,23 +99,25 @@ impl Permission<'_> {
                     Consume => deployment(Consume, name)?,
                     Deploy | Admin => deployment(Deploy, name)?,
                 }
-                topics(right, &engine.topics_of(name))
+                topics(right, &engine.deployments().topics_of(name))
             }
             Self::Member(group, ref requested) => {
                 named(Consume, ResourceKind::Group, group.as_str())?;
                 principal.require(Consume, requested.iter().copied())?;
-                engine.authorize_group(principal, group)
+                engine.groups().authorize(principal, group)
             }
             Self::Group(group) => {
                 Self::Member(group, Vec::new()).check(principal, engine)?;
-                topics(Consume, &Vec::from_iter(engine.topics_of_group(group)))
+                topics(Consume, &Vec::from_iter(engine.groups().topics_of(group)))
             }
             Self::Replay(id) => require(
                 Deploy,
-                principal.has(Deploy) && engine.authorize_replay(principal, id).is_ok(),
+                principal.has(Deploy) && engine.replays().authorize(principal, id).is_ok(),
             ),
-            Self::Schedule(right, id) => topics(right, engine.topic_of_schedule(id).as_slice()),
-            Self::Cron(name) => topics(Deploy, engine.topic_of_cron(name).as_slice()),
+            Self::Schedule(right, id) => {
+                topics(right, engine.schedules().topic_of_schedule(id).as_slice())
+            }
+            Self::Cron(name) => topics(Deploy, engine.schedules().topic_of_cron(name).as_slice()),
         }
     }
 }

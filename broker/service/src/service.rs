@@ -154,7 +154,7 @@ impl Service {
     /// The shard that has a topic, if it is served here.
     pub(crate) fn shard_of(&self, topic: &TopicName) -> Option<Arc<Shard>> {
         let shards = self.shards.borrow();
-        shards.values().find(|shard| shard.engine.topic_id(topic).is_ok()).cloned()
+        shards.values().find(|shard| shard.engine.topics().id(topic).is_ok()).cloned()
     }
 
     /// The first local shard, or the cluster's first shard if there is none.

@@ -1,9 +1,7 @@
 //! Describes how a call failed.
 
-use std::fmt;
-
-use logmill_model::FailureReason;
 use logmill_model::limits::DETAIL_BYTES_MAX;
+use logmill_model::{Failure, FailureReason};
 use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
 
@@ -16,79 +14,56 @@ const FRAMES_SHOWN: usize = 3;
 /// Maximum length of a function's name, in bytes.
 const FRAME_BYTES_MAX: usize = 100;
 
-/// A failed attempt.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
-    /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,
-    /// `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
-    pub reason: FailureReason,
-    /// A human-readable description of at most 1 KiB.
-    pub detail: String,
-    /// Whether the instance is lost: after a trap or at a limit, but not after an `err`. Each
-    /// further call on it fails as a trap.
-    pub instance_lost: bool,
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.reason, self.detail)
+/// The module returned an error. If it was denied memory earlier, that is reported as the cause
+/// and the instance is lost, since its memory stays full.
+pub(crate) fn returned(text: String, host: &Host) -> Failure {
+    match host.budget.denial() {
+        Some(denial) => lost(FailureReason::Memory, format!("{denial}; {text}")),
+        None => {
+            Failure { reason: FailureReason::Error, detail: reason(text), instance_lost: false }
+        }
     }
 }
 
-impl std::error::Error for Failure {}
-
-impl Failure {
-    /// The module returned an error. If it was denied memory earlier, that is reported as the cause
-    /// and the instance is lost, since its memory stays full.
-    pub(crate) fn returned(text: String, host: &Host) -> Self {
-        match host.budget.denial() {
-            Some(denial) => Self::lost(FailureReason::Memory, format!("{denial}; {text}")),
-            None => {
-                Self { reason: FailureReason::Error, detail: reason(text), instance_lost: false }
-            }
-        }
+/// The call was stopped, by a trap or by a limit. A host function stops it with a failure.
+pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
+    let frames = frames(error);
+    if let Some(failure) = error.downcast_ref::<Failure>() {
+        return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
-
-    /// The call was stopped, by a trap or by a limit. A host function stops it with a failure.
-    pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Self {
-        let frames = frames(error);
-        if let Some(failure) = error.downcast_ref::<Self>() {
-            return Self::lost(failure.reason, format!("{}{frames}", failure.detail));
-        }
-        if let Some(exceeded) = error.downcast_ref::<StateLimitExceeded>() {
-            return Self::lost(FailureReason::StateLimit, format!("{exceeded}{frames}"));
-        }
-        if let Some(denial) = host.budget.denial() {
-            return Self::lost(FailureReason::Memory, format!("{denial}{frames}"));
-        }
-        // wasmtime has no type for this error; a test checks its text.
-        let cause = error.root_cause().to_string();
-        if cause.contains("fuel allocated for hostcalls has been exhausted") {
-            let detail = format!("passed more than its limit of output at once{frames}");
-            return Self::lost(FailureReason::OutputLimit, detail);
-        }
-        let what = match (error.downcast_ref::<Trap>(), error.downcast_ref::<I32Exit>()) {
-            (Some(trap), _) => trap_text(*trap),
-            (_, Some(I32Exit(status))) => format!("called exit with status {status}"),
-            _ => cause,
-        };
-        let warnings = match host.lines.lock().last_warnings() {
-            text if text.is_empty() => text,
-            text => format!("; it last logged: {text}"),
-        };
-        Self::lost(FailureReason::Trap, format!("{what}{frames}{warnings}"))
+    if let Some(exceeded) = error.downcast_ref::<StateLimitExceeded>() {
+        return lost(FailureReason::StateLimit, format!("{exceeded}{frames}"));
     }
-
-    /// The guest is blocked on an event that can never occur.
-    pub(crate) fn waits_forever() -> Self {
-        Self::lost(FailureReason::Deadline, "blocked on an event that can never occur".to_owned())
+    if let Some(denial) = host.budget.denial() {
+        return lost(FailureReason::Memory, format!("{denial}{frames}"));
     }
-
-    /// The instance was lost or never started.
-    pub(crate) fn lost(reason: FailureReason, mut detail: String) -> Self {
-        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        Self { reason, detail, instance_lost: true }
+    // wasmtime has no type for this error; a test checks its text.
+    let cause = error.root_cause().to_string();
+    if cause.contains("fuel allocated for hostcalls has been exhausted") {
+        let detail = format!("passed more than its limit of output at once{frames}");
+        return lost(FailureReason::OutputLimit, detail);
     }
+    let what = match (error.downcast_ref::<Trap>(), error.downcast_ref::<I32Exit>()) {
+        (Some(trap), _) => trap_text(*trap),
+        (_, Some(I32Exit(status))) => format!("called exit with status {status}"),
+        _ => cause,
+    };
+    let warnings = match host.lines.lock().last_warnings() {
+        text if text.is_empty() => text,
+        text => format!("; it last logged: {text}"),
+    };
+    lost(FailureReason::Trap, format!("{what}{frames}{warnings}"))
+}
+
+/// The guest is blocked on an event that can never occur.
+pub(crate) fn waits_forever() -> Failure {
+    lost(FailureReason::Deadline, "blocked on an event that can never occur".to_owned())
+}
+
+/// The instance was lost or never started.
+pub(crate) fn lost(reason: FailureReason, mut detail: String) -> Failure {
+    detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
+    Failure { reason, detail, instance_lost: true }
 }
 
 fn trap_text(trap: Trap) -> String {

@@ -8,8 +8,8 @@ use logmill_model::{
     RECORD_OVERHEAD_BYTES, Record, RetryRequest, Timestamp, Verdict,
 };
 
-use crate::Failure;
 use crate::bindings::logmill::module::{http, log, types};
+use crate::{Failure, failure};
 
 pub(crate) fn level(level: log::Level) -> LogLevel {
     match level {
@@ -110,5 +110,5 @@ pub(crate) fn bytes_of(output: &Output) -> u64 {
 }
 
 fn too_large(what: String) -> Failure {
-    Failure::lost(FailureReason::OutputLimit, format!("returned {what}"))
+    failure::lost(FailureReason::OutputLimit, format!("returned {what}"))
 }

@@ -8,14 +8,14 @@ use parking_lot::MutexGuard;
 
 use crate::bindings::logmill::module::{clock, http, idempotency, log, random, state, types};
 use crate::budget::Budget;
-use crate::from_guest;
 use crate::instance::Interrupt;
 use crate::lines::SharedLines;
 use crate::meter::Meter;
 use crate::random::{Random, Seed};
 use crate::wasi::Wasi;
 use crate::{
-    CallContext, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, to_guest,
+    CallContext, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, failure,
+    from_guest, to_guest,
 };
 
 /// Maximum random bytes per request.
@@ -77,7 +77,7 @@ impl Host {
         if count > RANDOM_BYTES_MAX {
             let detail =
                 format!("requested {count} random bytes at once, the limit is {RANDOM_BYTES_MAX}");
-            return Err(Failure::lost(FailureReason::Trap, detail).into());
+            return Err(failure::lost(FailureReason::Trap, detail).into());
         }
         Ok(self.random.bytes(count as usize))
     }
@@ -132,7 +132,7 @@ fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Re
         return Ok(());
     }
     let detail = format!("{what} of {bytes} bytes, at most {max} are allowed");
-    Err(Failure::lost(reason, detail))
+    Err(failure::lost(reason, detail))
 }
 
 /// HTTP requests as outputs, which count towards the limit of the call's output.
@@ -162,7 +162,7 @@ impl http::Host for Host {
         *bytes += from_guest::bytes_of(&output);
         if *bytes > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
             let detail = format!("sends more HTTP requests than its limit of {bytes_max} bytes");
-            return Err(Failure::lost(FailureReason::OutputLimit, detail).into());
+            return Err(failure::lost(FailureReason::OutputLimit, detail).into());
         }
         outputs.push(output);
         Ok(())
@@ -174,7 +174,7 @@ impl idempotency::Host for Host {
         check_size(FailureReason::InvalidOutput, "claims a key", key.len(), CLAIM_KEY_BYTES_MAX)?;
         if !Idempotency::is_key(key.as_bytes()) {
             let detail = "claims an empty key; claim one that identifies the record".to_owned();
-            return Err(Failure::lost(FailureReason::MissingKey, detail).into());
+            return Err(failure::lost(FailureReason::MissingKey, detail).into());
         }
         let Some(mut state) = self.state() else { return Ok(idempotency::Claim::First) };
         match state.claim(&key)? {

@@ -10,7 +10,7 @@ use crate::bindings::logmill::module::types;
 use crate::guest::Guest;
 use crate::host::{Host, Requests};
 use crate::runtime::Shared;
-use crate::{CancelFlag, Failure, Limits, Seed, SharedStateBackend, from_guest, to_guest};
+use crate::{CancelFlag, Failure, Limits, Seed, SharedStateBackend, failure, from_guest, to_guest};
 
 /// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
 /// lifted than in a record.
@@ -79,7 +79,7 @@ impl From<Stopped> for Failure {
     fn from(stopped: Stopped) -> Self {
         match stopped {
             Stopped::Failed(failure) => failure,
-            Stopped::Interrupted(why) => Self::lost(FailureReason::Trap, why.to_string()),
+            Stopped::Interrupted(why) => failure::lost(FailureReason::Trap, why.to_string()),
         }
     }
 }
@@ -124,7 +124,7 @@ impl Instance {
             }),
             Err(stopped) => {
                 let failure = Failure::from(stopped);
-                Err(Failure::lost(failure.reason, format!("init: {}", failure.detail)))
+                Err(failure::lost(failure.reason, format!("init: {}", failure.detail)))
             }
         }
     }
@@ -210,7 +210,7 @@ impl Instance {
         ) -> wasmtime::Result<Option<Result<R, String>>>,
     ) -> Result<R, Stopped> {
         let Some(Running { store, guest }) = &mut self.running else {
-            return Err(Stopped::Failed(Failure::lost(
+            return Err(Stopped::Failed(failure::lost(
                 FailureReason::Trap,
                 "the instance was lost by an earlier failure".to_owned(),
             )));
@@ -276,10 +276,10 @@ pub(crate) fn run<R>(
     drop(lines);
     let outcome = match result {
         Ok(Ok(returned)) => Ok(returned),
-        Ok(Err(text)) => Err(Stopped::Failed(Failure::returned(text, host))),
+        Ok(Err(text)) => Err(Stopped::Failed(failure::returned(text, host))),
         Err(error) => Err(match error.downcast_ref() {
             Some(why) => Stopped::Interrupted(*why),
-            None => Stopped::Failed(Failure::stopped(&error, host)),
+            None => Stopped::Failed(failure::stopped(&error, host)),
         }),
     };
     host.lines.lock().forward(call.log);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use logmill_model::FailureReason;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::Failure;
+use crate::{Failure, failure};
 
 /// The CPU time that a call has used of its deadline.
 ///
@@ -34,7 +34,7 @@ impl Meter {
         let used = now.saturating_sub(first_tick).saturating_add(self.waited);
         if used > self.deadline {
             let detail = format!("used more than its deadline of {} ms", self.deadline.as_millis());
-            return Err(Failure::lost(FailureReason::Deadline, detail));
+            return Err(failure::lost(FailureReason::Deadline, detail));
         }
         Ok(())
     }
@@ -46,7 +46,7 @@ impl Meter {
             let wait_ms = self.waited.as_millis();
             let deadline_ms = self.deadline.as_millis();
             let detail = format!("waits for {wait_ms} ms, its deadline is {deadline_ms} ms");
-            return Err(Failure::lost(FailureReason::Deadline, detail));
+            return Err(failure::lost(FailureReason::Deadline, detail));
         }
         Ok(())
     }

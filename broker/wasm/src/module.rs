@@ -8,7 +8,7 @@ use wasmtime::component::InstancePre;
 
 use crate::host::Host;
 use crate::runtime::Shared;
-use crate::{CallContext, Failure, Instance, InstanceOptions};
+use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
 
 /// A component that was checked, compiled and linked. Clones share the code.
 #[derive(Clone)]
@@ -63,7 +63,7 @@ impl Module {
             let known: Vec<_> = worlds.iter().map(|world| world.as_str()).collect();
             let detail =
                 format!("the module is not a {world}; it can be used as {}", known.join(", "));
-            return Err(Failure::lost(FailureReason::Trap, detail));
+            return Err(failure::lost(FailureReason::Trap, detail));
         }
         Instance::start(&self.shared, &self.code.pre, options, call)
     }

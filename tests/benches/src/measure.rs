@@ -218,7 +218,7 @@ pub async fn engine(dir: &Path) -> Engine {
 
 /// Creates the topic of the benches, if it is missing.
 pub async fn create_topic(engine: &Engine, partitions: u32) {
-    match engine.create_topic(&topic(), partitions, TopicPolicy::default()).await {
+    match engine.topics().create(&topic(), partitions, TopicPolicy::default()).await {
         Ok(_) | Err(logmill_engine::Error::TopicExists(_)) => {}
         Err(error) => panic!("failed to create the topic: {error}"),
     }
@@ -248,7 +248,8 @@ pub async fn produce(engine: &Engine, batch: &RecordBatch, options: ProduceOptio
                 (first..options.batches).step_by(usize::try_from(options.in_flight).unwrap())
             {
                 let partition = u32::try_from(number % u64::from(options.partitions)).unwrap();
-                let produced = engine.produce(&topic, partition, copy(&batch)).await.unwrap();
+                let produced =
+                    engine.topics().produce(&topic, partition, copy(&batch)).await.unwrap();
                 produced.await.unwrap();
             }
         });

@@ -30,8 +30,8 @@ impl Fixture {
         let options = Options::new(Arc::new(MemoryStore::default()), data.path().to_owned());
         let engine = runtime.block_on(async {
             let engine = Engine::open(options).await.unwrap();
-            engine.allow_anonymous();
-            engine.create_topic(&"t".parse().unwrap(), 2, TopicPolicy::default()).await.unwrap();
+            engine.tokens().allow_anonymous();
+            engine.topics().create(&"t".parse().unwrap(), 2, TopicPolicy::default()).await.unwrap();
             engine
         });
         Self { engine, runtime, inputs: 0, _data: data }

@@ -75,7 +75,7 @@ impl Args {
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
         let server = broker::start(settings, MissingTopics::Create, &session.hooks).await?;
-        server.engine().allow_anonymous();
+        server.engine().tokens().allow_anonymous();
         let connection_file = ConnectionFileGuard::in_project(&here, server.connection())?;
         let result = tokio::select! {
             result = work(session, &server, &data, project) => result,

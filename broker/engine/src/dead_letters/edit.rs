@@ -7,27 +7,23 @@ use logmill_model::{
     Append, BatchBuilder, Commit, DeadLetter, DeadLetterEdit, DeadLetterStatus, Offset, Record,
     RecordBatch,
 };
+use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
-use crate::limits::DEAD_LETTERS_TRIES_MAX;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::dead_letters::DeadLetters;
 
-impl Engine {
+impl DeadLetters {
     /// Appends a copy of an open dead letter with another value, and marks the original as purged, in one
     /// commit. Returns the offset of the copy in the same partition.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::UnknownPartition`], [`Error::LettersRejected`] if the offset has
     /// no open dead letter, [`Error::Invalid`] if the value is too large, [`Error::Quarantined`].
-    pub async fn edit_dead_letter(
-        &self,
-        edit: &DeadLetterEdit,
-        value: Bytes,
-    ) -> Result<Offset, Error> {
+    pub async fn edit(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
-        let mut found =
-            dlq.find(self.services(), [edit.offset].into(), |dead_letter| dead_letter).await?;
+        let mut found = dlq.find(&self.db, [edit.offset].into(), |dead_letter| dead_letter).await?;
         let dead_letter = match found.remove(&edit.offset) {
             Some(Lookup::Letter(dead_letter)) => dead_letter,
             Some(Lookup::Unreadable(why)) => return Err(dlq.not_editable(edit.offset, &why)),
@@ -35,7 +31,7 @@ impl Engine {
                 return Err(dlq.not_editable(edit.offset, NOT_A_DEAD_LETTER));
             }
         };
-        let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.now());
+        let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.now());
         check_size(&record)?;
         self.replace(&dlq, edit.offset, &dead_letter, &record).await
     }
@@ -52,7 +48,7 @@ impl Engine {
         let batch = RecordBatch::from_records([record])?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
-                let marks = self.services().views.dead_letters();
+                let marks = self.db.views.dead_letters();
                 match marks.status(position) {
                     DeadLetterStatus::Open => marks.mark([position], DeadLetterStatus::Purged)?,
                     status => return Err(dlq.not_editable(offset, &not_open_reason(status))),
@@ -62,7 +58,7 @@ impl Engine {
             let appends = [new].into_iter().chain(marking.appends).collect();
             let preconditions = vec![marking.precondition];
             let commit = Commit { appends, preconditions, ..Commit::default() };
-            match self.services().commit(commit).await {
+            match self.db.commit(commit).await {
                 Ok(committed) => return Ok(committed.base_offsets[0]),
                 Err(error) if error.is_conflict() => conflict = error,
                 Err(error) => return Err(error),

@@ -9,9 +9,10 @@ use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_MAX};
 use logmill_model::{
     DeadLetter, DeploymentName, Offset, PartitionId, Record, RecordBatch, TopicName,
 };
+use logmill_state::database::Database;
 
-use crate::services::Services;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::dead_letters::DeadLetters;
 
 /// A consumer's dead letters in one partition of their topic, which may have other records as well.
 pub(super) struct Dlq {
@@ -38,11 +39,11 @@ pub(super) enum Lookup<T> {
     Unreadable(String),
 }
 
-impl Engine {
+impl DeadLetters {
     /// A partition of a consumer's dead-letter topic.
     pub(super) fn dlq(&self, name: &DeploymentName, partition: u32) -> Result<Dlq, Error> {
-        let catalog = self.services().views.catalog();
-        let unknown = || self.services().quarantine.no_deployment(name);
+        let catalog = self.db.views.catalog();
+        let unknown = || self.db.quarantine.no_deployment(name);
         let deployment = catalog.deployment(name).cloned().ok_or_else(unknown)?;
         let version = catalog.active_version(name).cloned().ok_or_else(unknown)?;
         if !deployment.world.has_lanes() {
@@ -53,7 +54,7 @@ impl Engine {
             return Err(Error::LettersRejected(what));
         }
         let topic = version.settings.dlq.clone();
-        let partition = self.services().partition(&topic, partition)?;
+        let partition = self.db.partition(&topic, partition)?;
         Ok(Dlq { name: name.clone(), deployment, version, topic, partition })
     }
 
@@ -63,7 +64,7 @@ impl Engine {
         name: &DeploymentName,
         partition: u32,
     ) -> Result<Dlq, Error> {
-        let quarantine = &self.services().quarantine;
+        let quarantine = &self.db.quarantine;
         if let Some(why) = quarantine.everything().or_else(|| quarantine.dead_letters()) {
             return Err(Error::Quarantined(why.to_owned()));
         }
@@ -94,13 +95,13 @@ impl Dlq {
     /// large.
     pub(super) async fn find<T>(
         &self,
-        services: &Services,
+        db: &Database,
         mut wanted: BTreeSet<Offset>,
         keep: impl Fn(DeadLetterEntry) -> T,
     ) -> Result<BTreeMap<Offset, Lookup<T>>, Error> {
         let mut found = BTreeMap::new();
         while let Some(offset) = wanted.pop_first() {
-            let stored = match services.read(self.partition, offset, 1).await {
+            let stored = match db.read(self.partition, offset, 1).await {
                 Ok(batches) => batches.into_iter().next(),
                 Err(Error::OffsetOutOfRange { .. }) => None,
                 Err(error) => {

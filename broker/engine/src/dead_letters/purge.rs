@@ -5,24 +5,25 @@ use logmill_model::{
     Commit, CommitClass, DeadLetterStatus, DeadLettersMarked, DeploymentName, Offset,
     SkippedDeadLetters,
 };
+use logmill_state::database::Database;
+use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 
 use super::find::{Dlq, Lookup, requested_offsets};
-use crate::limits::DEAD_LETTERS_TRIES_MAX;
-use crate::services::Services;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::dead_letters::DeadLetters;
 
 /// The reason for skipping a record that is not a dead letter.
 pub(super) const NOT_A_DEAD_LETTER: &str =
     "it is not a dead letter of this deployment, or no longer exists";
 
-impl Engine {
+impl DeadLetters {
     /// Marks these dead letters as purged if they are open. Their records stay until retention
     /// removes them.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
     /// [`Error::UnknownPartition`], [`Error::Quarantined`].
-    pub async fn purge_dead_letters(
+    pub async fn purge(
         &self,
         name: &DeploymentName,
         partition: u32,
@@ -30,7 +31,7 @@ impl Engine {
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
-        let found = dlq.find(self.services(), wanted, |_| ()).await?;
+        let found = dlq.find(&self.db, wanted, |_| ()).await?;
         let mut marked = DeadLettersMarked::default();
         let mut dead_letters = Vec::new();
         for (offset, found) in found {
@@ -42,38 +43,36 @@ impl Engine {
                 }
             }
         }
-        marked.marked = self.services().purge(&dlq, &dead_letters).await?;
+        marked.marked = purge(&self.db, &dlq, &dead_letters).await?;
         marked.not_open = dead_letters.len() as u64 - marked.marked;
         Ok(marked)
     }
 }
 
-impl Services {
-    async fn purge(&self, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
-        let mut conflict = Error::ShuttingDown;
-        for _ in 0..DEAD_LETTERS_TRIES_MAX {
-            let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
-            let (count, marking) = {
-                let marks = self.views.dead_letters();
-                let is_open =
-                    |position: &RecordPosition| marks.status(*position) == DeadLetterStatus::Open;
-                let open: Vec<RecordPosition> = positions.filter(is_open).collect();
-                if open.is_empty() {
-                    return Ok(0);
-                }
-                (open.len() as u64, marks.mark(open, DeadLetterStatus::Purged)?)
-            };
-            let commit = Commit {
-                appends: marking.appends,
-                preconditions: vec![marking.precondition],
-                class: CommitClass::Progress,
-            };
-            match self.commit(commit).await {
-                Ok(_) => return Ok(count),
-                Err(error) if error.is_conflict() => conflict = error,
-                Err(error) => return Err(error),
+async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
+    let mut conflict = Error::ShuttingDown;
+    for _ in 0..DEAD_LETTERS_TRIES_MAX {
+        let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
+        let (count, marking) = {
+            let marks = db.views.dead_letters();
+            let is_open =
+                |position: &RecordPosition| marks.status(*position) == DeadLetterStatus::Open;
+            let open: Vec<RecordPosition> = positions.filter(is_open).collect();
+            if open.is_empty() {
+                return Ok(0);
             }
+            (open.len() as u64, marks.mark(open, DeadLetterStatus::Purged)?)
+        };
+        let commit = Commit {
+            appends: marking.appends,
+            preconditions: vec![marking.precondition],
+            class: CommitClass::Progress,
+        };
+        match db.commit(commit).await {
+            Ok(_) => return Ok(count),
+            Err(error) if error.is_conflict() => conflict = error,
+            Err(error) => return Err(error),
         }
-        Err(conflict)
     }
+    Err(conflict)
 }

@@ -10,14 +10,15 @@ use logmill_model::{
     BatchBuilder, DeadLetter, DeadLetterStatus, DeadLettersMarked, DeploymentName, HttpOutput,
     LaneId, Offset, PartitionId, SkippedDeadLetters,
 };
+use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
+use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
+use logmill_state::seed::key_hash;
 
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;
-use crate::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
+use crate::Error;
+use crate::dead_letters::DeadLetters;
 use crate::lanes::redrive::{Redrive, redrive};
-use crate::limits::DEAD_LETTERS_TRIES_MAX;
-use crate::seed::key_hash;
-use crate::{Engine, Error};
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {
@@ -35,7 +36,7 @@ impl From<DeadLetterEntry> for RedriveInfo {
     }
 }
 
-impl Engine {
+impl DeadLetters {
     /// Redrives these dead letters if they are open and their lanes have capacity. A `dry_run`
     /// returns the same result without changing anything.
     ///
@@ -51,7 +52,7 @@ impl Engine {
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
-        let found = dlq.find(self.services(), wanted, RedriveInfo::from).await?;
+        let found = dlq.find(&self.db, wanted, RedriveInfo::from).await?;
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
@@ -90,7 +91,7 @@ impl Engine {
             Lookup::Unreadable(why) => return Err(Skip::Reason(why)),
             Lookup::Other => return Err(Skip::Reason(NOT_A_DEAD_LETTER.to_owned())),
         };
-        if self.services().views.dead_letters().status(position) != DeadLetterStatus::Open {
+        if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
             return Err(Skip::NotOpen);
         }
         let source = provenance.source.offset;
@@ -100,29 +101,29 @@ impl Engine {
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.
     fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, String> {
-        let services = self.services();
+        let db = &self.db;
         let source = &provenance.source;
         if source.topic == HttpOutput::TOPIC {
-            let lane = services.views.requests_lane(dlq.deployment.id).map(|(lane, _)| lane);
+            let lane = db.views.requests_lane(dlq.deployment.id).map(|(lane, _)| lane);
             return lane
                 .ok_or_else(|| format!("{} is no longer allowed to send HTTP requests", dlq.name));
         }
-        let catalog = services.views.catalog();
+        let catalog = db.views.catalog();
         let topic = source.topic.parse().ok().and_then(|name| catalog.topic(&name).cloned());
         let Some(topic) = topic else {
             return Err(format!("its source, topic {}, no longer exists", source.topic));
         };
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };
-        let Some(cursor) = services.views.cursor(lane) else {
+        let Some(cursor) = db.views.cursor(lane) else {
             let topic = &source.topic;
             let name = &dlq.name;
             return Err(format!("topic {topic} is no longer a source of {name}"));
         };
-        if let Some(why) = services.quarantine.lane(lane) {
+        if let Some(why) = db.quarantine.lane(lane) {
             return Err(why.to_owned());
         }
-        if services.lost(lane, &cursor).is_some() {
+        if db.lost(lane, &cursor).is_some() {
             let topic = &source.topic;
             let partition = source.partition;
             return Err(format!(
@@ -130,7 +131,7 @@ impl Engine {
                 dlq.name
             ));
         }
-        if source.offset >= services.log.end_offset(partition) {
+        if source.offset >= db.log.end_offset(partition) {
             let topic = &source.topic;
             let partition = source.partition;
             return Err(format!(
@@ -166,8 +167,8 @@ impl Engine {
         candidates: &[RedriveCandidate],
     ) -> Result<Option<Vec<RedriveOutcome>>, Error> {
         // While this is locked, the lane cannot be started or stopped.
-        let control = self.deployments().control.lock(&dlq.name).await;
-        let redrives = self.deployments().get(&dlq.name).and_then(|running| running.redrives(lane));
+        let control = self.supervisor.control.lock(&dlq.name).await;
+        let redrives = self.supervisor.get(&dlq.name).and_then(|running| running.redrives(lane));
         if let Some(redrives) = redrives {
             drop(control);
             let (request, reply) = Redrive::new(candidates.to_vec());
@@ -176,10 +177,10 @@ impl Engine {
                 _ => Ok(None),
             };
         }
-        let Some(cursor) = self.services().views.cursor(lane) else { return Ok(None) };
+        let Some(cursor) = self.db.views.cursor(lane) else { return Ok(None) };
         let policy = DeliveryPolicy::new(&dlq.version.settings, 0);
-        let mut delivery = Delivery::load(policy, &cursor, self.services().clock.now());
-        redrive(self.services(), lane, &mut delivery, candidates).await.map(Some)
+        let mut delivery = Delivery::load(policy, &cursor, self.db.clock.now());
+        redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)
     }
 }
 

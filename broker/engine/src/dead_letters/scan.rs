@@ -8,14 +8,15 @@ use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
 use logmill_model::{
     DeadLetterSummary, DeadLettersPage, DeploymentName, Offset, RecordBatch, TopicName,
 };
+use logmill_state::database::Database;
+use logmill_state::views::catalog::Catalog;
 
 use super::find::Dlq;
+use crate::Error;
+use crate::dead_letters::DeadLetters;
 use crate::limits::{READ_BYTES_MAX, SCAN_BYTES_MAX};
-use crate::services::Services;
-use crate::views::catalog::Catalog;
-use crate::{Engine, Error};
 
-impl Engine {
+impl DeadLetters {
     /// The dead letters of a deployment in a range of one partition of its dead-letter topic, at most `max`
     /// of them. A page may have fewer, or none, and still not be the last one: the bytes that are read for it
     /// are limited.
@@ -23,7 +24,7 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer,
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
-    pub async fn dead_letters(
+    pub async fn list(
         &self,
         name: &DeploymentName,
         partition: u32,
@@ -31,15 +32,15 @@ impl Engine {
         max: u32,
     ) -> Result<DeadLettersPage, Error> {
         let dlq = self.dlq(name, partition)?;
-        let services = self.services();
-        let end = services.log.end_offset(dlq.partition);
+        let db = &self.db;
+        let end = db.log.end_offset(dlq.partition);
         let to = range.end.min(end);
         let max = usize::try_from(max).unwrap_or(usize::MAX).min(DEAD_LETTERS_PAGE_MAX);
-        let mut next = range.start.max(services.log.start_offset(dlq.partition));
+        let mut next = range.start.max(db.log.start_offset(dlq.partition));
         let mut page = DeadLettersPage::default();
         let mut bytes = 0;
         while next < to && page.dead_letters.len() < max && bytes < SCAN_BYTES_MAX {
-            let batches = match services.read(dlq.partition, next, READ_BYTES_MAX).await {
+            let batches = match db.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
                 // Skip corrupt offsets.
                 Err(Error::CorruptRange(range)) => {
@@ -58,7 +59,7 @@ impl Engine {
             }
             for stored in batches {
                 bytes += stored.bytes();
-                next = dlq.summaries(services, &stored, next..to, max, &mut page.dead_letters);
+                next = dlq.summaries(db, &stored, next..to, max, &mut page.dead_letters);
                 if next < stored.envelope.end_offset() {
                     break;
                 }
@@ -70,26 +71,26 @@ impl Engine {
 
     /// The number of open dead letters of all deployments.
     #[must_use]
-    pub fn open_dead_letters(&self) -> u64 {
-        let catalog = self.services().views.catalog();
+    pub fn count_open(&self) -> u64 {
+        let catalog = self.db.views.catalog();
         let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
         let dlq_topic = |name| catalog.active_version(name).map(|version| &version.settings.dlq);
         let mut topics: Vec<&TopicName> =
             consumers.filter_map(|(name, _)| dlq_topic(name)).collect();
         topics.sort_unstable();
         topics.dedup();
-        topics.into_iter().map(|topic| self.open_dead_letters_in(&catalog, topic)).sum()
+        topics.into_iter().map(|topic| self.count_open_in(&catalog, topic)).sum()
     }
 
     /// The number of open dead letters in a topic.
-    pub(crate) fn open_dead_letters_in(&self, catalog: &Catalog, topic: &TopicName) -> u64 {
-        let services = self.services();
+    pub(crate) fn count_open_in(&self, catalog: &Catalog, topic: &TopicName) -> u64 {
+        let db = &self.db;
         let partitions = catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids());
         let open = partitions.map(|id| {
-            let start = services.log.start_offset(id);
-            let end = services.log.end_offset(id);
-            let readable = services.log.outside_losses(id, start..end).into_iter();
-            let dead_letters = services.views.dead_letters();
+            let start = db.log.start_offset(id);
+            let end = db.log.end_offset(id);
+            let readable = db.log.outside_losses(id, start..end).into_iter();
+            let dead_letters = db.views.dead_letters();
             let open = readable.map(|range| {
                 let marked = dead_letters.marked(id, range.start, range.end);
                 range.start.distance_to(range.end).saturating_sub(marked)
@@ -105,7 +106,7 @@ impl Dlq {
     /// at.
     fn summaries(
         &self,
-        services: &Services,
+        db: &Database,
         stored: &StoredBatch,
         range: Range<Offset>,
         max: usize,
@@ -123,7 +124,7 @@ impl Dlq {
                 return offset;
             }
             let Some(provenance) = self.provenance(&record) else { continue };
-            let status = services
+            let status = db
                 .views
                 .dead_letters()
                 .status(RecordPosition { partition: self.partition, offset });

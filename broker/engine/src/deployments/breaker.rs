@@ -4,14 +4,14 @@ use logmill_model::{DeploymentName, DesiredState};
 use tokio::sync::{mpsc, watch};
 
 use super::run_to_completion;
-use crate::engine::WeakEngine;
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::LANE_RETRY_WAIT;
-use crate::{Engine, Error};
 
 /// Handles pause requests until the engine stops. The lanes that send them wait until they are stopped.
 pub(crate) async fn handle_pause_requests(
-    engine: WeakEngine,
+    deployments: Deployments,
     mut requests: mpsc::Receiver<PauseRequest>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -21,15 +21,14 @@ pub(crate) async fn handle_pause_requests(
             _ = stop.wait_for(|stop| *stop) => None,
         };
         let Some(request) = request else { return };
-        while let Some(engine) = engine.upgrade() {
+        loop {
             let paused = tokio::select! {
-                paused = engine.pause_requested(&request) => paused,
+                paused = deployments.pause_requested(&request) => paused,
                 // Don't wait: a shutdown waits for this task, and may hold the lock that the pause needs.
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             let Err(error) = paused else { break };
             tracing::error!(deployment = request.deployment, %error, "failed to pause a failing deployment; retrying");
-            drop(engine);
             tokio::select! {
                 () = tokio::time::sleep(LANE_RETRY_WAIT) => {}
                 _ = stop.wait_for(|stop| *stop) => return,
@@ -38,14 +37,14 @@ pub(crate) async fn handle_pause_requests(
     }
 }
 
-impl Engine {
+impl Deployments {
     async fn pause_requested(&self, request: &PauseRequest) -> Result<(), Error> {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
-        let engine = self.clone();
+        let this = self.clone();
         let version = request.version;
         let reason = request.reason.clone();
-        run_to_completion(async move { engine.apply_pause(&name, version, reason).await }).await
+        run_to_completion(async move { this.apply_pause(&name, version, reason).await }).await
     }
 
     /// Pauses a deployment, unless it was redeployed, paused or deleted in the meantime.
@@ -55,17 +54,17 @@ impl Engine {
         version: u32,
         reason: String,
     ) -> Result<(), Error> {
-        let _control = self.deployments().control.lock(name).await;
-        let catalog = self.services().views.catalog();
+        let _control = self.supervisor.control.lock(name).await;
+        let catalog = self.db.views.catalog();
         let is_current = catalog.deployment(name).is_some_and(|record| {
             record.active_version == version && record.state == DesiredState::Running
         });
-        if !is_current || self.is_stopping() {
+        if !is_current || self.supervisor.stopping.is_canceled() {
             return Ok(());
         }
         tracing::error!(deployment = %name, version, reason, "deployment paused");
         self.commit_state(name, DesiredState::Paused { reason }).await?;
-        self.deployments().activate(name).await;
+        self.supervisor.activate(name).await;
         Ok(())
     }
 }

@@ -7,13 +7,14 @@ use logmill_model::{
     Append, Commit, CommitClass, DeploymentId, DeploymentName, LaneId, PartitionId, Record,
     TopicName,
 };
+use logmill_state::views::batches::batches;
+use logmill_state::views::keyed_state::SharedKeyedState;
 
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::views::batches::batches;
-use crate::views::keyed_state::SharedKeyedState;
-use crate::{Engine, Error};
 
-impl Engine {
+impl Deployments {
     /// Prepares a stopped deployment for a version that reads `sources`. Unless it is `confirmed`, fails
     /// if a lane with module state or unprocessed records would be removed.
     pub(super) async fn prepare_sources(
@@ -23,18 +24,18 @@ impl Engine {
         confirmed: bool,
     ) -> Result<(), Error> {
         self.clear_state(name).await?;
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let Some(record) = catalog.deployment(name).filter(|_| !confirmed) else { return Ok(()) };
         let mut removed = BTreeSet::new();
         let mut state_bytes = 0;
         let mut lag = 0;
-        for (lane, cursor) in self.services().views.lanes_of(record.id) {
+        for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let topic = catalog.topic_name(lane.source.topic);
             let Some(topic) = topic.filter(|topic| !sources.contains(topic)) else { continue };
             removed.insert(topic.as_str());
             state_bytes +=
                 self.deployment_store(name, record.id).await?.lane(lane.source).read().bytes();
-            lag += self.services().lag(lane, &cursor);
+            lag += self.db.lag(lane, &cursor);
         }
         let loss = match (state_bytes, lag) {
             (0, 0) => return Ok(()),
@@ -56,13 +57,13 @@ impl Engine {
     pub(super) async fn clear_state(&self, name: &DeploymentName) -> Result<(), Error> {
         let Ok(deployment) = self.deployment_id(name) else { return Ok(()) };
         // A new deployment has no removed lanes.
-        if self.deployments().get(name).is_none() {
+        if self.supervisor.get(name).is_none() {
             return Ok(());
         }
         let Some(partition) = PartitionId::state_of(deployment) else { return Ok(()) };
         let deployment_store = self.deployment_store(name, deployment).await?;
         for (source, state) in deployment_store.all() {
-            if self.services().views.cursor(LaneId { deployment, source }).is_some() {
+            if self.db.views.cursor(LaneId { deployment, source }).is_some() {
                 continue;
             }
             self.delete_state(partition, source, &state).await?;
@@ -96,16 +97,15 @@ impl Engine {
         for batch in batches(deletions)? {
             let appends = vec![Append::new(partition, batch)];
             let class = CommitClass::Housekeeping;
-            self.services().commit(Commit { appends, class, ..Commit::default() }).await?;
+            self.db.commit(Commit { appends, class, ..Commit::default() }).await?;
         }
         Ok(())
     }
 
     pub(super) fn deployment_id(&self, name: &DeploymentName) -> Result<DeploymentId, Error> {
-        let catalog = self.services().views.catalog();
-        let record = catalog
-            .deployment(name)
-            .ok_or_else(|| self.services().quarantine.no_deployment(name))?;
+        let catalog = self.db.views.catalog();
+        let record =
+            catalog.deployment(name).ok_or_else(|| self.db.quarantine.no_deployment(name))?;
         Ok(record.id)
     }
 
@@ -115,11 +115,10 @@ impl Engine {
         name: &DeploymentName,
         id: DeploymentId,
     ) -> Result<Arc<DeploymentStore>, Error> {
-        let deployment = self.deployments().get(name);
-        let deployment =
-            deployment.ok_or_else(|| self.services().quarantine.no_deployment(name))?;
+        let deployment = self.supervisor.get(name);
+        let deployment = deployment.ok_or_else(|| self.db.quarantine.no_deployment(name))?;
         let deployment_store = deployment.deployment_store(id);
-        deployment_store.recover(self.services()).await?;
+        deployment_store.recover(&self.db).await?;
         Ok(deployment_store)
     }
 }

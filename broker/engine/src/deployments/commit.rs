@@ -1,32 +1,29 @@
 //! Commits a deploy: a version with the topics and lanes that it needs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use logmill_model::internal::{CatalogRecord, CursorsRecord, DeploymentRecord, VersionRecord};
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
-    DeployRequest, Deployed, DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartOffset,
-    StartPosition, TopicName, TopicPolicy,
+    DeployRequest, Deployed, DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartPosition,
+    TopicName, TopicPolicy,
 };
+use logmill_state::database::CatalogChange;
+use logmill_state::seed::{new_secret, random_bytes};
+use logmill_state::views::catalog::CatalogCopy;
 
-use super::start_of;
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
-use crate::seed::{new_secret, random_bytes};
-use crate::services::CatalogChange;
 use crate::settings::ResolvedSettings;
-use crate::views::catalog::{Catalog, CatalogCopy};
-use crate::views::cursors::{LaneCursor, revision_precondition};
-use crate::{Engine, Error};
 
-impl Engine {
+impl Deployments {
     pub(super) async fn commit_deploy(
         &self,
         request: &DeployRequest,
         plan: &ResolvedSettings,
     ) -> Result<Deployed, Error> {
         let starts = self.timed_starts(plan).await?;
-        self.services()
-            .change_catalog(|catalog| self.plan_deploy(request, plan, &starts, catalog))
-            .await
+        self.db.change_catalog(|catalog| self.plan_deploy(request, plan, &starts, catalog)).await
     }
 
     /// The offsets at which lanes start if the position is a time. They are looked up before the catalog
@@ -42,10 +39,10 @@ impl Engine {
             return Ok(starts);
         }
         for name in &plan.settings.on {
-            let Ok(topic) = self.services().topic(name) else { continue };
+            let Ok(topic) = self.db.topic(name) else { continue };
             for index in 0..topic.partitions {
                 let partition = PartitionId::new(topic.id, index);
-                starts.insert(partition, self.services().position(partition, from).await?);
+                starts.insert(partition, self.db.position(partition, from).await?);
             }
         }
         Ok(starts)
@@ -99,7 +96,7 @@ impl Engine {
             Some(VersionRecord {
                 digest: request.digest,
                 settings: plan.settings.clone(),
-                created_ts: self.services().clock.now(),
+                created_ts: self.db.clock.now(),
                 note: request.note.clone(),
                 records: 0,
             }),
@@ -115,12 +112,12 @@ impl Engine {
                 StartPosition::Offset(_) if existing.is_some() => StartPosition::Latest,
                 from => from,
             };
-            let start = |partition| match self.services().untimed_position(partition, from)? {
+            let start = |partition| match self.db.untimed_position(partition, from)? {
                 Some(offset) => Ok(offset),
                 None => Ok(starts.get(&partition).copied().unwrap_or_default()),
             };
             self.plan_requests(id, &plan.settings.http, &mut change);
-            self.plan_lanes(id, &plan.settings.on, start, catalog, &mut change)?
+            self.db.plan_lanes(id, &plan.settings.on, start, catalog, &mut change)?
         } else {
             Vec::new()
         };
@@ -131,9 +128,9 @@ impl Engine {
     /// Creates the lane that sends a module's HTTP requests. The lane outlives the grants, since it
     /// may have pending requests.
     fn plan_requests(&self, id: DeploymentId, grants: &HttpGrants, change: &mut CatalogChange) {
-        let is_needed = !grants.is_empty() && self.services().views.requests_lane(id).is_none();
+        let is_needed = !grants.is_empty() && self.db.views.requests_lane(id).is_none();
         if let Some(source) = PartitionId::requests_of(id).filter(|_| is_needed) {
-            let first = self.services().log.start_offset(source);
+            let first = self.db.log.start_offset(source);
             change.start_lane(LaneId { deployment: id, source }, first);
         }
     }
@@ -157,7 +154,7 @@ impl Engine {
         let missing = plan.topics().into_iter().filter(|topic| catalog.topic(topic).is_none());
         let missing: Vec<TopicName> = missing.cloned().collect();
         for topic in &missing {
-            if !self.options().create_topics {
+            if !self.create_topics {
                 return Err(Error::UnknownTopic(topic.clone()));
             }
             let partitions = plan.partitions_of(topic, catalog);
@@ -165,61 +162,8 @@ impl Engine {
         }
         Ok(missing)
     }
-
-    /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
-    pub(crate) fn plan_lanes(
-        &self,
-        id: DeploymentId,
-        on: &[TopicName],
-        start_offset: impl Fn(PartitionId) -> Result<Offset, Error>,
-        catalog: &Catalog,
-        change: &mut CatalogChange,
-    ) -> Result<Vec<StartOffset>, Error> {
-        let mut with_new_topics = catalog.clone();
-        for record in &change.catalog {
-            with_new_topics.apply(record);
-        }
-        let wanted: BTreeSet<LaneId> = with_new_topics.lanes(id, on).into_iter().collect();
-        let mut start = Vec::new();
-        for lane in &wanted {
-            let (cursor, skipped) = match self.services().views.cursor(*lane) {
-                Some(cursor) => (cursor, 0),
-                None => {
-                    let source = lane.source;
-                    let next = start_offset(lane.source)?;
-                    change.start_lane(*lane, next);
-                    let log = &self.services().log;
-                    let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
-                    (LaneCursor::new(1, next), skipped)
-                }
-            };
-            let topic = with_new_topics.topic_name(lane.source.topic).cloned();
-            let topic = topic
-                .ok_or_else(|| Error::DeploymentRejected("a source topic is missing".into()))?;
-            start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
-        }
-        for (lane, cursor) in self.services().views.lanes_of(id) {
-            if !wanted.contains(&lane) {
-                change.end_lane(lane, &cursor);
-            }
-        }
-        Ok(start)
-    }
 }
 
 fn new_lease_key() -> Result<[u64; 2], Error> {
     Ok([random_bytes()?, random_bytes()?].map(u64::from_be_bytes))
-}
-
-impl CatalogChange {
-    fn start_lane(&mut self, lane: LaneId, next: Offset) {
-        let cursor = LaneCursor::new(1, next).record;
-        self.cursors.push(CursorsRecord::Cursor(lane, Some(cursor)));
-        self.preconditions.push(revision_precondition(lane, None));
-    }
-
-    pub(super) fn end_lane(&mut self, lane: LaneId, cursor: &LaneCursor) {
-        self.cursors.push(CursorsRecord::Cursor(lane, None));
-        self.preconditions.push(revision_precondition(lane, Some(&cursor.record)));
-    }
 }

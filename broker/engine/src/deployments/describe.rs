@@ -4,42 +4,44 @@ use logmill_model::internal::FailedAttempts;
 use logmill_model::{
     Counts, DeploymentDescription, DeploymentId, DeploymentName, DeploymentStatus, DesiredState,
     LaneDescription, LaneState, LostOffsets, ModuleLogLine, Offset, Order, RequestsDescription,
-    Timestamp,
+    Timestamp, TopicName,
 };
+use logmill_state::views::catalog::Catalog;
 
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
-use crate::views::catalog::Catalog;
-use crate::{Engine, Error};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
-impl Engine {
+impl Deployments {
     /// All deployments, by name.
     #[must_use]
-    pub fn describe_deployments(&self) -> Vec<DeploymentDescription> {
-        let catalog = self.services().views.catalog();
-        catalog.deployments().filter_map(|(name, _)| self.describe(&catalog, name)).collect()
+    pub fn list(&self) -> Vec<DeploymentDescription> {
+        let catalog = self.db.views.catalog();
+        catalog.deployments().filter_map(|(name, _)| self.description(&catalog, name)).collect()
     }
 
     /// One deployment.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].
-    pub fn describe_deployment(
-        &self,
-        name: &DeploymentName,
-    ) -> Result<DeploymentDescription, Error> {
-        let catalog = self.services().views.catalog();
-        self.describe(&catalog, name).ok_or_else(|| self.services().quarantine.no_deployment(name))
+    pub fn describe(&self, name: &DeploymentName) -> Result<DeploymentDescription, Error> {
+        let catalog = self.db.views.catalog();
+        self.description(&catalog, name).ok_or_else(|| self.db.quarantine.no_deployment(name))
     }
 
-    fn describe(&self, catalog: &Catalog, name: &DeploymentName) -> Option<DeploymentDescription> {
+    fn description(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+    ) -> Option<DeploymentDescription> {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
-        let running = self.deployments().get(name);
+        let running = self.supervisor.get(name);
         let condition =
             running.as_ref().map_or(ModuleStatus::Compiling, |running| running.module_status());
-        let halted = self.services().quarantine.everything();
+        let halted = self.db.quarantine.everything();
         let (state, reason) = match (&record.state, condition) {
             _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
             (_, ModuleStatus::Failed(reason)) => (DeploymentStatus::Failed, Some(reason)),
@@ -50,18 +52,18 @@ impl Engine {
             (DesiredState::Running, _) => (DeploymentStatus::Running, None),
         };
         let is_running = state == DeploymentStatus::Running;
-        let now = self.now();
+        let now = self.db.now();
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
-        for (lane, cursor) in self.services().views.lanes_of(record.id) {
+        for (lane, cursor) in self.db.views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let lost = self.services().lost(lane, &cursor);
+            let lost = self.db.lost(lane, &cursor);
             let status =
                 running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
-            let lag = self.services().lag(lane, &cursor);
+            let lag = self.db.lag(lane, &cursor);
             let in_flight = status.in_flight + cursor.leased().count() as u64;
             lanes.push(LaneDescription {
                 topic: topic.clone(),
@@ -102,7 +104,7 @@ impl Engine {
             lanes,
             counts,
             open_dead_letters: match record.world.has_lanes() {
-                true => self.open_dead_letters_in(catalog, &version.settings.dlq),
+                true => self.dead_letters.count_open_in(catalog, &version.settings.dlq),
                 false => 0,
             },
             requests: self.describe_requests(record.id, running.as_deref()),
@@ -116,10 +118,10 @@ impl Engine {
         deployment: DeploymentId,
         running: Option<&Deployment>,
     ) -> Option<RequestsDescription> {
-        let (lane, cursor) = self.services().views.requests_lane(deployment)?;
+        let (lane, cursor) = self.db.views.requests_lane(deployment)?;
         let counts = &cursor.record.counts;
         Some(RequestsDescription {
-            waiting: self.services().lag(lane, &cursor),
+            waiting: self.db.lag(lane, &cursor),
             sent: counts.done,
             dead_lettered: counts.dead_lettered,
             reason: running
@@ -140,8 +142,8 @@ impl Engine {
         max: usize,
         wait: bool,
     ) -> Result<Vec<ModuleLogLine>, Error> {
-        let unknown = || self.services().quarantine.no_deployment(name);
-        let log = std::sync::Arc::clone(&self.deployments().get(name).ok_or_else(unknown)?.log);
+        let unknown = || self.db.quarantine.no_deployment(name);
+        let log = std::sync::Arc::clone(&self.supervisor.get(name).ok_or_else(unknown)?.log);
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
     }
 }
@@ -161,4 +163,35 @@ fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> 
         "retention removed the lane's next records, {from} to {to} (exclusive); \
          `logmill module resume {name} --skip-lost` continues at {to}"
     )
+}
+
+impl Deployments {
+    /// The topics that a deployment reads and writes, including its dead-letter topic.
+    #[must_use]
+    pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
+        let catalog = self.db.views.catalog();
+        let version = catalog.active_version(name).into_iter();
+        version.flat_map(|version| version.settings.topics()).cloned().collect()
+    }
+
+    /// The topics that any stored version of a deployment reads and writes. Its logs and history may
+    /// contain data from all of them.
+    #[must_use]
+    pub fn topics_of_all_versions(&self, name: &DeploymentName) -> Vec<TopicName> {
+        let catalog = self.db.views.catalog();
+        let mut topics = Vec::new();
+        for number in catalog.version_numbers(name) {
+            let Some(version) = catalog.version(name, number) else { continue };
+            topics.extend(version.settings.sources_and_outputs().cloned());
+        }
+        topics
+    }
+
+    /// The topics that a deployment reads and writes.
+    #[must_use]
+    pub fn topics_of(&self, name: &DeploymentName) -> Vec<TopicName> {
+        let catalog = self.db.views.catalog();
+        let Some(version) = catalog.active_version(name) else { return Vec::new() };
+        version.settings.sources_and_outputs().cloned().collect()
+    }
 }

@@ -2,37 +2,27 @@
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord};
 use logmill_model::{DeploymentName, DesiredState, LaneId, LostOffsets, Offset, SkippedLane};
+use logmill_state::database::CatalogChange;
+use logmill_state::delivery::Delivery;
+use logmill_state::views::catalog::Catalog;
+use logmill_state::views::cursors::LaneCursor;
 
 use super::run_to_completion;
-use crate::delivery::Delivery;
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
-use crate::services::{CatalogChange, Services};
-use crate::views::catalog::Catalog;
-use crate::views::cursors::LaneCursor;
-use crate::{Engine, Error};
 
-impl Services {
-    /// The offsets that a lane has lost, if its cursor is before the partition's start. A cursor that may be
-    /// outdated proves nothing.
-    pub(crate) fn lost(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
-        let from = cursor.low_watermark();
-        let to = self.log.start_offset(lane.source);
-        let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
-        is_lost.then_some(LostOffsets { from, to })
-    }
-}
-
-impl Engine {
+impl Deployments {
     /// Whether retention has removed records that a deployment still needs.
     #[must_use]
     pub fn has_lost_lanes(&self, name: &DeploymentName) -> bool {
-        let services = self.services();
-        let catalog = services.views.catalog();
+        let db = &self.db;
+        let catalog = db.views.catalog();
         let Some(record) = catalog.deployment(name) else { return false };
-        let mut lanes = services.views.lanes_of(record.id).into_iter();
+        let mut lanes = db.views.lanes_of(record.id).into_iter();
         lanes.any(|(lane, cursor)| {
-            let is_untrimmed = services.log.start_offset(lane.source) == Offset::ZERO;
-            !is_untrimmed && services.lost(lane, &cursor).is_some()
+            let is_untrimmed = db.log.start_offset(lane.source) == Offset::ZERO;
+            !is_untrimmed && db.lost(lane, &cursor).is_some()
         })
     }
 
@@ -45,20 +35,20 @@ impl Engine {
         &self,
         name: &DeploymentName,
     ) -> Result<Vec<SkippedLane>, Error> {
-        let engine = self.clone();
+        let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move { engine.apply_skip_lost(&name).await }).await
+        run_to_completion(async move { this.apply_skip_lost(&name).await }).await
     }
 
     async fn apply_skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
-        let _control = self.deployments().control.lock(name).await;
-        if let Some(running) = self.deployments().get(name) {
+        let _control = self.supervisor.control.lock(name).await;
+        if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
         let skipped = self.skip_all(name).await;
         // Restart the stopped lanes even after an error.
-        if self.services().views.catalog().deployment(name).is_some() {
-            self.deployments().activate(name).await;
+        if self.db.views.catalog().deployment(name).is_some() {
+            self.supervisor.activate(name).await;
         }
         skipped
     }
@@ -67,8 +57,7 @@ impl Engine {
     async fn skip_all(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         let mut all = Vec::new();
         loop {
-            let skipped =
-                self.services().change_catalog(|catalog| self.plan_skip(name, catalog)).await?;
+            let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;
             if skipped.is_empty() {
                 return Ok(all);
             }
@@ -89,15 +78,15 @@ impl Engine {
             let running = DeploymentRecord { state: DesiredState::Running, ..(**record).clone() };
             change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(running)));
         }
-        for (lane, cursor) in self.services().views.lanes_of(record.id) {
+        for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let Some(lost) = self.services().lost(lane, &cursor) else { continue };
+            let Some(lost) = self.db.lost(lane, &cursor) else { continue };
             if change.cursors.len() + cursor.parked_records.len() > PARKED_RECORDS_MAX
                 && !skipped.is_empty()
             {
                 break;
             }
-            change.skip(lane, &cursor, lost);
+            skip(&mut change, lane, &cursor, lost);
             let topic = topic.clone();
             let partition = lane.source.index;
             skipped.push(SkippedLane { topic, partition, lost });
@@ -106,10 +95,8 @@ impl Engine {
     }
 }
 
-impl CatalogChange {
-    fn skip(&mut self, lane: LaneId, cursor: &LaneCursor, lost: LostOffsets) {
-        let changes = Delivery::move_cursor(cursor, |delivery| delivery.skip_lost(lost));
-        self.cursors.extend(changes.records(lane));
-        self.preconditions.push(changes.precondition(lane));
-    }
+fn skip(change: &mut CatalogChange, lane: LaneId, cursor: &LaneCursor, lost: LostOffsets) {
+    let changes = Delivery::move_cursor(cursor, |delivery| delivery.skip_lost(lost));
+    change.cursors.extend(changes.records(lane));
+    change.preconditions.push(changes.precondition(lane));
 }

@@ -8,12 +8,14 @@ use logmill_model::{
     DeploymentName, DeploymentSettings, Disposition, LaneId, LeaseId, QueuePoll, SettleOutcome,
     Timestamp, World,
 };
+use logmill_state::database::Database;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive};
-use crate::{Engine, Error, QueuedRecord};
+use crate::supervisor::Supervisor;
+use crate::{Error, QueuedRecord};
 
 /// The result of a queue poll.
 #[derive(Debug, Default)]
@@ -30,12 +32,18 @@ pub struct Polled {
     pub records: Vec<(LeaseId, QueuedRecord)>,
 }
 
-impl Engine {
+/// Leases the records of queues to workers, and settles them.
+pub struct Queues {
+    pub(crate) db: Arc<Database>,
+    pub(crate) supervisor: Arc<Supervisor>,
+}
+
+impl Queues {
     /// Settles a worker's leases, and leases new records to it. Returns when both are durable.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
-    pub async fn poll_queue(&self, poll: QueuePoll) -> Result<Polled, Error> {
+    pub async fn poll(&self, poll: QueuePoll) -> Result<Polled, Error> {
         check(&poll)?;
         let until = Instant::now() + Duration::from_millis(poll.wait_ms);
         let answers = async {
@@ -57,7 +65,7 @@ impl Engine {
         };
         let records =
             records.into_iter().map(|record| (queue.lease_id(lane, id, &record), record)).collect();
-        let topic = self.services().views.catalog().display_topic(lane.source.topic);
+        let topic = self.db.views.catalog().display_topic(lane.source.topic);
         let partition = lane.source.index;
         Ok(Polled { outcomes: outcomes?, topic, partition, until, records })
     }
@@ -65,7 +73,7 @@ impl Engine {
     /// Whether this queue may have issued a lease: its id is not forged. It may have expired.
     #[must_use]
     pub fn has_issued(&self, queue: &DeploymentName, lease: &LeaseId) -> bool {
-        let running = self.deployments().get(queue).and_then(|running| running.queue());
+        let running = self.supervisor.get(queue).and_then(|running| running.queue());
         running.is_none_or(|queue| queue.has_issued(lease))
     }
 
@@ -73,18 +81,18 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], also if it is not a queue.
-    pub fn queue_settings(&self, name: &DeploymentName) -> Result<DeploymentSettings, Error> {
-        let catalog = self.services().views.catalog();
+    pub fn settings(&self, name: &DeploymentName) -> Result<DeploymentSettings, Error> {
+        let catalog = self.db.views.catalog();
         let version =
             catalog.active_version(name).filter(|version| version.settings.world == World::Queue);
-        let unknown = || self.services().quarantine.no_deployment(name);
+        let unknown = || self.db.quarantine.no_deployment(name);
         version.map(|version| version.settings.clone()).ok_or_else(unknown)
     }
 
     /// All queues by name, with their settings.
     #[must_use]
-    pub fn queues(&self) -> Vec<(DeploymentName, DeploymentSettings)> {
-        let catalog = self.services().views.catalog();
+    pub fn list(&self) -> Vec<(DeploymentName, DeploymentSettings)> {
+        let catalog = self.db.views.catalog();
         let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
         let settings = |name| Some(catalog.active_version(name)?.settings.clone());
         queues.filter_map(|(name, _)| Some((name.clone(), settings(name)?))).collect()
@@ -94,10 +102,10 @@ impl Engine {
     async fn queue(&self, name: &DeploymentName) -> Result<Arc<Queue>, Error> {
         let until = Instant::now() + QUEUE_RESTART_WAIT;
         loop {
-            if let Some(queue) = self.deployments().get(name).and_then(|running| running.queue()) {
+            if let Some(queue) = self.supervisor.get(name).and_then(|running| running.queue()) {
                 return Ok(queue);
             }
-            let catalog = self.services().views.catalog();
+            let catalog = self.db.views.catalog();
             let world = catalog.existing(name)?.world;
             if world != World::Queue {
                 return Err(Error::QueueRejected(format!("{name} is a {world}, not a queue")));
@@ -154,13 +162,13 @@ impl Engine {
         until: Instant,
     ) -> Result<Option<(Arc<Queue>, LaneId, Leased)>, Error> {
         loop {
-            if self.is_stopping() {
+            if self.supervisor.stopping.is_canceled() {
                 return Ok(None);
             }
             let queue = self.queue(&poll.queue).await?;
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
-            for (lane, requests) in queue.round_robin(self.now()) {
+            for (lane, requests) in queue.round_robin(self.db.now()) {
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,

@@ -4,13 +4,15 @@ use logmill_model::internal::{SegmentsRecord, StartRecord};
 use logmill_model::{
     CommitClass, DeploymentName, LaneId, MovedLane, PartitionId, ResetRequest, StartPosition, World,
 };
+use logmill_state::database::CatalogChange;
+use logmill_state::delivery::{Delivery, DeliveryChanges};
+use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
+use logmill_state::views::cursors::LaneCursor;
 
 use super::run_to_completion;
-use crate::delivery::{Delivery, DeliveryChanges};
-use crate::limits::{DEAD_LETTERS_TRIES_MAX, PARKED_RECORDS_MAX};
-use crate::services::CatalogChange;
-use crate::views::cursors::LaneCursor;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::deployments::Deployments;
+use crate::limits::PARKED_RECORDS_MAX;
 
 /// The planned move of a lane's cursor.
 struct Move {
@@ -20,7 +22,7 @@ struct Move {
     moved: MovedLane,
 }
 
-impl Engine {
+impl Deployments {
     /// Moves the cursors of a deployment: all, or those of a topic or partition. Pending retries
     /// are discarded, and their records are reprocessed when the cursor reaches them. Unhandled
     /// redriven records become open dead letters again. Counts are kept.
@@ -30,20 +32,20 @@ impl Engine {
     /// Nothing has changed then. After any other error some lanes may have moved; the same request moves the
     /// others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
-        let engine = self.clone();
-        run_to_completion(async move { engine.apply_reset(&request).await }).await
+        let this = self.clone();
+        run_to_completion(async move { this.apply_reset(&request).await }).await
     }
 
     async fn apply_reset(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let name = &request.name;
-        let _control = self.deployments().control.lock(name).await;
-        if let Some(running) = self.deployments().get(name) {
+        let _control = self.supervisor.control.lock(name).await;
+        if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
         let moved = self.move_lanes(request).await;
         // Restart the stopped lanes even after an error.
-        if self.services().views.catalog().deployment(name).is_some() {
-            self.deployments().activate(name).await;
+        if self.db.views.catalog().deployment(name).is_some() {
+            self.supervisor.activate(name).await;
         }
         moved
     }
@@ -73,7 +75,7 @@ impl Engine {
         }
         self.commit_moves(&batch, claims).await?;
         if request.forget_claims
-            && let Some(deployment) = self.deployments().get(&request.name)
+            && let Some(deployment) = self.supervisor.get(&request.name)
         {
             deployment.forget_claims();
         }
@@ -82,7 +84,7 @@ impl Engine {
 
     /// Requires confirmation if the moves repeat HTTP requests.
     fn confirm_resending(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let sends = catalog.active_version(&request.name).is_some_and(|version| {
             version.settings.world == World::Webhook || !version.settings.http.hosts.is_empty()
         });
@@ -101,7 +103,7 @@ impl Engine {
     /// running.
     fn truncate_claims(&self, lane: LaneId) -> Option<SegmentsRecord> {
         let partition = PartitionId::claims_of(lane.deployment)?;
-        let offset = self.services().log.end_offset(partition);
+        let offset = self.db.log.end_offset(partition);
         Some(SegmentsRecord::Start(partition, Some(StartRecord { offset })))
     }
 
@@ -114,7 +116,7 @@ impl Engine {
     ) -> Result<(), Error> {
         let plan = || -> Result<_, Error> {
             let dead_letters = moves.iter().flat_map(|planned| planned.cursor.dead_letters());
-            let dead_letters = self.services().views.dead_letters().reopen(dead_letters)?;
+            let dead_letters = self.db.views.dead_letters().reopen(dead_letters)?;
             let cursors =
                 moves.iter().flat_map(|planned| planned.changes.records(planned.lane)).collect();
             let preconditions =
@@ -131,12 +133,12 @@ impl Engine {
             Ok((change, ()))
         };
         for _ in 1..DEAD_LETTERS_TRIES_MAX {
-            match self.services().change_catalog(|_| plan()).await {
+            match self.db.change_catalog(|_| plan()).await {
                 Err(error) if error.is_conflict() => {}
                 done => return done,
             }
         }
-        self.services().change_catalog(|_| plan()).await
+        self.db.change_catalog(|_| plan()).await
     }
 
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {
@@ -147,11 +149,11 @@ impl Engine {
                 "its claims belong to all its lanes; omit the topic and the partition",
             ));
         }
-        let catalog = self.services().views.catalog();
-        let unknown = || self.services().quarantine.no_deployment(name);
+        let catalog = self.db.views.catalog();
+        let unknown = || self.db.quarantine.no_deployment(name);
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         let mut moves = Vec::new();
-        for (lane, cursor) in self.services().views.lanes_of(record.id) {
+        for (lane, cursor) in self.db.views.lanes_of(record.id) {
             let Some(source) = catalog.topic_name(lane.source.topic) else { continue };
             let index = lane.source.index;
             if topic.as_ref().is_some_and(|topic| topic != source)
@@ -159,10 +161,10 @@ impl Engine {
             {
                 continue;
             }
-            if let Some(why) = self.services().quarantine.lane(lane) {
+            if let Some(why) = self.db.quarantine.lane(lane) {
                 return Err(Error::Quarantined(why.to_owned()));
             }
-            let to = self.services().position(lane.source, *to).await?;
+            let to = self.db.position(lane.source, *to).await?;
             let topic = source.clone();
             let from = cursor.low_watermark();
             let moved = MovedLane { topic, partition: index, from, to };
@@ -170,7 +172,7 @@ impl Engine {
                 delivery.reset_to(to);
                 // Skipping forward keeps the keys of requests that were in flight.
                 if to < cursor.record.next {
-                    delivery.renew_request_keys(self.now());
+                    delivery.renew_request_keys(self.db.now());
                 }
             });
             moves.push(Move { lane, cursor, changes, moved });

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use logmill_model::{
     DeploymentId, LaneId, PartitionId, StateEntry, StateKey, StateQuery, TopicId, TopicName,
 };
+use logmill_state::views::keyed_state::{SharedKeyedState, cost};
 
+use crate::Error;
+use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::{STATE_PAGE_BYTES_MAX, STATE_PAGE_MAX};
-use crate::views::keyed_state::{SharedKeyedState, cost};
-use crate::{Engine, Error};
 
-impl Engine {
+impl Deployments {
     /// A page of the durable state of a deployment's lanes, ordered by lane and key. An empty page is the
     /// end.
     ///
@@ -39,20 +40,20 @@ impl Engine {
         deployment: DeploymentId,
         deployment_store: &DeploymentStore,
     ) -> Result<Vec<RequestedLane>, Error> {
-        let id_of = |topic: &TopicName| self.services().topic(topic).map(|topic| topic.id);
+        let id_of = |topic: &TopicName| self.db.topic(topic).map(|topic| topic.id);
         let only = query.topic.as_ref().map(id_of).transpose()?;
         let begin = match &query.after {
             Some(place) => PartitionId::new(id_of(&place.topic)?, place.partition),
             None => PartitionId::new(TopicId(0), 0),
         };
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let lane = |(source, state): (PartitionId, Arc<SharedKeyedState>)| {
             let is_requested = only.is_none_or(|topic| topic == source.topic)
                 && query.partition.is_none_or(|index| index == source.index)
                 && begin <= source;
             let topic = catalog.topic_name(source.topic).filter(|_| is_requested)?.clone();
             // A removed lane has no state, even if it is not deleted yet.
-            let cursor = self.services().views.cursor(LaneId { deployment, source })?;
+            let cursor = self.db.views.cursor(LaneId { deployment, source })?;
             let is_first = query.after.is_some() && begin == source;
             Some(RequestedLane {
                 topic,

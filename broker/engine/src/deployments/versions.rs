@@ -6,21 +6,22 @@ use logmill_model::{
     ModuleDigest, ModuleLimits, SettingChange, StartPosition, TopicId, TopicName,
     VersionDescription, World,
 };
+use logmill_state::database::CatalogChange;
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
 
-use super::{declared, run_to_completion};
-use crate::services::CatalogChange;
+use super::run_to_completion;
+use crate::deployments::Deployments;
 use crate::settings::previous::{by_name, changes};
-use crate::settings::{check_limits, rejected};
-use crate::views::catalog::{Catalog, CatalogCopy};
-use crate::{Engine, Error, Principal};
+use crate::settings::{check_limits, declared, rejected, unknown_version};
+use crate::{Error, Principal};
 
-impl Engine {
+impl Deployments {
     /// The versions of a deployment that are kept, newest first.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`].
     pub fn versions(&self, name: &DeploymentName) -> Result<Vec<VersionDescription>, Error> {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
         let mut versions = Vec::<VersionDescription>::new();
         let mut before = None;
@@ -53,7 +54,7 @@ impl Engine {
         from: u32,
         to: u32,
     ) -> Result<Vec<SettingChange>, Error> {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         catalog.existing(name)?;
         let version = |number| version(&catalog, name, number);
         Ok(difference(version(from)?, version(to)?))
@@ -71,11 +72,11 @@ impl Engine {
         to: Option<u32>,
         confirmed: bool,
     ) -> Result<Deployed, Error> {
-        let engine = self.clone();
+        let this = self.clone();
         let name = name.clone();
         let principal = principal.clone();
         run_to_completion(
-            async move { engine.apply_rollback(&principal, &name, to, confirmed).await },
+            async move { this.apply_rollback(&principal, &name, to, confirmed).await },
         )
         .await
     }
@@ -87,7 +88,7 @@ impl Engine {
         to: Option<u32>,
         confirmed: bool,
     ) -> Result<Deployed, Error> {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let active = catalog.existing(name)?.active_version;
         let earlier = || catalog.version_numbers(name).into_iter().rfind(|number| *number < active);
         let to = to.or_else(earlier).ok_or_else(|| {
@@ -96,11 +97,11 @@ impl Engine {
         let target = version(&catalog, name, to)?;
         // Compiled before the lanes stop.
         let _module = match target.settings.world.has_module() {
-            true => Some(self.shared_modules().get(target.digest).await?),
+            true => Some(self.supervisor.modules.get(target.digest).await?),
             false => None,
         };
-        let _control = self.deployments().control.lock(name).await;
-        let catalog = self.services().views.catalog();
+        let _control = self.supervisor.control.lock(name).await;
+        let catalog = self.db.views.catalog();
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
@@ -110,15 +111,15 @@ impl Engine {
             );
             return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
         }
-        if let Some(running) = self.deployments().get(name) {
+        if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
         let deployed = match self.prepare_sources(name, &target.on, confirmed).await {
-            Ok(()) => self.services().change_catalog(change).await,
+            Ok(()) => self.db.change_catalog(change).await,
             Err(error) => Err(error),
         };
-        self.deployments().activate(name).await;
+        self.supervisor.activate(name).await;
         let deployed = deployed?;
         tracing::info!(deployment = %name, version = to, "activated an earlier version");
         Ok(deployed)
@@ -148,10 +149,10 @@ impl Engine {
         let start = match record.world.has_lanes() {
             true => {
                 let latest = |partition| {
-                    let latest = self.services().untimed_position(partition, StartPosition::Latest);
+                    let latest = self.db.untimed_position(partition, StartPosition::Latest);
                     latest.map(Option::unwrap_or_default)
                 };
-                self.plan_lanes(record.id, on, latest, catalog, &mut change)?
+                self.db.plan_lanes(record.id, on, latest, catalog, &mut change)?
             }
             false => Vec::new(),
         };
@@ -192,7 +193,7 @@ impl Engine {
     /// Number of records that a deployment has settled in the `counted` topics.
     fn handled(&self, deployment: DeploymentId, counted: impl Fn(TopicId) -> bool) -> u64 {
         let mut counts = Counts::default();
-        let lanes = self.services().views.lanes_of(deployment).into_iter();
+        let lanes = self.db.views.lanes_of(deployment).into_iter();
         let lanes = lanes.filter(|(lane, _)| counted(lane.source.topic));
         lanes.for_each(|(_, cursor)| counts.add(&cursor.record.counts));
         counts.done + counts.dropped + counts.dead_lettered + counts.duplicates
@@ -209,7 +210,7 @@ impl Engine {
         name: &DeploymentName,
         requested: LimitsChange,
     ) -> Result<(), Error> {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
         if !record.world.has_module() {
             return Err(rejected(format!(
@@ -223,7 +224,7 @@ impl Engine {
             return Ok(());
         }
         let active = version(&catalog, name, record.active_version)?;
-        let module = self.shared_modules().get(active.digest).await?;
+        let module = self.supervisor.modules.get(active.digest).await?;
         self.try_init(&active.settings, limits, &module).await
     }
 
@@ -237,13 +238,13 @@ impl Engine {
         name: &DeploymentName,
         requested: LimitsChange,
     ) -> Result<ModuleLimits, Error> {
-        let engine = self.clone();
+        let this = self.clone();
         let name = name.clone();
         let principal = principal.clone();
         let change = async move {
-            let _quota = engine.lock_quota(&principal).await;
-            engine.try_limits(&name, requested).await?;
-            let _control = engine.deployments().control.lock(&name).await;
+            let _quota = this.lock_quota(&principal).await;
+            this.try_limits(&name, requested).await?;
+            let _control = this.supervisor.control.lock(&name).await;
             let plan = |catalog: &CatalogCopy| {
                 let record = catalog.existing(&name)?;
                 let mut change = CatalogChange::default();
@@ -265,9 +266,9 @@ impl Engine {
                 }
                 Ok((change, (limits, is_changed)))
             };
-            let (limits, is_changed) = engine.services().change_catalog(plan).await?;
+            let (limits, is_changed) = this.db.change_catalog(plan).await?;
             if is_changed {
-                engine.deployments().activate(&name).await;
+                this.supervisor.activate(&name).await;
             }
             Ok(limits)
         };
@@ -282,10 +283,6 @@ fn version<'a>(
 ) -> Result<&'a VersionRecord, Error> {
     let version = catalog.version(name, number).map(|version| &**version);
     version.ok_or_else(|| rejected(unknown_version(name, number)))
-}
-
-pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
-    format!("{name} has no version {number}; `logmill module versions {name}` lists them")
 }
 
 /// The differences between two versions. Limits are not versioned.

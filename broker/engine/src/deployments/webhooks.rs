@@ -5,17 +5,18 @@ use logmill_model::{
     WebhookSettings, World,
 };
 
+use crate::deployments::Deployments;
 use crate::egress::url;
 use crate::limits::WEBHOOK_KEY_MS;
 use crate::matching::Expression;
 use crate::outbox::signature::new_secret;
 use crate::outbox::webhook::purpose;
-use crate::{Engine, Error, Principal};
+use crate::{Error, Principal};
 
 /// Maximum number of secrets that sign a request.
 const WEBHOOK_KEYS_MAX: usize = 16;
 
-impl Engine {
+impl Deployments {
     /// Creates a webhook with a new secret, which only this response contains.
     ///
     /// # Errors
@@ -26,18 +27,20 @@ impl Engine {
         request: CreateWebhook,
     ) -> Result<WebhookSecret, Error> {
         let CreateWebhook { name, on, url, filter, expression, allow_private, .. } = request;
-        if self.services().views.catalog().deployment(&name).is_some() {
+        if self.db.views.catalog().deployment(&name).is_some() {
             let what = format!("{name} already exists; delete it, or use another name");
             return Err(Error::DeploymentRejected(what));
         }
         let rejected =
             |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
         let checked = url::parse(&url).and_then(|url| {
-            self.deployments().lane_services().outbox.client()?.check(&url, allow_private)
+            self.supervisor.lane_services().outbox.client()?.check(&url, allow_private)
         });
         checked.map_err(rejected)?;
         if let Some(filter) = &filter {
-            on.iter().try_for_each(|topic| self.open_filter(topic, filter.clone()).map(drop))?;
+            on.iter().try_for_each(|topic| {
+                self.supervisor.open_filter(topic, filter.clone()).map(drop)
+            })?;
         }
         if let Some(expression) = &expression {
             Expression::new(expression).map_err(Error::BadExpression)?;
@@ -69,14 +72,14 @@ impl Engine {
         principal: &Principal,
         name: DeploymentName,
     ) -> Result<WebhookSecret, Error> {
-        let catalog = self.services().views.catalog();
-        let unknown = || self.services().quarantine.no_deployment(&name);
+        let catalog = self.db.views.catalog();
+        let unknown = || self.db.quarantine.no_deployment(&name);
         let version = catalog.active_version(&name).ok_or_else(unknown)?;
         let Some(BuiltIn::Webhook(settings)) = version.settings.built_in.clone() else {
             let what = format!("{name} is a {}, not a webhook", version.settings.world);
             return Err(Error::DeploymentRejected(what));
         };
-        let now = self.services().clock.now();
+        let now = self.db.clock.now();
         let until = now.plus_ms(WEBHOOK_KEY_MS);
         let (secret, key) = self.new_key(&name)?;
         // A repeated rotation must not expire a secret that receivers still use.
@@ -100,7 +103,7 @@ impl Engine {
 
     fn new_key(&self, name: &DeploymentName) -> Result<(logmill_model::Secret, WebhookKey), Error> {
         let secret = new_secret()?;
-        let sealed = self.seal(&purpose(name), &secret)?;
+        let sealed = self.secrets.seal(&purpose(name), &secret)?;
         Ok((secret, WebhookKey { secret: sealed, until: None }))
     }
 }

@@ -10,7 +10,6 @@ use logmill_model::{FailureReason, HttpGrants, HttpHeaderValue, HttpOutput};
 use url::Url;
 
 use crate::egress::url::{host_of, parse};
-use crate::outbox::HttpClient;
 
 const HOSTS_MAX: usize = 64;
 const SECRETS_MAX: usize = 64;
@@ -31,8 +30,8 @@ const OWN_HEADERS: [HeaderName; 9] = [
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HttpAccess {
     /// Each `HOST:PORT`.
-    pub(super) hosts: BTreeSet<String>,
-    pub(super) allow_private: bool,
+    pub(crate) hosts: BTreeSet<String>,
+    pub(crate) allow_private: bool,
     secrets: BTreeSet<String>,
 }
 
@@ -85,14 +84,6 @@ impl HttpAccess {
             (Ok(access), Ok(before)) => !access.hosts.is_subset(&before.hosts),
             _ => true,
         }
-    }
-
-    /// Rejects granted hosts that the client would never connect to.
-    pub(crate) fn check_hosts(&self, client: &dyn HttpClient) -> Result<(), String> {
-        self.hosts.iter().try_for_each(|host| {
-            let url = parse(&format!("http://{host}/"))?;
-            client.check(&url, self.allow_private)
-        })
     }
 
     /// Validates a request and returns its URL.

@@ -9,17 +9,16 @@ use logmill_model::{
     Offset, PartitionId, Right, StartPosition, TopicName, TopicPartition,
 };
 
-use crate::groups::member::{ClassicMember, MemberError, assigned_partitions};
-use crate::groups::{Members, commit_records};
-use crate::{Engine, Error, Principal};
+use crate::groups::member::{ClassicMember, assigned_partitions};
+use crate::groups::{Groups, Members, commit_records};
+use crate::{Error, MemberError, Principal};
 
-impl Engine {
+impl Groups {
     /// The names of all groups: those with committed offsets, and those with members.
     #[must_use]
-    pub fn group_names(&self) -> Vec<GroupName> {
-        let mut names: Vec<GroupName> =
-            self.services().views.groups().by_name.keys().cloned().collect();
-        names.extend(self.groups().names());
+    pub fn names(&self) -> Vec<GroupName> {
+        let mut names: Vec<GroupName> = self.db.views.groups().by_name.keys().cloned().collect();
+        names.extend(self.active_names());
         names.sort_unstable();
         names.dedup();
         names
@@ -27,9 +26,9 @@ impl Engine {
 
     /// The topics in which a group has offsets, and those that its members read.
     #[must_use]
-    pub fn topics_of_group(&self, name: &GroupName) -> BTreeSet<TopicName> {
-        let catalog = self.services().views.catalog();
-        let groups = self.services().views.groups();
+    pub fn topics_of(&self, name: &GroupName) -> BTreeSet<TopicName> {
+        let catalog = self.db.views.catalog();
+        let groups = self.db.views.groups();
         let committed = groups.by_name.get(name).into_iter().flatten();
         let committed =
             committed.filter_map(|(partition, _)| catalog.topic_name(partition.topic).cloned());
@@ -44,14 +43,14 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Forbidden`].
-    pub fn authorize_group(&self, principal: &Principal, name: &GroupName) -> Result<(), Error> {
+    pub fn authorize(&self, principal: &Principal, name: &GroupName) -> Result<(), Error> {
         if principal.allows_everywhere(Right::Consume) {
             return Ok(());
         }
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let allows =
             |id| catalog.topic_name(id).is_none_or(|topic| principal.allows(Right::Consume, topic));
-        let is_admitted = self.groups().find(name).is_none_or(|group| {
+        let is_admitted = self.find(name).is_none_or(|group| {
             let mut members = group.members();
             members.expire(Instant::now());
             match &*members {
@@ -60,7 +59,7 @@ impl Engine {
                 Members::Classic(classic) => classic.admits(principal),
             }
         });
-        let groups = self.services().views.groups();
+        let groups = self.db.views.groups();
         let mut offsets = groups.by_name.get(name).into_iter().flatten();
         if principal.has(Right::Consume)
             && is_admitted
@@ -75,7 +74,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownGroup`], [`Error::Quarantined`].
-    pub async fn group(&self, name: &GroupName) -> Result<GroupDescription, Error> {
+    pub async fn describe(&self, name: &GroupName) -> Result<GroupDescription, Error> {
         let (state, members) = self.describe_members(name)?;
         let committed = self.committed_offsets(name, None).await?;
         if members.is_empty() && committed.is_empty() {
@@ -95,10 +94,10 @@ impl Engine {
     }
 
     fn describe_members(&self, name: &GroupName) -> Result<(GroupState, Vec<GroupMember>), Error> {
-        let Some(group) = self.groups().find(name) else {
+        let Some(group) = self.find(name) else {
             return Ok((GroupState::Empty, Vec::new()));
         };
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let mut members = group.members();
         members.expire(Instant::now());
         Ok(match &*members {
@@ -137,10 +136,10 @@ impl Engine {
         TopicPartition { topic, partition }: TopicPartition,
         committed: Option<Offset>,
     ) -> Option<GroupPartition> {
-        let services = self.services();
-        if let Some(shard) = services.group_topic(&topic).ok()?.shard {
+        let db = &self.db;
+        if let Some(shard) = db.group_topic(&topic).ok()?.shard {
             // A backup served by a standalone broker has no other shards.
-            self.options().cluster.as_ref()?;
+            self.db.directory.cluster.as_ref()?;
             // Only its owner knows the end.
             let end = committed.unwrap_or_default();
             let lag = 0;
@@ -148,19 +147,19 @@ impl Engine {
             let shard = Some(shard);
             return Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard });
         }
-        let id = services.partition(&topic, partition).ok()?;
-        let end = services.log.end_offset(id);
-        let next = committed.unwrap_or_default().max(services.log.start_offset(id));
-        let lag = services.log.count_outside_losses(id, next..end);
-        let since = if lag > 0 { services.append_time(id, next).await } else { None };
-        let lag_ms = since.map(|since| since.ms_until(services.clock.now()));
+        let id = db.partition(&topic, partition).ok()?;
+        let end = db.log.end_offset(id);
+        let next = committed.unwrap_or_default().max(db.log.start_offset(id));
+        let lag = db.log.count_outside_losses(id, next..end);
+        let since = if lag > 0 { db.append_time(id, next).await } else { None };
+        let lag_ms = since.map(|since| since.ms_until(db.clock.now()));
         Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard: None })
     }
 
     /// The protocol, state and members of a group of Kafka clients; None if there is no such group.
     #[must_use]
-    pub fn classic_group(&self, name: &GroupName) -> Option<ClassicGroup> {
-        let group = self.groups().find(name)?;
+    pub fn describe_classic(&self, name: &GroupName) -> Option<ClassicGroup> {
+        let group = self.find(name)?;
         let mut members = group.members();
         members.expire(Instant::now());
         let Members::Classic(classic) = &*members else { return None };
@@ -178,25 +177,25 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub fn partitions_for_groups(&self, topic: &TopicName) -> Result<u32, Error> {
-        Ok(self.services().group_topic(topic)?.partitions)
+        Ok(self.db.group_topic(topic)?.partitions)
     }
 
     /// Whether a group has committed offsets.
     #[must_use]
     pub fn has_offsets(&self, name: &GroupName) -> bool {
-        self.services().views.groups().by_name.contains_key(name)
+        self.db.views.groups().by_name.contains_key(name)
     }
 
     /// Durably moves the committed offsets of an empty group; `dry_run` only reports the changes.
     ///
     /// # Errors
     /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`].
-    pub async fn reset_group(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
+    pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, dry_run } = reset;
-        let services = self.services();
-        let count = services.group_topic(topic)?.partitions;
+        let db = &self.db;
+        let count = db.group_topic(topic)?.partitions;
         if let Some(only) = only {
-            services.group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
+            db.group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
         }
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
@@ -205,16 +204,15 @@ impl Engine {
         let mut records = Vec::new();
         for index in (0..count).filter(|index| only.is_none_or(|only| only == *index)) {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
-            let id = services.group_partition(&partition)?;
-            let offset = match (services.partition(topic, index), to) {
+            let id = db.group_partition(&partition)?;
+            let offset = match (db.partition(topic, index), to) {
                 // The client has already resolved the position in the other shard.
                 (Err(_), StartPosition::Offset(offset)) => *offset,
-                (found, _) => services.position(found?, *to).await?,
+                (found, _) => db.position(found?, *to).await?,
             };
-            let before =
-                services.views.groups().committed(name, id).map(|committed| committed.offset);
+            let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             let metadata = String::new();
-            let committed_ts = services.clock.now();
+            let committed_ts = db.clock.now();
             let committed = CommittedRecord { offset, metadata, committed_ts };
             records.push(GroupsRecord(name.clone(), id, Some(committed)));
             moved.push(MovedOffset {
@@ -234,19 +232,17 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::UnknownGroup`], [`Error::GroupInUse`].
-    pub async fn delete_group(
+    pub async fn delete(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<(), Error> {
         let offsets = self.committed_offsets(name, partitions).await?;
-        let has_members = self.groups().names().contains(name);
+        let has_members = self.names().contains(name);
         if offsets.is_empty() && partitions.is_none() && !has_members {
             return Err(Error::UnknownGroup(name.clone()));
         }
-        let ids = offsets
-            .iter()
-            .filter_map(|entry| self.services().group_partition(&entry.partition).ok());
+        let ids = offsets.iter().filter_map(|entry| self.db.group_partition(&entry.partition).ok());
         let records = ids.map(|id| GroupsRecord(name.clone(), id, None)).collect();
         self.commit_if_empty(name, records).await
     }
@@ -256,14 +252,14 @@ impl Engine {
         name: &GroupName,
         records: Vec<GroupsRecord>,
     ) -> Result<(), Error> {
-        let group = self.groups().get(name)?;
+        let group = self.get(name)?;
         let mut is_in_use = false;
         let check = |members: &mut Members| {
             members.expire(Instant::now());
             is_in_use = !members.is_empty();
             if is_in_use { Err(MemberError::Rebalancing) } else { Ok(()) }
         };
-        let done = commit_records(self.services(), &group, records, check).await;
+        let done = commit_records(&self.db, &group, records, check).await;
         if is_in_use { Err(Error::GroupInUse(name.clone())) } else { done }
     }
 }

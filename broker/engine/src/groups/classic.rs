@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use logmill_model::{GroupState, Right, TopicName};
 
-use super::member::{ClassicMember, Join, Joined, MemberError};
+use super::member::{ClassicMember, Join, Joined};
 use super::memory::Reservation;
-use crate::Principal;
 use crate::limits::GROUP_MEMBERS_MAX;
+use crate::{MemberError, Principal};
 
 /// How long the first members wait for others.
 const FIRST_JOIN_WAIT: Duration = Duration::from_millis(200);

@@ -1,30 +1,29 @@
 //! Deletes the offsets of idle groups.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::GroupName;
 use tokio::sync::watch;
 
+use super::Groups;
 use crate::Error;
-use crate::engine::WeakEngine;
 use crate::limits::{GROUP_IDLE_MS, GROUPS_EXPIRED_MAX};
 
 const INTERVAL: Duration = Duration::from_secs(600);
 
 /// Deletes idle groups until the engine stops.
-pub(crate) async fn run(engine: WeakEngine, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(groups: Arc<Groups>, mut stop: watch::Receiver<bool>) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let Some(engine) = engine.upgrade() else { return };
-        let services = engine.services();
-        let now = services.clock.now();
-        let idle: Vec<GroupName> =
-            services.views.groups().idle(now, GROUP_IDLE_MS).cloned().collect();
+        let db = &groups.db;
+        let now = db.clock.now();
+        let idle: Vec<GroupName> = db.views.groups().idle(now, GROUP_IDLE_MS).cloned().collect();
         for group in idle.iter().take(GROUPS_EXPIRED_MAX) {
-            match engine.delete_group(group, None).await {
+            match groups.delete(group, None).await {
                 Ok(()) => tracing::info!(%group, "deleted the offsets of an idle group"),
                 Err(Error::GroupInUse(_) | Error::UnknownGroup(_)) => {}
                 Err(error) => tracing::warn!(%group, %error, "failed to delete an idle group"),

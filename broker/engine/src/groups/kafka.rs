@@ -7,10 +7,11 @@ use logmill_model::GroupName;
 use tokio::time::timeout_at;
 
 use super::classic::Classic;
-use super::member::{Join, Joined, MemberError};
+use super::member::{Join, Joined};
 use super::memory::Reservation;
 use super::{Group, SESSION};
-use crate::{Engine, Error, Principal};
+use crate::groups::Groups;
+use crate::{Error, MemberError, Principal};
 
 /// Memory overhead of each protocol or topic of a member, in bytes.
 const ENTRY_BYTES: usize = 64;
@@ -66,21 +67,20 @@ impl Group {
     }
 }
 
-impl Engine {
+impl Groups {
     /// Joins a group with Kafka's protocol. Waits until its next generation has formed.
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub async fn join_group(&self, group: &GroupName, join: Join) -> Result<Joined, Error> {
-        let group = self.groups().get(group)?;
+    pub async fn join(&self, group: &GroupName, join: Join) -> Result<Joined, Error> {
+        let group = self.get(group)?;
         // The topics are also kept in parsed form.
         let entries = join.protocols.len() + join.topics().len();
         let names = join.protocol_type.len() + join.instance.as_ref().map_or(0, String::len);
         let bytes: usize =
             join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
-        let memory = Some(
-            self.groups().memory.reserve(&join.principal, bytes + names + entries * ENTRY_BYTES)?,
-        );
+        let memory =
+            Some(self.memory.reserve(&join.principal, bytes + names + entries * ENTRY_BYTES)?);
         // Copied, because they would keep the whole request in memory.
         let copied = |(name, metadata): (String, Bytes)| (name, Bytes::copy_from_slice(&metadata));
         let protocols = join.protocols.into_iter().map(copied).collect();
@@ -94,16 +94,16 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub async fn sync_group(
+    pub async fn sync(
         &self,
         principal: &Principal,
         group: &GroupName,
         (member, generation): (&str, i32),
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, Error> {
-        let group = self.groups().get(group)?;
+        let group = self.get(group)?;
         let copied = |(id, assignment): (String, Bytes)| {
-            let _memory = self.groups().memory.reserve(principal, assignment.len())?;
+            let _memory = self.memory.reserve(principal, assignment.len())?;
             Ok((id, Bytes::from_owner(Assignment { bytes: assignment.to_vec(), _memory })))
         };
         let assignments =
@@ -116,13 +116,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Member`], for example if the member must rejoin.
-    pub fn group_heartbeat(
-        &self,
-        group: &GroupName,
-        member: &str,
-        generation: i32,
-    ) -> Result<(), Error> {
-        let group = self.groups().get(group)?;
+    pub fn heartbeat(&self, group: &GroupName, member: &str, generation: i32) -> Result<(), Error> {
+        let group = self.get(group)?;
         group.change(|classic, now| classic.heartbeat(now, member, generation))
     }
 
@@ -130,12 +125,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub fn leave_classic_group(
+    pub fn leave_classic(
         &self,
         group: &GroupName,
         member: &str,
         instance: Option<&str>,
     ) -> Result<(), Error> {
-        self.groups().get(group)?.change(|classic, now| classic.leave(now, member, instance))
+        self.get(group)?.change(|classic, now| classic.leave(now, member, instance))
     }
 }

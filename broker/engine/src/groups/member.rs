@@ -8,37 +8,6 @@ use logmill_model::{Right, TopicName};
 
 use crate::Principal;
 
-/// A membership error, which clients handle according to the group protocol.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
-    /// The member is not in the group and must rejoin as a new member.
-    #[error("unknown member")]
-    Unknown,
-    /// The member must rejoin with this ID.
-    #[error("member ID required; rejoin as {0}")]
-    IdRequired(String),
-    /// The member's generation is stale.
-    #[error("the member's generation is stale")]
-    OldGeneration,
-    /// The group is rebalancing: the member must rejoin.
-    #[error("the group is rebalancing")]
-    Rebalancing,
-    /// The other members use another protocol, or the group belongs to clients of the other kind.
-    #[error(
-        "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
-    )]
-    OtherProtocol,
-    /// Another client has replaced this static member.
-    #[error("fenced by another client with the same instance ID")]
-    Fenced,
-    /// The session timeout is too short or too long.
-    #[error("session timeout must be between 500ms and 30m")]
-    Session,
-    /// The group has too many members.
-    #[error("the group is full")]
-    Full,
-}
-
 /// A request to join.
 #[derive(Debug, Clone)]
 pub struct Join {

@@ -7,9 +7,8 @@ use logmill_model::{Right, TokenName};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::member::MemberError;
-use crate::Principal;
 use crate::limits::MEMBERS_KIB_MAX;
+use crate::{MemberError, Principal};
 
 /// The quota of a token that is restricted to some topics, so that it cannot lock out other tenants.
 const QUOTA_KIB: usize = MEMBERS_KIB_MAX / 8;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use logmill_model::{GroupState, PartitionId, TopicId};
 
-use super::member::MemberError;
+use crate::MemberError;
 use crate::limits::GROUP_MEMBERS_MAX;
 
 /// The session timeout.

@@ -9,25 +9,31 @@ use logmill_model::{
     Backoff, DeadLetter, DeploymentName, Envelope, FailureReason, Idempotency, LogLevel, Message,
     ModuleDigest, NoIdempotencyKey, Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
 };
+use logmill_state::clock::Clock;
+use logmill_state::delivery::{
+    AttemptResult, DeadLetterOrigin, DeliveryPolicy, FailedRecord, RecordWrite,
+};
+use logmill_state::seed::{mix, seed};
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 
 use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::store::{CallStore, ClaimCheck};
-use crate::clock::Clock;
-use crate::delivery::{AttemptResult, DeadLetterOrigin, DeliveryPolicy, FailedRecord};
-use crate::engine::BeforeCall;
+use crate::egress::key_of;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
 use crate::modules::log::ModuleLog;
-use crate::modules::outputs::{Grants, RecordWrite};
-use crate::outbox::module_requests::key_of;
-use crate::seed::{SeedKey, mix, seed};
+use crate::modules::outputs::Grants;
+use crate::modules::seed::SeedKey;
+use crate::modules::workers::Workers;
 use crate::spans::Tracer;
-use crate::views::catalog::Catalog;
+
+/// A hook that runs on each record before its consumer. A returned verdict replaces the call.
+pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
 /// Context shared by all calls of a consumer version on one partition.
 pub(crate) struct Consumer {
@@ -63,6 +69,7 @@ pub(crate) struct LaneContext {
     /// How many records a run handles before it commits.
     pub(crate) run_records: usize,
     pub(crate) clock: Clock,
+    pub(crate) workers: Arc<Workers>,
     /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
     pub(crate) breaker: Arc<CircuitBreaker>,

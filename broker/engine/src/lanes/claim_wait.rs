@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use logmill_state::database::Database;
+use logmill_state::seed::mix;
+
 use super::Lane;
 use super::store::ClaimWait;
 use crate::lanes::claims::{Claims, Fingerprint};
 use crate::limits::{CLAIMS_MAX, EXPIRE_EVERY, LANE_RETRY_WAIT};
-use crate::seed::mix;
-use crate::services::Services;
 
 /// Caps the random backoff at 2^n milliseconds.
 const BACKOFF_BITS_MAX: u32 = 6;
@@ -56,9 +57,9 @@ impl Lane {
 }
 
 /// Expires an idle deployment's claims after a delay. Busy ones expire them while claiming.
-pub(super) async fn expire_later(claims: &Claims, services: &Services) {
+pub(super) async fn expire_later(claims: &Claims, db: &Database) {
     tokio::time::sleep(EXPIRE_EVERY).await;
-    while claims.expire(services.entry_time()) {
+    while claims.expire(db.entry_time()) {
         tokio::task::yield_now().await;
     }
 }

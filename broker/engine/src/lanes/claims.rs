@@ -16,12 +16,12 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 use logmill_model::internal::ClaimRecord;
 use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
+use logmill_state::database::Database;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::Error;
 use crate::limits::{CLAIMS_MAX, EXPIRE_MAX};
-use crate::services::Services;
 
 pub(crate) use read::{Claimants, ReadClaims, claim_at};
 pub(crate) use table::{Fingerprint, Table};
@@ -122,11 +122,11 @@ impl Claims {
     ///
     /// # Errors
     /// [`Error::Quarantined`] if some claims may be lost; [`Error::Log`].
-    pub(crate) async fn recover(&self, services: &Services) -> Result<(), Error> {
+    pub(crate) async fn recover(&self, db: &Database) -> Result<(), Error> {
         let Some(partition) = PartitionId::claims_of(self.deployment) else { return Ok(()) };
         let read = || async {
-            let log = &*services.log;
-            let now = services.entry_time();
+            let log = &*db.log;
+            let now = db.entry_time();
             let durable = read::durable(log, partition, self.window_ms, now).await?;
             self.known.lock().durable = durable;
             Ok(())

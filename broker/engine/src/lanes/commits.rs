@@ -17,16 +17,16 @@ use logmill_model::{
     Append, Commit, CommitClass, Committed, FailureReason, LaneId, PartitionId, Record, Rejection,
     TopicId,
 };
+use logmill_state::delivery::DeliveryChanges;
+use logmill_state::views::batches::batches;
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
 
 use super::run::{Blocker, RunResult};
 use super::store::WriteSet;
 use super::{Lane, Next};
-use crate::delivery::DeliveryChanges;
 use crate::lanes::claims::HeldKeys;
 use crate::lanes::pipeline::{CommitPipeline, Completion};
-use crate::views::batches::batches;
 
 /// Run results that are not durable yet. The lane's `Delivery` already includes them.
 pub(super) struct Commits {
@@ -104,7 +104,7 @@ impl Lane {
         let outputs = std::mem::take(&mut result.outputs);
         let has_writes = outputs.batches() > 0 || !result.write_set.state.is_empty();
         let class = if has_writes { CommitClass::Produce } else { CommitClass::Progress };
-        let mut appends: Vec<Append> = outputs.into_appends(&self.services.schedule_ids).collect();
+        let mut appends: Vec<Append> = outputs.into_appends(&self.db.schedule_ids).collect();
         appends.extend(self.append_write_set(&result.write_set));
         Commit { appends, class, ..Commit::default() }
     }
@@ -195,7 +195,7 @@ impl Lane {
                 }
                 Next::Continue
             }
-            rejection => Next::Wait(self.services.views.to_error(rejection).to_string()),
+            rejection => Next::Wait(self.db.views.to_error(rejection).to_string()),
         }
     }
 }

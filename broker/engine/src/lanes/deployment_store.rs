@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::{DeploymentId, PartitionId};
+use logmill_state::database::Database;
+use logmill_state::views::keyed_state::{KeyedStates, SharedKeyedState};
+use logmill_state::views::recovery::recover;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::Error;
 use crate::lanes::claims::Claims;
-use crate::services::Services;
-use crate::views::keyed_state::{KeyedStates, SharedKeyedState};
-use crate::views::recovery::recover;
 
 /// The module state and the claims of a deployment.
 #[derive(Debug)]
@@ -40,10 +40,10 @@ impl DeploymentStore {
     ///
     /// # Errors
     /// [`Error::Quarantined`] if some of it may be lost; [`Error::Log`].
-    pub(crate) async fn recover(&self, services: &Services) -> Result<(), Error> {
+    pub(crate) async fn recover(&self, db: &Database) -> Result<(), Error> {
         let read = async || {
             let Some(partition) = PartitionId::state_of(self.deployment) else { return Ok(()) };
-            let log = &*services.log;
+            let log = &*db.log;
             let mut states = KeyedStates::default();
             let from = (partition, log.start_offset(partition));
             recover(log, from, &[], &mut states).await?.require_all::<KeyedStates>()?;

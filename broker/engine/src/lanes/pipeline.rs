@@ -12,17 +12,17 @@ use logmill_model::{
     Append, Commit, Committed, DeploymentName, FailureReason, LaneId, Outcome, PartitionId, Record,
     RecordBatch, Rejection,
 };
+use logmill_state::commit::CommitHandle;
+use logmill_state::database::Database;
+use logmill_state::delivery::DeliveryChanges;
 use metrics::{counter, histogram};
 
 use crate::Error;
-use crate::commit::CommitHandle;
-use crate::delivery::DeliveryChanges;
 use crate::limits::COMMITS_AHEAD_MAX;
-use crate::services::Services;
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
 pub(crate) struct CommitPipeline<T> {
-    services: Arc<Services>,
+    db: Arc<Database>,
     lane: LaneId,
     deployment: DeploymentName,
     in_flight: VecDeque<InFlight<T>>,
@@ -51,9 +51,9 @@ pub(crate) enum Completion<T> {
 }
 
 impl<T> CommitPipeline<T> {
-    pub(crate) fn new(services: &Arc<Services>, lane: LaneId, deployment: &DeploymentName) -> Self {
+    pub(crate) fn new(db: &Arc<Database>, lane: LaneId, deployment: &DeploymentName) -> Self {
         Self {
-            services: Arc::clone(services),
+            db: Arc::clone(db),
             lane,
             deployment: deployment.clone(),
             in_flight: VecDeque::new(),
@@ -91,7 +91,7 @@ impl<T> CommitPipeline<T> {
             commit.appends.push(Append::new(partition, batch));
         }
         let proposed = Instant::now();
-        let handle = self.services.sequencer.propose_for_module(commit).await?;
+        let handle = self.db.sequencer.propose_for_module(commit).await?;
         self.in_flight.push_back(InFlight {
             handle,
             outcome: None,

@@ -10,11 +10,11 @@ use std::ops::Range;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{FailureReason, Offset, RecordBatch};
+use logmill_state::delivery::{AttemptResult, RecordInfo};
 use logmill_wasm::Failure;
 
 use super::run::{RunResult, record_info};
 use super::{Lane, Next};
-use crate::delivery::{AttemptResult, RecordInfo};
 use crate::limits::READ_BYTES_MAX;
 use crate::modules::in_flight::InFlightRanges;
 
@@ -90,7 +90,7 @@ impl Lane {
     ) -> Result<(Vec<(Offset, RecordInfo)>, Offset), Next> {
         let mut found = Vec::new();
         let mut next = range.start;
-        let end = range.end.min(self.services.log.end_offset(self.id.source));
+        let end = range.end.min(self.db.log.end_offset(self.id.source));
         while next < end {
             let batches = self.read_at(next, READ_BYTES_MAX).await?;
             if batches.is_empty() {
@@ -124,7 +124,7 @@ impl Lane {
 
     /// Handles the first due record that must be isolated, if any.
     pub(super) async fn handle_isolated(&mut self, due: &BTreeSet<Offset>) -> Option<Next> {
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let mut candidates = due.intersection(&self.poison.candidates);
         let offset = *candidates.find(|offset| self.delivery.is_due(**offset, now))?;
         if self.poison.counted == Some(offset) {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use logmill_log::StoredBatch;
 use logmill_model::internal::RecordPosition;
 use logmill_model::{LostOffsets, Offset};
+use logmill_state::corrupt::ADVICE;
 
 use super::{Lane, Next};
-use crate::corrupt::ADVICE;
 use crate::limits::READ_BYTES_MAX;
 use crate::{CorruptRange, Error};
 
@@ -101,7 +101,7 @@ impl Lane {
         position: RecordPosition,
         source: Offset,
     ) -> Result<Option<StoredBatch>, Next> {
-        match self.services.read(position.partition, position.offset, 1).await {
+        match self.db.read(position.partition, position.offset, 1).await {
             // If the record is missing, this is a later batch and the run will not find it.
             Ok(batches) => Ok(batches.into_iter().next()),
             Err(Error::OffsetOutOfRange { .. }) => Ok(None),
@@ -120,7 +120,7 @@ impl Lane {
         offset: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Next> {
-        match self.services.read(self.id.source, offset, bytes_max).await {
+        match self.db.read(self.id.source, offset, bytes_max).await {
             Ok(batches) => Ok(batches),
             Err(Error::CorruptRange(range)) => Err(corrupt(&range, offset)),
             // The next step finds the lane lost.
@@ -136,7 +136,7 @@ impl Lane {
         };
         let due = due.iter().filter(is_in_source);
         [self.delivery.cursor().next].iter().chain(due).find_map(|&from| {
-            let to = self.services.log.after_accepted(self.id.source, from);
+            let to = self.db.log.after_accepted(self.id.source, from);
             (to > from).then_some(LostOffsets { from, to })
         })
     }

@@ -1,12 +1,13 @@
 //! Recovers the state and the claims of a lane before it starts.
 
+use logmill_state::database::Database;
+use logmill_state::views::keyed_state::StateChanges;
+
 use super::Lane;
 use crate::Error;
 use crate::lanes::claims::Claims;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::LANE_RETRY_WAIT;
-use crate::services::Services;
-use crate::views::keyed_state::StateChanges;
 
 impl Lane {
     /// Returns `false` if the lane is stopped first.
@@ -15,7 +16,7 @@ impl Lane {
             let deployment_store = &self.context.deployment_store;
             let claims = &self.store.claims;
             let recovered = tokio::select! {
-                recovered = recover(deployment_store, claims, &self.services) => recovered,
+                recovered = recover(deployment_store, claims, &self.db) => recovered,
                 _ = self.stop.wait_for(|stop| *stop) => return false,
             };
             match recovered {
@@ -43,8 +44,8 @@ impl Lane {
 async fn recover(
     deployment_store: &DeploymentStore,
     claims: &Claims,
-    services: &Services,
+    db: &Database,
 ) -> Result<(), Error> {
-    deployment_store.recover(services).await?;
-    claims.recover(services).await
+    deployment_store.recover(db).await?;
+    claims.recover(db).await
 }

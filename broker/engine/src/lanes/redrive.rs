@@ -6,14 +6,14 @@
 //! handled.
 
 use logmill_model::{Commit, CommitClass, DeadLetterStatus, LaneId};
+use logmill_state::database::Database;
+use logmill_state::delivery::{Delivery, RedriveCandidate, RedriveOutcome};
+use logmill_state::views::keyed_state::StateChanges;
 use tokio::sync::oneshot;
 
 use super::pipeline::append_cursor;
 use super::{Lane, Next};
 use crate::Error;
-use crate::delivery::{Delivery, RedriveCandidate, RedriveOutcome};
-use crate::services::Services;
-use crate::views::keyed_state::StateChanges;
 
 /// A request to a running lane.
 #[derive(Debug)]
@@ -42,13 +42,13 @@ impl Redrive {
 /// Redrives dead letters of a lane, in the order of their records, and returns the outcome of each. After an
 /// error, nothing has changed but `delivery`.
 pub(crate) async fn redrive(
-    services: &Services,
+    db: &Database,
     lane: LaneId,
     delivery: &mut Delivery,
     candidates: &[RedriveCandidate],
 ) -> Result<Vec<RedriveOutcome>, Error> {
     let (outcomes, marking) = {
-        let dead_letters = services.views.dead_letters();
+        let dead_letters = db.views.dead_letters();
         let is_open = |position| dead_letters.status(position) == DeadLetterStatus::Open;
         let outcomes = delivery.redrive(candidates, is_open);
         let accepted = candidates.iter().zip(&outcomes);
@@ -65,7 +65,7 @@ pub(crate) async fn redrive(
         preconditions: vec![changes.precondition(lane), marking.precondition],
         class: CommitClass::Produce,
     };
-    services.commit(commit).await?;
+    db.commit(commit).await?;
     Ok(outcomes)
 }
 
@@ -81,7 +81,7 @@ impl Lane {
         if reply.is_closed() {
             return Next::Continue;
         }
-        let outcomes = redrive(&self.services, self.id, &mut self.delivery, &candidates).await;
+        let outcomes = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
         let next = match &outcomes {
             Ok(_) => {
                 let revision = self.delivery.cursor().revision;

@@ -16,6 +16,11 @@ use logmill_model::{
     BatchBuilder, Compression, DeadLetter, DiskLevel, FailureReason, LaneId, Offset, PartitionId,
     PlainBatch, Record, RecordBatch, RecordRef, Timestamp, TopicName,
 };
+use logmill_state::delivery::{
+    Admission, Delivery, ExpiryPolicy, RecordInfo, RecordWrite, Settlement,
+};
+use logmill_state::seed::key_hash;
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -25,14 +30,11 @@ use super::call::{Call, CallOutcome, LaneContext};
 use super::read::{Batches, DueBatch};
 use super::store::{RunStore, WriteSet};
 use super::traced::TracedCall;
-use crate::delivery::{Admission, Delivery, ExpiryPolicy, RecordInfo, Settlement};
 use crate::egress::request_key::Origin;
 use crate::limits::{BROKEN_RECORDS_MAX, IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::handler::Handler;
 use crate::modules::in_flight::{InFlightRanges, Slot};
-use crate::modules::outputs::{BatchAccumulator, OutputsHash, RecordWrite};
-use crate::seed::key_hash;
-use crate::views::catalog::CatalogCopy;
+use crate::modules::outputs::{BatchAccumulator, OutputsHash};
 use budget::Next;
 
 pub(crate) use blocker::Blocker;

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::internal::Decision;
 use logmill_model::{LaneId, Offset, Timestamp, TopicName};
+use logmill_state::database::Database;
+use logmill_state::views::keyed_state::{SharedKeyedState, StateChanges};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;
 use crate::lanes::claims::{Claimants, Claims, HeldKeys, ReadClaims};
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::services::Services;
-use crate::views::keyed_state::{SharedKeyedState, StateChanges};
 use claims::ClaimBuffer;
 
 pub(crate) use claims::{CALL_FULL, ClaimCheck, ClaimWait};
@@ -45,7 +45,7 @@ pub(crate) trait CallStore {
 
 /// The state of a lane, and the claims of its deployment.
 pub(crate) struct LaneStore {
-    services: Arc<Services>,
+    db: Arc<Database>,
     id: LaneId,
     topic: TopicName,
     /// The durable state.
@@ -70,7 +70,7 @@ pub(crate) struct WriteSet {
 }
 
 struct Buffered {
-    services: Arc<Services>,
+    db: Arc<Database>,
     state: StateBuffer,
     claims: ClaimBuffer,
 }
@@ -85,7 +85,7 @@ pub(crate) enum Kept {
 
 impl LaneStore {
     pub(crate) fn new(
-        services: &Arc<Services>,
+        db: &Arc<Database>,
         deployment_store: &DeploymentStore,
         id: LaneId,
         topic: TopicName,
@@ -93,25 +93,21 @@ impl LaneStore {
     ) -> Self {
         let state = deployment_store.lane(id.source);
         let claims = deployment_store.claims(window_ms);
-        let services = Arc::clone(services);
+        let db = Arc::clone(db);
         let ahead = StateAhead::default();
         let read_claims = Arc::default();
-        Self { services, id, topic, state, ahead, claims, read_claims }
+        Self { db, id, topic, state, ahead, claims, read_claims }
     }
 
     pub(crate) fn run(&self) -> RunStore {
-        let services = Arc::clone(&self.services);
+        let db = Arc::clone(&self.db);
         let read_claims = Arc::clone(&self.read_claims);
-        let claimants = Claimants::new(services, self.id.deployment, read_claims);
+        let claimants = Claimants::new(db, self.id.deployment, read_claims);
         let topic = self.topic.clone();
         let source = self.id.source;
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone());
-        RunStore(Arc::new(Mutex::new(Buffered {
-            services: Arc::clone(&self.services),
-            state,
-            claims,
-        })))
+        RunStore(Arc::new(Mutex::new(Buffered { db: Arc::clone(&self.db), state, claims })))
     }
 
     /// Reads a claim that the call of a record needs.
@@ -121,14 +117,14 @@ impl LaneStore {
         position: Offset,
     ) -> Result<(), Error> {
         let read_claims = Arc::make_mut(&mut self.read_claims);
-        read_claims.read(&self.services, self.id.deployment, record, position).await
+        read_claims.read(&self.db, self.id.deployment, record, position).await
     }
 }
 
 impl CallStore for RunStore {
     fn begin(&self, offset: Offset, now: Timestamp) {
         let mut buffered = self.lock();
-        let now = now.max(buffered.services.views.time());
+        let now = now.max(buffered.db.views.time());
         buffered.state.begin();
         buffered.claims.begin(offset, now);
     }

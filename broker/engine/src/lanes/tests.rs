@@ -28,18 +28,19 @@ use logmill_model::{
     Idempotency, Message, ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId,
     Record, RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
 };
+use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::testing::{Disk, wait};
 use logmill_wasm::{CallContext, Called, CancelFlag};
 use tokio::sync::mpsc;
 
 use super::breaker::{CircuitBreaker, PauseRequest};
 use super::call::Consumer;
 use super::*;
-use crate::delivery::{DeliveryPolicy, ParkedLimits};
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::HandlerFactory;
 use crate::modules::log::ModuleLog;
 use crate::modules::outputs::Grants;
-use crate::tests::{Disk, wait};
+use crate::modules::workers::Workers;
 
 const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
 const OUT: PartitionId = PartitionId::new(TopicId(17), 0);
@@ -107,7 +108,8 @@ fn every_outcome(offset: u64, attempt: u32) -> Result<Verdict, Failure> {
 }
 
 struct Bench {
-    services: Arc<Services>,
+    db: Arc<Database>,
+    workers: Arc<Workers>,
     stop: watch::Sender<bool>,
     status: Arc<Mutex<LaneStatus>>,
     /// The redrive sender of the most recently created lane.
@@ -125,13 +127,13 @@ struct Bench {
 
 impl Bench {
     fn open(disk: &impl Disk) -> Self {
-        Self::open_at(disk, crate::clock::Clock::machine())
+        Self::open_at(disk, logmill_state::clock::Clock::machine())
     }
 
-    fn open_at(disk: &impl Disk, clock: crate::clock::Clock) -> Self {
+    fn open_at(disk: &impl Disk, clock: logmill_state::clock::Clock) -> Self {
         let (opened, recovered_state) = disk.open_log().unwrap();
-        let started = Services::start(opened, recovered_state, clock, Duration::MAX, None).unwrap();
-        let crate::services::Started { services, .. } = started;
+        let started = Database::start(opened, recovered_state, clock, Duration::MAX, None);
+        let logmill_state::database::Started { db, .. } = started;
         let stop = watch::channel(false).0;
         let status = Arc::default();
         let redrives = Mutex::default();
@@ -144,7 +146,8 @@ impl Bench {
         let idempotency = Idempotency::None;
         let window_ms = Idempotency::WINDOW_MS;
         Self {
-            services,
+            db,
+            workers: Arc::new(Workers::start().unwrap()),
             stop,
             status,
             redrives,
@@ -211,7 +214,7 @@ impl Bench {
 
     async fn append_batch(&self, partition: PartitionId, batch: RecordBatch) {
         let appends = vec![Append::new(partition, batch)];
-        self.services.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        self.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     }
 
     fn lane(&self, module: &Arc<Scripted>) -> Lane {
@@ -241,24 +244,25 @@ impl Bench {
             idempotency: self.idempotency.clone(),
             window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
-            seed_key: crate::seed::SeedKey::FIXED,
+            seed_key: crate::modules::seed::SeedKey::FIXED,
             uses_legacy_seeds: false,
         };
         let context = LaneContext {
             consumer,
             run_records: self.run_records,
-            clock: self.services.clock.clone(),
+            workers: Arc::clone(&self.workers),
+            clock: self.db.clock.clone(),
             in_flight: Arc::new(crate::modules::in_flight::InFlightFile::none()),
             breaker: Arc::clone(&self.breaker),
             slots: Arc::new(tokio::sync::Semaphore::new(1)),
             deployment_store: Arc::clone(&self.deployment_store),
         };
-        let cursor = self.services.views.cursor(lane).unwrap();
+        let cursor = self.db.views.cursor(lane).unwrap();
         let (redrives, requests) = mpsc::channel(1);
         *self.redrives.lock() = Some(redrives);
         let status = Arc::clone(&self.status);
         Lane::new(
-            Arc::clone(&self.services),
+            Arc::clone(&self.db),
             Arc::new(context),
             lane,
             cursor,
@@ -286,10 +290,10 @@ impl Bench {
 
     /// Runs a lane until its durable cursor satisfies `is_done`, or the journal has failed.
     async fn run_lane_until(&self, lane: Lane, is_done: impl Fn(LaneCursor) -> bool) {
-        let mut cursors = self.services.views.watch(PartitionId::CURSORS);
+        let mut cursors = self.db.views.watch(PartitionId::CURSORS);
         let lane = tokio::spawn(lane.run());
         let at_end = async {
-            while !is_done(self.services.views.cursor(LANE).unwrap()) {
+            while !is_done(self.db.views.cursor(LANE).unwrap()) {
                 cursors.changed().await.unwrap();
             }
             self.stop.send_replace(true);
@@ -306,11 +310,11 @@ impl Bench {
     }
 
     fn read(&self, partition: PartitionId) -> Vec<Record> {
-        let end = self.services.log.end_offset(partition);
+        let end = self.db.log.end_offset(partition);
         let mut records = Vec::new();
         let mut next = Offset(0);
         while next < end {
-            let batches = wait(self.services.log.read(partition, next, 1 << 20)).unwrap();
+            let batches = wait(self.db.log.read(partition, next, 1 << 20)).unwrap();
             next = batches.last().unwrap().envelope.end_offset();
             let batch_records = |stored: &StoredBatch| {
                 let records = stored.batch.plain().expect("lane outputs are not compressed");
@@ -322,9 +326,9 @@ impl Bench {
     }
 
     async fn close(self) {
-        self.services.pool.close();
+        self.workers.pool.close();
         // With the journal failed, closing it fails as well.
-        let _ = self.services.sequencer.close().await;
+        let _ = self.db.sequencer.close().await;
     }
 }
 
@@ -391,7 +395,7 @@ async fn each_input_has_exactly_one_outcome_across_power_cuts() {
             let bench = Bench::open(&storage);
             storage.stop_at_sync(1 + (seed + round) % 5);
             bench.run(&module, INPUTS).await;
-            let done = bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS);
+            let done = bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS);
             bench.close().await;
             storage.power_cut(seed * 1000 + round);
             if done {
@@ -401,7 +405,7 @@ async fn each_input_has_exactly_one_outcome_across_power_cuts() {
         let bench = Bench::open(&storage);
         bench.run(&module, INPUTS).await;
         check_exactly_once(&bench, INPUTS);
-        let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+        let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
         let expected = Counts {
             done: 30,
             outputs: 30,
@@ -424,7 +428,7 @@ async fn power_cuts_lose_data_when_syncs_are_disabled() {
     bench.prepare(INPUTS as usize).await;
     storage.switch_off_data_syncs();
     bench.run(&module(every_outcome), INPUTS).await;
-    let before = bench.services.views.cursor(LANE).unwrap().low_watermark();
+    let before = bench.db.views.cursor(LANE).unwrap().low_watermark();
     bench.close().await;
     let lost = (0..20).any(|seed| {
         let cut = storage.clone();
@@ -455,14 +459,14 @@ async fn a_restart_keeps_the_count_of_attempts() {
         let after_ms = Some(if attempt == 1 { 1_000_000 } else { 0 });
         Ok(Verdict::Retry(RetryRequest { after_ms, reason: "later".into() }))
     };
-    let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+    let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
     soon(cursors.wait_for(|end| *end == Offset(3))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     bench.close().await;
     let bench = Bench::open(&storage);
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     let failed = cursor.parked_records[&Offset(0)].failed.clone().unwrap();
     assert_eq!(failed.attempts, 1);
     assert!(failed.retry_at.0 >= failed.last_failed_ts.0 + 1_000_000);
@@ -476,7 +480,7 @@ async fn a_lane_keeps_its_instance_only_within_the_memory_limit() {
         let bench = Bench::open(&MemoryStore::default());
         bench.prepare(3).await;
         if are_too_many {
-            bench.services.instances.close();
+            bench.workers.instances.close();
         }
         let module = module(|_, _| Ok(Verdict::Done(vec![])));
         let mut lane = bench.lane(&module);
@@ -502,7 +506,7 @@ async fn a_trap_discards_the_instance_and_an_error_does_not() {
     });
     bench.run(&module, 6).await;
     assert_eq!(module.instances.load(Ordering::Relaxed), 2);
-    let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+    let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.done, counts.trapped, counts.errors, counts.retried), (6, 1, 1, 2));
     bench.close().await;
 }
@@ -557,9 +561,9 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
     })
     .await;
     assert!(why.starts_with("dlq unavailable: topic dead does not exist"), "{why}");
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
     bench.create("dead", TopicId(40)).await;
-    let mut ends = bench.services.views.watch(PartitionId::new(TopicId(40), 0));
+    let mut ends = bench.db.views.watch(PartitionId::new(TopicId(40), 0));
     soon(ends.wait_for(|end| *end == Offset(1))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
@@ -584,9 +588,9 @@ async fn a_failed_init_does_not_count_as_an_attempt() {
     })
     .await;
     module.init_fails.store(false, Ordering::Relaxed);
-    let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+    let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     soon(cursors.wait_for(|end| *end == Offset(2))).await.unwrap();
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().record.counts.done, 1);
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().record.counts.done, 1);
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     bench.close().await;
@@ -603,7 +607,7 @@ async fn outputs_too_large_for_one_commit_are_committed_record_by_record() {
     });
     bench.run(&module, 5).await;
     assert_eq!(bench.read(OUT).len(), 20);
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().record.counts.outputs, 20);
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().record.counts.outputs, 20);
     bench.close().await;
 }
 
@@ -617,19 +621,19 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
         (0, 1) => Ok(Verdict::Retry(RetryRequest { after_ms: Some(50), reason: "later".into() })),
         _ => Ok(Verdict::Done(vec![])),
     };
-    let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+    let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
     soon(cursors.wait_for(|end| *end == Offset(3))).await.unwrap();
     let start = StartRecord { offset: Offset(7) };
     let start = SegmentsRecord::Start(SOURCE, Some(start));
     bench.append(PartitionId::SEGMENTS, &[start.encode()]).await;
     let lost = LostOffsets { from: Offset(0), to: Offset(7) };
-    let cursor = bench.services.views.cursor(LANE).unwrap();
-    assert_eq!(bench.services.lost(LANE, &cursor), Some(lost));
+    let cursor = bench.db.views.cursor(LANE).unwrap();
+    assert_eq!(bench.db.lost(LANE, &cursor), Some(lost));
     let moved = Delivery::move_cursor(&cursor, |delivery| delivery.skip_lost(lost));
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
 
     bench.stop.send_replace(false);
     let idle = module(later);
@@ -641,11 +645,11 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     soon(lane).await.unwrap();
     bench.stop.send_replace(false);
     assert_eq!(idle.instances.load(Ordering::Relaxed), 0);
-    assert_eq!(bench.services.views.cursor(LANE).unwrap(), cursor, "it skips nothing by itself");
+    assert_eq!(bench.db.views.cursor(LANE).unwrap(), cursor, "it skips nothing by itself");
     let moved: Vec<Record> = moved.records(LANE).map(|record| record.encode()).collect();
     bench.append(PartitionId::CURSORS, &moved).await;
     bench.run(&module(later), 20).await;
-    let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+    let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.lost, counts.done, counts.retried), (7, 13, 1));
     bench.close().await;
 }

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use logmill_model::Timestamp;
+use logmill_state::delivery::RecordWrite;
+use logmill_state::seed::mix;
 
 use super::call::{Call, CallOutcome, LaneContext};
-use crate::modules::outputs::RecordWrite;
-use crate::seed::mix;
 use crate::spans::{HEADER, Span, TraceParent, Work};
 
 /// An attempt that is traced.

@@ -11,7 +11,7 @@ use super::{Lane, Next, claim_wait};
 impl Lane {
     /// Halts a lost lane. An operator must move its cursor, which starts a new lane.
     pub(super) async fn halt_lost(&mut self) {
-        let to = self.services.log.start_offset(self.id.source);
+        let to = self.db.log.start_offset(self.id.source);
         tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention deleted an unprocessed record");
         self.report(0, None);
         self.wait_for_stop().await;
@@ -44,7 +44,7 @@ impl Lane {
 
     pub(super) async fn wait_for_space(&mut self, class: CommitClass) {
         tokio::select! {
-            () = self.services.wait_for_space(class) => {}
+            () = self.db.wait_for_space(class) => {}
             Some(request) = self.redrives.recv() => self.next_redrive = Some(request),
             _ = self.stop.wait_for(|stop| *stop) => {}
         }
@@ -63,7 +63,7 @@ impl Lane {
             }
         };
         let claims = &self.store.claims;
-        let services = &self.services;
+        let db = &self.db;
         let next = self.delivery.cursor().next;
         let is_deleted = tokio::select! {
             new = self.ends.wait_for(|end| has_room && *end > next) => new.is_err(),
@@ -72,7 +72,7 @@ impl Lane {
                 self.next_redrive = Some(request);
                 false
             }
-            () = claim_wait::expire_later(claims, services) => false,
+            () = claim_wait::expire_later(claims, db) => false,
             _ = self.stop.wait_for(|stop| *stop) => false,
         };
         if is_deleted {

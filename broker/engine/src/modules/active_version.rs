@@ -1,9 +1,10 @@
 //! The active version of a deployment, with its compiled module.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use logmill_model::internal::VersionRecord;
-use logmill_model::{Timestamp, Unrouted};
+use logmill_model::{DeploymentName, Timestamp, Unrouted};
 use logmill_wasm::{Failure, Instance};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -51,4 +52,10 @@ impl ActiveVersion {
             idle.push(instance);
         }
     }
+}
+
+/// A router that is ready to run.
+pub(crate) struct Router {
+    pub(crate) deployment: DeploymentName,
+    pub(crate) active: Arc<ActiveVersion>,
 }

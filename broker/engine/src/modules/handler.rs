@@ -9,7 +9,7 @@ use logmill_wasm::{
 };
 
 use crate::modules::log::ModuleLog;
-use crate::seed::SeedKey;
+use crate::modules::seed::SeedKey;
 
 /// One instance of a consumer.
 pub(crate) trait Handler: Send {

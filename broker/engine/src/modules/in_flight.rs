@@ -26,10 +26,10 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
+use logmill_state::clock::{BootId, boot_id};
 use logmill_wasm::record_fatal_signals;
 use parking_lot::Mutex;
 
-use crate::clock::{BootId, boot_id};
 use crate::modules::crash_reports::InFlight;
 use crate::modules::oom_kills::OomKills;
 

@@ -9,13 +9,14 @@ use logmill_model::{
     HttpOutput, Output, OutputGrant, OutputSources, PartitionId, Record, Timestamp, TopicName,
     limits, partition_of_key,
 };
+use logmill_state::delivery::RecordWrite;
+use logmill_state::schedule_ids::ScheduleIds;
+use logmill_state::views::batches::batches;
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Failure;
 
 use crate::egress::access::HttpAccess;
 use crate::egress::url::host_of;
-use crate::schedules::ScheduleIds;
-use crate::views::batches::batches;
-use crate::views::catalog::Catalog;
 
 /// Fields larger than this many bytes are hashed in place instead of being buffered.
 const GATHERED_FIELD_MAX: usize = 1 << 10;
@@ -26,17 +27,6 @@ pub(crate) struct Grants {
     by_name: HashMap<String, TopicName>,
     only: Option<TopicName>,
     http: Arc<HttpAccess>,
-}
-
-/// A record and its destination.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RecordWrite {
-    pub(crate) topic: TopicName,
-    pub(crate) record: Record,
-    /// Number of modules that it has passed through.
-    pub(crate) hops: u8,
-    /// When to deliver it; `None` means immediately.
-    pub(crate) deliver_at: Option<Timestamp>,
 }
 
 impl Grants {
@@ -151,13 +141,6 @@ impl Grants {
         let record = Record { key, value, headers, create_ts: record.create_ts };
         check(index, &record)?;
         Ok(RecordWrite { topic: TopicName::requests(), record, hops: 0, deliver_at: None })
-    }
-}
-
-impl RecordWrite {
-    /// Whether it is an HTTP request.
-    pub(crate) fn is_request(&self) -> bool {
-        self.topic.as_str() == HttpOutput::TOPIC
     }
 }
 
@@ -358,9 +341,10 @@ impl BatchAccumulator {
 mod tests {
     use std::slice::from_ref;
 
-    use super::*;
     use logmill_model::TopicId;
     use logmill_model::internal::{CatalogRecord, TopicRecord};
+
+    use super::*;
 
     fn grant(alias: Option<&str>, topic: &str) -> OutputGrant {
         OutputGrant { alias: alias.map(str::to_owned), topic: topic.parse().unwrap() }

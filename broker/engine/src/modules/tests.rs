@@ -1,10 +1,10 @@
 //! Tests which modules are kept, and for how long.
 
 use logmill_log::MemoryObjects;
+use logmill_state::testing::wait;
 
 use super::*;
 use crate::limits::COMPILED_KEPT;
-use crate::tests::wait;
 
 /// A module stored by an earlier version of the broker.
 const COMPONENT: &[u8] = include_bytes!(

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
 use logmill_model::{
     FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicName,
 };
+use logmill_state::delivery::RecordWrite;
 
 use super::gate::Gate;
-use super::{HttpRequest, HttpResponse, Outbox};
+use super::{HttpClient, HttpRequest, HttpResponse, Outbox};
 use crate::egress::access::{HttpAccess, Rejected};
 use crate::egress::url::host_of;
 use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
-use crate::modules::outputs::RecordWrite;
 
 /// The configuration of a consumer's sender.
 pub(crate) struct ModuleRequests {
@@ -24,18 +23,12 @@ pub(crate) struct ModuleRequests {
     gates: BTreeMap<String, Gate>,
 }
 
-/// Builds a request's ordering key from its host and source key, so that requests for the same key
-/// are sent in order. `None` for a record without a key.
-pub(crate) fn key_of(host: Option<Bytes>, source: Option<&Bytes>) -> Option<Bytes> {
-    Some([&host?[..], b" ", source?].concat().into())
-}
-
 impl ModuleRequests {
     /// # Errors
     /// If the sender cannot run, for example because a secret is unreadable.
     pub(crate) fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, String> {
         let access = HttpAccess::new(grants)?;
-        access.check_hosts(&*outbox.client()?)?;
+        check_hosts(&access, &*outbox.client()?)?;
         let client = outbox.client()?;
         let secrets = grants.secrets.iter().map(|(name, source)| {
             let read = client.read_secret(source);
@@ -118,6 +111,14 @@ pub(super) fn reply(
     Some(RecordWrite { topic, record, hops: hops.saturating_add(1), deliver_at: None })
 }
 
+/// Rejects granted hosts that the client would never connect to.
+fn check_hosts(access: &HttpAccess, client: &dyn HttpClient) -> Result<(), String> {
+    access.hosts.iter().try_for_each(|host| {
+        let url = crate::egress::url::parse(&format!("http://{host}/"))?;
+        client.check(&url, access.allow_private)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,7 +157,10 @@ mod tests {
 
     #[test]
     fn a_secret_is_in_the_request_and_in_no_record() {
-        let outbox = Outbox::new(Some(std::sync::Arc::new(Client)), None);
+        let outbox = Outbox::new(
+            Some(std::sync::Arc::new(Client)),
+            logmill_state::secrets_key::Secrets(None),
+        );
         let error = ModuleRequests::new(&grants("env:OTHER"), &outbox).err().unwrap();
         assert!(error.contains("secret token not readable: env:OTHER is missing"), "{error}");
         let requests = ModuleRequests::new(&grants("env:TOKEN"), &outbox).unwrap();

@@ -11,10 +11,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
 use logmill_model::{Backoff, FailureReason, Timestamp};
+use logmill_state::delivery::AttemptResult;
 
 use super::breaker::Health;
 use super::{HttpError, HttpResponse};
-use crate::delivery::AttemptResult;
 
 /// Maximum characters of a response body quoted in a dead letter or the log.
 const QUOTED_MAX: usize = 200;

@@ -1,27 +1,39 @@
 //! Selects the records that a webhook sends: with an expression, then with a filter module.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_model::{
     DeploymentName, FailureReason, Message, RecordBatch, Timestamp, TopicName, WebhookSettings,
 };
+use logmill_state::clock::Clock;
+use logmill_state::delivery::AttemptResult;
 use parking_lot::Mutex;
 
 use crate::Error;
-use crate::delivery::AttemptResult;
 use crate::limits::FILTER_TIME_MAX;
 use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
+use crate::modules::active_version::ActiveVersion;
+use crate::modules::filter::Filter;
+use crate::modules::pool::Pool;
 use crate::queues::QueuedRecord;
-use crate::supervisor::Deployments;
-use crate::topics::subscribe::Filter;
 
 /// Retry delay while the filter is unavailable, in milliseconds.
 const NO_FILTER_MS: u64 = 1000;
 
+/// The parts of the engine that a selection runs on.
+pub(crate) struct FilterHost {
+    pub(crate) clock: Clock,
+    pub(crate) pool: Pool,
+    pub(crate) find_filter: FindFilter,
+}
+
+/// Returns the active version of a filter, or the state that it is in instead.
+type FindFilter = Box<dyn Fn(&DeploymentName) -> Result<Arc<ActiveVersion>, String> + Send + Sync>;
+
 /// Selects a webhook's records on one partition.
 pub(crate) struct Selection {
-    deployments: Weak<Deployments>,
+    host: FilterHost,
     expression: Option<Arc<Expression>>,
     /// The filter, if it has one.
     name: Option<DeploymentName>,
@@ -35,7 +47,7 @@ pub(super) type Skipped = (AttemptResult, String);
 
 impl Selection {
     pub(crate) fn new(
-        deployments: Weak<Deployments>,
+        host: FilterHost,
         WebhookSettings { expression, filter: name, .. }: &WebhookSettings,
         source: (TopicName, u32),
         failures: &Arc<FailureCounter>,
@@ -46,7 +58,7 @@ impl Selection {
         let name = name.clone();
         let filter = Arc::default();
         let is_needed = name.is_some() || expression.is_some();
-        Ok(is_needed.then_some(Self { deployments, expression, name, source, filter }))
+        Ok(is_needed.then_some(Self { host, expression, name, source, filter }))
     }
 
     /// Pairs each record with the reason to skip it, or `None` if it is to be sent.
@@ -72,10 +84,8 @@ impl Selection {
         let Some(expression) = self.expression.clone() else {
             return records.into_iter().map(unchanged).collect();
         };
-        let Some(deployments) = self.deployments.upgrade() else { return Vec::new() };
-        let services = Arc::clone(&deployments.services);
         let topic = self.source.0.clone();
-        let now = services.clock.now();
+        let now = self.host.clock.now();
         let compare = move || {
             let compared = records.into_iter().map(|record| {
                 let skipped = compare(&expression, &topic, &record, now);
@@ -84,7 +94,7 @@ impl Selection {
             compared.collect()
         };
         // Fails only during shutdown.
-        services.front_pool.run(None, compare).await.unwrap_or_default()
+        self.host.pool.run(None, compare).await.unwrap_or_default()
     }
 
     async fn apply_filter(
@@ -118,13 +128,9 @@ impl Selection {
         (Vec<(QueuedRecord, Option<Skipped>)>, Vec<QueuedRecord>),
         (Vec<QueuedRecord>, Skipped),
     > {
-        let Some(deployments) = self.deployments.upgrade() else {
-            return Ok((Vec::new(), Vec::new()));
-        };
-        let services = Arc::clone(&deployments.services);
         let name = name.clone();
-        let now = services.clock.now();
-        let active = match deployments.ready(&services.views.catalog(), &name) {
+        let now = self.host.clock.now();
+        let active = match (self.host.find_filter)(&name) {
             Ok(active) => active,
             Err(state) => {
                 let result = AttemptResult::Postponed { at: now, after_ms: NO_FILTER_MS };
@@ -133,7 +139,7 @@ impl Selection {
         };
         let filter = Arc::clone(&self.filter);
         let source = self.source.clone();
-        let clock = services.clock.clone();
+        let clock = self.host.clock.clone();
         let payer = Some(name.clone());
         let job = move || {
             let mut filter = filter.lock();
@@ -153,7 +159,7 @@ impl Selection {
             (done, records.collect())
         };
         // Fails only during shutdown.
-        Ok(services.front_pool.run(payer, job).await.unwrap_or_default())
+        Ok(self.host.pool.run(payer, job).await.unwrap_or_default())
     }
 }
 

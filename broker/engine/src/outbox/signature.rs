@@ -3,10 +3,9 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use logmill_model::Secret;
+use logmill_state::secrets_key::SecretsKeyError;
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
-
-use crate::secrets_key::SecretsKeyError;
 
 /// Prefix of a secret's text form. The base64-encoded key follows.
 const PREFIX: &str = "whsec_";

@@ -42,7 +42,8 @@ impl Webhook {
         let url = url::parse(url)?;
         let keys = keys.iter().map(|key| {
             let opened = outbox
-                .secrets_key()
+                .secrets
+                .key()
                 .and_then(|secrets_key| secrets_key.open(&purpose(name), &key.secret));
             let secret = opened.map_err(|error| error.to_string())?;
             let key_of = signature::key_of(&secret);

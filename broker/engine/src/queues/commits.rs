@@ -3,12 +3,12 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{Commit, CommitClass, SettleOutcome, Timestamp};
+use logmill_state::delivery::AttemptResult;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Leased;
 use super::lane::QueueLane;
-use crate::delivery::AttemptResult;
 use crate::lanes::pipeline::Completion;
 use crate::limits::LANE_RETRY_WAIT;
 
@@ -59,14 +59,14 @@ impl QueueLane {
         }
         let next = std::mem::take(&mut self.next_commit);
         if !self.delivery.has_changes() {
-            next.reply(self.services.clock.now());
+            next.reply(self.db.clock.now());
             return Continue(());
         }
         let changes = self.delivery.commit();
         let dead_letters = std::mem::take(&mut self.writes);
         let has_dead_letters = dead_letters.batches() > 0;
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };
-        let appends = dead_letters.into_appends(&self.services.schedule_ids).collect();
+        let appends = dead_letters.into_appends(&self.db.schedule_ids).collect();
         let commit = Commit { appends, class, ..Commit::default() };
         let replies = Replies { has_dead_letters, ..next };
         self.commits
@@ -80,13 +80,13 @@ impl QueueLane {
         match self.commits.next().await {
             None => Continue(()),
             Some(Completion::Committed(first, _)) => {
-                let unsent = first.reply(self.services.clock.now());
+                let unsent = first.reply(self.db.clock.now());
                 unsent.into_iter().for_each(|leased| self.release(leased));
                 Continue(())
             }
             Some(Completion::Rejected { rejection, first, later }) => {
                 let next = std::mem::take(&mut self.next_commit);
-                let why = self.services.views.to_error(rejection).to_string();
+                let why = self.db.views.to_error(rejection).to_string();
                 if first.has_dead_letters {
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
                 } else {

@@ -1,19 +1,19 @@
 //! Settles expired records instead of delivering them.
 
 use logmill_model::FailureReason;
+use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord};
-use crate::delivery::{AttemptResult, ExpiryPolicy};
 
 impl QueueLane {
     /// Removes expired records from a lease. If a dead letter cannot be written now, it is retried
     /// when the lease expires.
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let Some(topic) = catalog.topic(&self.topic) else { return leased };
         let policy = ExpiryPolicy::new(topic);
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let records = std::mem::take(&mut leased.records);
         for record in records {
             let QueuedRecord { offset, append_ts, record: content, .. } = &record;

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use logmill_model::internal::DecisionsRecord;
 use logmill_model::{BatchBuilder, CommitClass, LaneId, Offset, Order, Timestamp, TopicName};
+use logmill_state::database::Database;
+use logmill_state::delivery::{Admission, AttemptResult, Delivery, DeliveryPolicy, RecordInfo};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -18,19 +20,16 @@ use tokio::time::Instant;
 use super::commits::Replies;
 use super::records::DecodedBatch;
 use super::{Leased, QueueLaneContext, QueueRequest, QueuedRecord, Receive, SettledRecord};
-use crate::delivery::{Admission, AttemptResult, Delivery, DeliveryPolicy, RecordInfo};
 use crate::lanes::LaneStatus;
 use crate::lanes::pipeline::CommitPipeline;
 use crate::lanes::redrive::{Redrive, redrive};
 use crate::lanes::run::record_info;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
-use crate::services::Services;
-use crate::spans;
-use crate::spans::TraceParent;
+use crate::spans::{self, TraceParent};
 
 pub(crate) struct QueueLane {
-    pub(super) services: Arc<Services>,
+    pub(super) db: Arc<Database>,
     pub(super) context: QueueLaneContext,
     pub(super) id: LaneId,
     pub(super) topic: TopicName,
@@ -85,7 +84,7 @@ enum Event {
 
 impl QueueLane {
     pub(crate) fn new(
-        services: Arc<Services>,
+        db: Arc<Database>,
         context: QueueLaneContext,
         id: LaneId,
         topic: TopicName,
@@ -93,10 +92,10 @@ impl QueueLane {
         channels: LaneChannels,
     ) -> Self {
         let LaneChannels { requests, redrives, stop, status } = channels;
-        let ends = services.views.watch(id.source);
+        let ends = db.views.watch(id.source);
         let mut lane = Self {
-            commits: CommitPipeline::new(&services, id, &context.deployment),
-            services,
+            commits: CommitPipeline::new(&db, id, &context.deployment),
+            db,
             context,
             id,
             topic,
@@ -127,8 +126,8 @@ impl QueueLane {
 
     /// Reloads the durable state.
     pub(super) fn load(&mut self) {
-        if let Some(cursor) = self.services.views.cursor(self.id) {
-            let now = self.services.clock.now();
+        if let Some(cursor) = self.db.views.cursor(self.id) {
+            let now = self.db.clock.now();
             self.delivery = Delivery::load(self.policy.clone(), &cursor, now);
         }
         self.new_batch = None;
@@ -218,11 +217,11 @@ impl QueueLane {
         if self.context.is_paused || self.paused_until.is_some() {
             return Leased::default();
         }
-        if !self.services.space_level().admits(CommitClass::Progress) {
+        if !self.db.space_level().admits(CommitClass::Progress) {
             self.pause_for("disk full".to_owned());
             return Leased::default();
         }
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.context.lease_ms));
         let Some(id) = self.delivery.new_lease(now) else { return Leased::default() };
         let mut leased = Leased { id, until, records: Vec::new() };
@@ -284,7 +283,7 @@ impl QueueLane {
                 record.record.header(spans::HEADER).and_then(|header| TraceParent::parse(header))
             && parent.is_sampled
         {
-            self.spans.insert(record.offset, (parent, self.services.clock.now()));
+            self.spans.insert(record.offset, (parent, self.db.clock.now()));
         }
         leased.records.push(record);
         true
@@ -299,8 +298,8 @@ impl QueueLane {
     }
 
     fn has_available(&self) -> bool {
-        let end = self.services.log.end_offset(self.id.source);
-        let now = self.services.clock.now();
+        let end = self.db.log.end_offset(self.id.source);
+        let now = self.db.clock.now();
         let has_new = self.delivery.has_room() && self.delivery.cursor().next < end;
         let is_due = || self.delivery.next_due().is_some_and(|at| at <= now);
         has_new || is_due()
@@ -340,7 +339,7 @@ impl QueueLane {
             self.report(None);
             return Some(Duration::ZERO);
         }
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let until = |at| Duration::from_millis(now.ms_until(at));
         let due = self.delivery.next_due().filter(|_| self.can_deliver()).map(until);
         // Leases that cannot expire yet are rechecked then.
@@ -356,7 +355,7 @@ impl QueueLane {
 
     /// Whether retention has deleted an unsettled record.
     fn is_lost(&mut self) -> bool {
-        let start = self.services.log.start_offset(self.id.source);
+        let start = self.db.log.start_offset(self.id.source);
         let has_moved = std::mem::replace(&mut self.start, start) != start;
         has_moved && self.delivery.low_watermark() < start
     }
@@ -378,7 +377,7 @@ impl QueueLane {
 
     async fn accept_redrive(&mut self, request: Redrive) {
         let (candidates, reply) = request.into_parts();
-        let redriven = redrive(&self.services, self.id, &mut self.delivery, &candidates).await;
+        let redriven = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
         if redriven.is_err() {
             self.load();
         }

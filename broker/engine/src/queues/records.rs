@@ -64,10 +64,10 @@ impl QueueLane {
                 self.delivery.skip_to(batch.envelope.end_offset());
                 continue;
             }
-            if next >= self.services.log.end_offset(source) {
+            if next >= self.db.log.end_offset(source) {
                 return Ok(None);
             }
-            let to = self.services.log.after_accepted(source, next);
+            let to = self.db.log.after_accepted(source, next);
             if to > next {
                 self.delivery.skip_lost(LostOffsets { from: next, to });
                 continue;
@@ -144,7 +144,7 @@ impl QueueLane {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<DecodedBatch>, String> {
-        let stored = match self.services.read(partition, offset, 1).await {
+        let stored = match self.db.read(partition, offset, 1).await {
             Ok(batches) => batches.into_iter().next(),
             Err(Error::OffsetOutOfRange { .. }) => None,
             Err(error) => return Err(error.to_string()),

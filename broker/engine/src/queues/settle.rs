@@ -7,16 +7,17 @@ use logmill_model::{
     CommitClass, Disposition, FailureReason, LeaseId, LogLevel, ModuleDigest, Offset, PartitionId,
     SettleOutcome, TopicName,
 };
+use logmill_state::delivery::{
+    AttemptResult, DeadLetterOrigin, FailedRecord, RecordWrite, Settlement,
+};
+use logmill_state::seed::mix;
 use logmill_wasm::Failure;
 use tokio::time::Instant;
 
 use super::SettledRecord;
 use super::lane::QueueLane;
 use super::records::StoredRecord;
-use crate::delivery::{AttemptResult, DeadLetterOrigin, FailedRecord, Settlement};
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
-use crate::modules::outputs::RecordWrite;
-use crate::seed::mix;
 use crate::spans::{Span, Work};
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
@@ -28,7 +29,7 @@ impl QueueLane {
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
         for (LeaseId { lease, offset, .. }, answer) in answers {
-            let now = self.services.clock.now();
+            let now = self.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let (result, detail) = match answer {
                 Disposition::Extend { lease_ms } => {
@@ -58,7 +59,7 @@ impl QueueLane {
                 Err(why) => Err(why),
             };
             if let (Ok(true), Some(reply)) = (&settled, &reply) {
-                let added = self.writes.add(&self.services.views.catalog(), reply, offset.0);
+                let added = self.writes.add(&self.db.views.catalog(), reply, offset.0);
                 added.expect("the topic existed just before, or the commit is rejected");
                 if self.writes.bytes() > QUEUE_WRITES_BYTES {
                     // At shutdown, the lane stops after this step.
@@ -83,16 +84,16 @@ impl QueueLane {
     /// Checks that a topic is writable now. A rejected commit would also discard the results of
     /// other records.
     fn check_topic(&self, name: &TopicName) -> Result<(), String> {
-        if !self.services.space_level().admits(CommitClass::Produce) {
+        if !self.db.space_level().admits(CommitClass::Produce) {
             return Err("disk full".to_owned());
         }
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let Some(topic) = catalog.topic(name) else {
             return Err(format!("topic {name} does not exist; create it to continue"));
         };
         let is_full = |id: PartitionId| {
             let max = catalog.full_at_bytes(id.topic);
-            max.is_some_and(|max| self.services.log.partition_bytes(id) >= max)
+            max.is_some_and(|max| self.db.log.partition_bytes(id) >= max)
         };
         if topic.partition_ids().any(is_full) {
             let what = format!("topic {name} is full, and rejects records");
@@ -115,7 +116,7 @@ impl QueueLane {
 
     /// Settles each expired lease as a failed attempt.
     pub(super) async fn expire(&mut self) {
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
         if is_held || self.delivery.next_lease_expiry().is_none_or(|end| end > now) {
             return;
@@ -174,7 +175,7 @@ impl QueueLane {
                     "attempt at offset {offset} of {} failed: {reason}: {detail}",
                     self.topic
                 );
-                self.context.log.write(self.services.clock.now(), LogLevel::Warn, None, &text);
+                self.context.log.write(self.db.clock.now(), LogLevel::Warn, None, &text);
                 let failure = failure.insert(Failure { reason, detail, instance_lost: false });
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
                     dead_letter = stored
@@ -192,11 +193,7 @@ impl QueueLane {
         // A module's decisions are about its source records, not about its HTTP requests.
         if !self.id.source.topic.is_internal() {
             let decisions = self.decisions.get_or_insert_with(|| {
-                DecisionsRecord::new(
-                    self.id.source,
-                    self.context.version,
-                    self.services.clock.now(),
-                )
+                DecisionsRecord::new(self.id.source, self.context.version, self.db.clock.now())
             });
             decisions.push(offset, attempt, decision, dead_letter.as_slice(), None);
             decisions.redriven.extend(place.map(|_| offset));
@@ -224,7 +221,7 @@ impl QueueLane {
             offset: Some(offset),
             failure: failure.map(|failure| format!("{}: {}", failure.reason, failure.detail)),
             started,
-            duration: Duration::from_millis(started.ms_until(self.services.clock.now())),
+            duration: Duration::from_millis(started.ms_until(self.db.clock.now())),
         });
     }
 
@@ -261,7 +258,7 @@ impl QueueLane {
         let StoredRecord { record, append_ts, hops } = stored;
         let failed_record = FailedRecord { offset, append_ts: *append_ts, hops: *hops, record };
         let write = origin.dead_letter(failed_record, failure, failed);
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let added = self.writes.add(&catalog, &write, offset.0);
         added.expect("the topic existed just before, or the commit is rejected")
     }

@@ -8,35 +8,34 @@ use logmill_model::{
     ReplayMode, ReplayPartition, ReplayRequest, ReplayState, ResourceKind, Right, StartPosition,
     TopicName, TopicPolicy, World,
 };
+use logmill_state::database::CatalogChange;
+use logmill_state::views::catalog::Catalog;
+use logmill_state::views::replays::Replay;
 
-use crate::deployments::versions::unknown_version;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;
-use crate::replay::shadow_topic;
-use crate::services::CatalogChange;
-use crate::settings::ResolvedSettings;
-use crate::views::catalog::Catalog;
-use crate::views::replays::Replay;
-use crate::{Engine, Error, Principal};
+use crate::replay::{Replays, shadow_topic};
+use crate::settings::{ResolvedSettings, unknown_version};
+use crate::{Error, Principal};
 
 fn rejected(why: impl Into<String>) -> Error {
     Error::ReplayRejected(why.into())
 }
 
-impl Engine {
+impl Replays {
     /// Starts a replay, and returns its description immediately.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`] with the reason.
     /// Nothing has changed then.
-    pub async fn replay(
+    pub async fn create(
         &self,
         principal: &Principal,
         request: ReplayRequest,
     ) -> Result<ReplayDescription, Error> {
         let name = &request.name;
-        let services = self.services();
-        let catalog = services.views.catalog();
+        let db = &self.db;
+        let catalog = db.views.catalog();
         let deployment = catalog.existing(name)?;
         if deployment.world != World::Consumer {
             return Err(rejected(format!(
@@ -54,7 +53,7 @@ impl Engine {
         };
         for used in std::iter::once(&version).chain(&baseline) {
             principal.require(Right::Deploy, used.version.settings.topics())?;
-            self.shared_modules().get(used.version.digest).await.map_err(|error| {
+            self.supervisor.modules.get(used.version.digest).await.map_err(|error| {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
@@ -73,13 +72,13 @@ impl Engine {
             version,
             baseline,
             ranges,
-            created_ts: services.clock.now(),
+            created_ts: db.clock.now(),
             state: ReplayState::Running,
             reason: None,
             ended_ts: None,
         };
-        let _guard = self.replays().control.lock().await;
-        let replays = services.views.replays();
+        let _guard = self.control.lock().await;
+        let replays = db.views.replays();
         if mode == ReplayMode::Live
             && let Some(other) =
                 record.ranges.iter().find_map(|range| replays.live_in(deployment, *range))
@@ -95,14 +94,14 @@ impl Engine {
                 "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
             )));
         }
-        let id = replays.next_id(self.shard());
+        let id = replays.next_id(self.db.shard());
         authorize(principal, id, &record)?;
         if mode == ReplayMode::Shadow {
             self.create_shadow_topics(id, &record).await?;
         }
-        services.commit_replay(id, record).await?;
+        super::commit_replay(db, id, record).await?;
         self.start_replay(id);
-        self.describe_replay(id, false)
+        self.describe(id, false)
     }
 
     /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
@@ -121,13 +120,13 @@ impl Engine {
                 Err(rejected("the request has both a version number and a candidate; choose one"))
             }
             Some(deploy) => {
-                let module = self.shared_modules().get(deploy.digest).await?;
+                let module = self.supervisor.modules.get(deploy.digest).await?;
                 let resolved =
                     ResolvedSettings::resolve(principal, deploy, Some(&module), catalog)?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
                 let digest = deploy.digest;
-                let created_ts = self.services().clock.now();
+                let created_ts = self.db.clock.now();
                 let version = VersionRecord {
                     digest,
                     settings: resolved.settings,
@@ -177,11 +176,7 @@ impl Engine {
         let mut ranges = Vec::new();
         for (topic, source) in sources {
             let index = source.index;
-            let position = async |at: StartPosition| match self
-                .services()
-                .position(source, at)
-                .await
-            {
+            let position = async |at: StartPosition| match self.db.position(source, at).await {
                 Err(Error::OffsetOutOfRange { asked, start, end }) => Err(rejected(format!(
                     "{topic}/{index} has no offset {asked}: it has {start} to {end}; use --from earliest, or an offset in this range"
                 ))),
@@ -195,7 +190,7 @@ impl Engine {
                 )));
             }
             let lane = LaneId { deployment, source };
-            if request.mode == ReplayMode::Live && self.services().views.cursor(lane).is_none() {
+            if request.mode == ReplayMode::Live && self.db.views.cursor(lane).is_none() {
                 return Err(rejected(format!(
                     "{name} no longer reads {topic}, so the outcomes of its records are unknown; use --mode shadow"
                 )));
@@ -209,14 +204,14 @@ impl Engine {
 
     async fn create_shadow_topics(&self, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
         let originals = written_topics(record);
-        let create = |catalog: &crate::views::catalog::CatalogCopy| {
+        let create = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let mut change = CatalogChange::default();
             for topic in &originals {
                 let shadow = shadow_topic(topic, id)?;
                 if catalog.topic(&shadow).is_some() {
                     continue;
                 }
-                if !self.options().create_topics {
+                if !self.create_topics {
                     return Err(rejected(format!(
                         "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
                     )));
@@ -226,24 +221,19 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        self.services().change_catalog(create).await
+        self.db.change_catalog(create).await
     }
 
     fn start_replay(&self, id: ReplayId) {
-        let record = self.services().views.replays().get(id).map(|(record, _)| Arc::clone(record));
+        let record = self.db.views.replays().get(id).map(|(record, _)| Arc::clone(record));
         if let Some(record) = record {
             let store = self.store_of(&record);
-            self.replays().start(id, record, store);
+            self.start(id, record, store);
         }
     }
 
-    /// Resumes the replays that were running when the broker stopped.
-    pub(crate) fn resume_replays(&self) {
-        self.replays().resume_all(|record| self.store_of(record));
-    }
-
-    fn store_of(&self, record: &ReplayRecord) -> Arc<DeploymentStore> {
-        let running = self.deployments().get(&record.name);
+    pub(super) fn store_of(&self, record: &ReplayRecord) -> Arc<DeploymentStore> {
+        let running = self.supervisor.get(&record.name);
         running.map_or_else(
             || Arc::new(DeploymentStore::new(record.deployment)),
             |running| running.deployment_store(record.deployment),
@@ -254,15 +244,15 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Forbidden`].
-    pub fn authorize_replay(&self, principal: &Principal, id: ReplayId) -> Result<(), Error> {
-        let replays = self.services().views.replays();
+    pub fn authorize(&self, principal: &Principal, id: ReplayId) -> Result<(), Error> {
+        let replays = self.db.views.replays();
         replays.get(id).map_or(Ok(()), |(record, _)| authorize(principal, id, record))
     }
 
     /// All replays, oldest first.
     #[must_use]
-    pub fn describe_replays(&self) -> Vec<ReplayDescription> {
-        let replays = self.services().views.replays();
+    pub fn list(&self) -> Vec<ReplayDescription> {
+        let replays = self.db.views.replays();
         replays
             .all()
             .map(|(id, record, replay)| self.replay_description(id, record, replay))
@@ -273,12 +263,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::ReplayRejected`] if there is none with this id.
-    pub fn describe_replay(
-        &self,
-        id: ReplayId,
-        examples: bool,
-    ) -> Result<ReplayDescription, Error> {
-        let replays = self.services().views.replays();
+    pub fn describe(&self, id: ReplayId, examples: bool) -> Result<ReplayDescription, Error> {
+        let replays = self.db.views.replays();
         let (record, replay) = replays.get(id).ok_or_else(|| self.unknown_replay(id))?;
         let mut description = self.replay_description(id, record, replay);
         if examples {
@@ -290,7 +276,7 @@ impl Engine {
 
     fn unknown_replay(&self, id: ReplayId) -> Error {
         match id.shard() {
-            shard if shard != self.shard() && self.options().cluster.is_some() => {
+            shard if shard != self.db.shard() && self.db.directory.cluster.is_some() => {
                 Error::OtherShard { name: format!("replay {id}"), shard }
             }
             _ => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
@@ -303,7 +289,7 @@ impl Engine {
         record: &ReplayRecord,
         replay: &Replay,
     ) -> ReplayDescription {
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let mut counts = ReplayCounts::default();
         let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
@@ -321,7 +307,7 @@ impl Engine {
             ReplayMode::Shadow => written_topics(record),
             _ => Vec::new(),
         };
-        let until = record.ended_ts.unwrap_or_else(|| self.services().clock.now());
+        let until = record.ended_ts.unwrap_or_else(|| self.db.clock.now());
         ReplayDescription {
             replay: id,
             name: record.name.clone(),
@@ -341,14 +327,14 @@ impl Engine {
     }
 
     /// Stops the replays of a deleted deployment. A running call is canceled.
-    pub(crate) async fn end_replays_of(&self, deployment: DeploymentId) {
-        let _guard = self.replays().control.lock().await;
-        let replays = self.services().views.replays();
+    pub(crate) async fn end_all_of(&self, deployment: DeploymentId) {
+        let _guard = self.control.lock().await;
+        let replays = self.db.views.replays();
         let ids = replays.all().filter(|(_, record, _)| record.deployment == deployment);
         for id in ids.map(|(id, ..)| id).collect::<Vec<_>>() {
-            self.replays().stop(id).await;
+            self.stop(id).await;
             let reason = crate::replay::DEPLOYMENT_DELETED.to_owned();
-            let ended = self.services().end_replay(id, ReplayState::Failed, Some(reason)).await;
+            let ended = super::end_replay(&self.db, id, ReplayState::Failed, Some(reason)).await;
             if let Err(error) = ended {
                 tracing::warn!(replay = %id, %error, "failed to stop a replay");
             }
@@ -359,25 +345,24 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::ReplayRejected`] if it has ended, or if there is none with this id.
-    pub async fn change_replay(
+    pub async fn change(
         &self,
         id: ReplayId,
         state: ReplayState,
     ) -> Result<ReplayDescription, Error> {
-        let _guard = self.replays().control.lock().await;
-        let before =
-            self.services().views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
+        let _guard = self.control.lock().await;
+        let before = self.db.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
         let before = before.ok_or_else(|| self.unknown_replay(id))?;
         if before.state.has_ended() {
             return Err(rejected(format!("replay {id} is already {}", before.state)));
         }
-        self.replays().stop(id).await;
-        let ended_ts = state.has_ended().then(|| self.services().clock.now());
-        self.services().commit_replay(id, ReplayRecord { state, ended_ts, ..before }).await?;
+        self.stop(id).await;
+        let ended_ts = state.has_ended().then(|| self.db.clock.now());
+        super::commit_replay(&self.db, id, ReplayRecord { state, ended_ts, ..before }).await?;
         if state == ReplayState::Running {
             self.start_replay(id);
         }
-        self.describe_replay(id, false)
+        self.describe(id, false)
     }
 }
 

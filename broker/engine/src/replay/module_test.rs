@@ -5,6 +5,9 @@ use logmill_model::{
     Csn, DeployRequest, Envelope, FailureReason, Message, ModuleLimits, Offset, Output,
     PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName, TracedVerdict, World,
 };
+use logmill_state::delivery::RecordWrite;
+use logmill_state::seed::seed;
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 
 use super::runner::{Handled, Runner};
@@ -12,10 +15,9 @@ use super::store::{ReplayStore, Source};
 use crate::lanes::call::Consumer;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
-use crate::modules::outputs::{Grants, RecordWrite};
-use crate::seed::{SeedKey, seed};
+use crate::modules::outputs::Grants;
+use crate::modules::seed::SeedKey;
 use crate::settings::ResolvedSettings;
-use crate::views::catalog::Catalog;
 use crate::{Error, Principal};
 
 /// The time that modules see in tests: 2026-01-01, plus one millisecond per record.

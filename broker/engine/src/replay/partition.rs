@@ -19,6 +19,8 @@ use logmill_model::{
     DeadLetterStatus, Envelope, FailureReason, LaneId, Offset, PartitionId, Record, RecordBatch,
     ReplayCounts, ReplayMode, Timestamp,
 };
+use logmill_state::views::cursors::LaneCursor;
+use logmill_state::views::keyed_state::KeyedState;
 
 use super::Job;
 use super::recorded::{Recorded, state_before};
@@ -30,8 +32,6 @@ use crate::lanes::run::Blocker;
 use crate::lanes::store::{ClaimCheck, ClaimWait};
 use crate::limits::{READ_BYTES_MAX, REPLAY_CHUNK};
 use crate::modules::outputs::BatchAccumulator;
-use crate::views::cursors::LaneCursor;
-use crate::views::keyed_state::KeyedState;
 
 /// Poll interval while a replay waits.
 const WAIT: Duration = Duration::from_millis(20);
@@ -100,19 +100,19 @@ pub(super) fn replay(job: &Job, range: ReplayRange) -> Result<(), End> {
 
 impl<'a> PartitionReplay<'a> {
     fn new(job: &'a Job, range: ReplayRange) -> Result<Self, Error> {
-        let catalog = job.services.views.catalog();
+        let catalog = job.db.views.catalog();
         let topic = catalog.topic_name(range.source.topic).cloned();
         let topic = topic.ok_or_else(|| rejected("its source topic was deleted"))?;
         let source = Source { topic, partition: range.source };
-        let replays = job.services.views.replays();
+        let replays = job.db.views.replays();
         let durable =
             replays.get(job.id).and_then(|(_, replay)| replay.progress(range.source).cloned());
         drop(replays);
         let lane = LaneId { deployment: job.record.deployment, source: range.source };
         let chunk = chunk(range.from, range.to);
-        let recorded = job.wait(Recorded::read(&job.services, lane, &chunk, false))?;
+        let recorded = job.wait(Recorded::read(&job.db, lane, &chunk, false))?;
         let state = match recorded.first_commit {
-            Some((commit, time, _)) => job.wait(state_before(&job.services, lane, commit, time))?,
+            Some((commit, time, _)) => job.wait(state_before(&job.db, lane, commit, time))?,
             None => KeyedState::default(),
         };
         let runner = |version: &ReplayedVersion, is_live, state| {
@@ -137,7 +137,7 @@ impl<'a> PartitionReplay<'a> {
             state_from: recorded.first_commit.map_or(range.from, |(.., from)| from),
             upgrade: catalog.existing(&job.record.name)?.upgrade,
             uses_state: PartitionId::state_of(job.record.deployment)
-                .is_some_and(|partition| job.services.log.end_offset(partition) > Offset::ZERO),
+                .is_some_and(|partition| job.db.log.end_offset(partition) > Offset::ZERO),
             next: durable.as_ref().map_or(range.from, |progress| progress.next),
             durable,
             counts,
@@ -164,16 +164,15 @@ impl<'a> PartitionReplay<'a> {
         let mut at = if continues { self.next } else { self.state_from };
         while at < self.range.to {
             let chunk = chunk(at, self.range.to);
-            let services = &self.job.services;
+            let db = &self.job.db;
             let recorded =
-                self.job.wait(Recorded::read(services, self.lane(), &chunk, self.selects()))?;
-            let cursor = match services.views.cursor(self.lane()) {
+                self.job.wait(Recorded::read(db, self.lane(), &chunk, self.selects()))?;
+            let cursor = match db.views.cursor(self.lane()) {
                 None if self.selects() => return Err(rejected("its source was removed from it")),
                 cursor => cursor.filter(|_| self.selects()),
             };
             while at < chunk.end {
-                let batches =
-                    self.job.wait(services.read(self.range.source, at, READ_BYTES_MAX))?;
+                let batches = self.job.wait(db.read(self.range.source, at, READ_BYTES_MAX))?;
                 let Some(last) = batches.last() else {
                     at = self.range.to;
                     break;

@@ -6,11 +6,11 @@ use std::ops::Range;
 
 use logmill_model::internal::{Decision, DecisionRange, DecisionsRecord, StateRecord};
 use logmill_model::{Csn, LaneId, Offset, PartitionId, StartPosition, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::views::keyed_state::KeyedState;
 
 use crate::Error;
 use crate::limits::{READ_BYTES_MAX, REPLAY_LOOK_AHEAD_BYTES};
-use crate::services::Services;
-use crate::views::keyed_state::KeyedState;
 
 /// The outcomes of adjacent records of a lane.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl Recorded {
     /// Reads the decisions for these records. With `to_end`, also reads later ones, since a record
     /// may have been redriven.
     pub(super) async fn read(
-        services: &Services,
+        db: &Database,
         lane: LaneId,
         range: &Range<Offset>,
         to_end: bool,
@@ -69,14 +69,14 @@ impl Recorded {
         let Some(decisions) = PartitionId::decisions_of(lane.deployment) else {
             return Ok(recorded);
         };
-        let first = services.read(lane.source, range.start, 1).await?;
+        let first = db.read(lane.source, range.start, 1).await?;
         let Some(first) = first.first() else { return Ok(recorded) };
         // No decision is older than its record.
-        let mut next = services.log.offset_at(decisions, first.envelope.append_ts).await?;
-        let end = services.log.end_offset(decisions);
+        let mut next = db.log.offset_at(decisions, first.envelope.append_ts).await?;
+        let end = db.log.end_offset(decisions);
         let mut unused = 0;
         while next < end && (to_end || (recorded.missing > 0 && unused < REPLAY_LOOK_AHEAD_BYTES)) {
-            let batches = services.read(decisions, next, READ_BYTES_MAX).await?;
+            let batches = db.read(decisions, next, READ_BYTES_MAX).await?;
             let Some(last) = batches.last() else { break };
             next = last.envelope.end_offset();
             for stored in &batches {
@@ -192,7 +192,7 @@ fn index(from: Offset, offset: Offset) -> Option<usize> {
 /// # Errors
 /// [`Error::ReplayRejected`] if compaction may have removed values that it had then.
 pub(super) async fn state_before(
-    services: &Services,
+    db: &Database,
     lane: LaneId,
     commit: Csn,
     time: Timestamp,
@@ -200,9 +200,9 @@ pub(super) async fn state_before(
     let mut state = KeyedState::default();
     let mut expected = Offset::ZERO;
     let Some(partition) = PartitionId::state_of(lane.deployment) else { return Ok(state) };
-    let mut next = services.log.start_offset(partition);
+    let mut next = db.log.start_offset(partition);
     loop {
-        let batches = services.read(partition, next, READ_BYTES_MAX).await?;
+        let batches = db.read(partition, next, READ_BYTES_MAX).await?;
         let Some(last) = batches.last() else { return Ok(state) };
         next = last.envelope.end_offset();
         for stored in &batches {
@@ -210,7 +210,7 @@ pub(super) async fn state_before(
                 return Ok(state);
             }
             let is_whole = stored.envelope.base_offset == expected && !stored.envelope.rewritten;
-            let since = services.state_since();
+            let since = db.state_since();
             if !is_whole && time < since {
                 let since = StartPosition::Time(since);
                 return Err(Error::ReplayRejected(format!(

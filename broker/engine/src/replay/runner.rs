@@ -6,14 +6,13 @@
 
 use logmill_model::internal::{Decision, ParkedRecord};
 use logmill_model::{Envelope, Offset, Record, Timestamp};
+use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wasm::Failure;
 
 use super::store::ReplayStore;
-use crate::delivery::AttemptResult;
 use crate::lanes::call::{CallOutcome, Consumer};
 use crate::lanes::run::Blocker;
 use crate::modules::handler::Handler;
-use crate::modules::outputs::RecordWrite;
 
 /// One module instance and its accumulated state.
 pub(crate) struct Runner {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::internal::{ClaimRecord, Decision};
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
+use logmill_state::views::keyed_state::{KeyedState, SharedKeyedState};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -20,7 +21,6 @@ use crate::lanes::store::{
     CALL_FULL, CallStore, ClaimCheck, ClaimWait, Kept, StateAhead, StateBuffer, kept,
 };
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX};
-use crate::views::keyed_state::{KeyedState, SharedKeyedState};
 
 /// Finds the record whose claim is at an offset of `_claims`, and when it was committed. None if
 /// retention has removed it.

@@ -6,16 +6,16 @@
 use std::sync::Arc;
 
 use logmill_model::internal::{CronRecord, SchedulesRecord};
-use logmill_model::{Append, CronName, PartitionId, Record, RecordBatch, ScheduleId, Timestamp};
+use logmill_model::{Append, CronName, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::schedule_ids::Lock;
 
+use super::Deliverer;
 use super::expression::Expression;
-use super::locks::Lock;
-use super::{Deliverer, ScheduleIds};
-use crate::commit::fingerprints;
+use crate::Error;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
-use crate::services::Services;
+use crate::topics::Topics;
 use crate::topics::produce::Produce;
-use crate::{Engine, Error};
 
 /// A cron entry that is due, locked.
 pub(super) struct DueEntry {
@@ -24,17 +24,10 @@ pub(super) struct DueEntry {
     lock: Lock,
 }
 
-impl ScheduleIds {
-    /// The id that locks a cron entry.
-    pub(crate) fn for_cron(&self, name: &CronName) -> ScheduleId {
-        self.for_key(fingerprints::from_key(format!("cron/{name}").as_bytes()))
-    }
-}
-
 impl Deliverer {
-    pub(super) fn due_entries(&self, services: &Services, now: Timestamp) -> Vec<DueEntry> {
-        let view = services.views.schedules();
-        let ids = &services.schedule_ids;
+    pub(super) fn due_entries(&self, db: &Database, now: Timestamp) -> Vec<DueEntry> {
+        let view = db.views.schedules();
+        let ids = &db.schedule_ids;
         let due = view.crons().iter().filter(|(_, cron)| cron.next_ts <= now);
         let entry = |(name, cron): (&CronName, &Arc<CronRecord>)| {
             let id = ids.for_cron(name);
@@ -47,13 +40,13 @@ impl Deliverer {
 
     pub(super) async fn produce_entries(
         &mut self,
-        engine: &Engine,
+        topics: &Topics,
         entries: Vec<DueEntry>,
         now: Timestamp,
     ) -> Result<(), Error> {
         let mut sent = Vec::with_capacity(entries.len());
         for entry in entries {
-            let durable = entry.send(engine, now).await;
+            let durable = entry.send(topics, now).await;
             sent.push((entry, durable));
         }
         for (DueEntry { name, lock, .. }, durable) in sent {
@@ -80,7 +73,7 @@ impl Deliverer {
 impl DueEntry {
     async fn send(
         &self,
-        engine: &Engine,
+        topics: &Topics,
         now: Timestamp,
     ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
         let entry = &self.cron.entry;
@@ -92,12 +85,12 @@ impl DueEntry {
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
         let record = Record { create_ts: time, ..entry.record.clone() };
-        let topic = engine.services().topic(&entry.topic)?;
+        let topic = topics.db.topic(&entry.topic)?;
         let partition = match &record.key {
             Some(key) => logmill_model::partition_of_key(key, topic.partitions),
             None => 0,
         };
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
-        engine.produce_with(&entry.topic, produced, vec![change]).await
+        topics.produce_with(&entry.topic, produced, vec![change]).await
     }
 }

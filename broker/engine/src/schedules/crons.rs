@@ -1,5 +1,7 @@
 //! Creates, lists and deletes cron entries.
 
+use std::sync::Arc;
+
 use logmill_model::internal::{CronRecord, SchedulesRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -7,14 +9,14 @@ use logmill_model::{
     TopicName,
 };
 
+use crate::Error;
 use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
-use crate::schedules::Expression;
-use crate::{Engine, Error};
+use crate::schedules::{Expression, Schedules};
 
 /// Number of upcoming run times in a description.
 const NEXT_TIMES: usize = 3;
 
-impl Engine {
+impl Schedules {
     /// Creates a cron entry, durably.
     ///
     /// # Errors
@@ -22,9 +24,9 @@ impl Engine {
     /// expression is invalid or never matches; [`Error::Invalid`] if the record is invalid; [`Error::Quarantined`].
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.require_schedules()?;
-        let services = self.shared_services();
-        services.check_space(CommitClass::Produce)?;
-        self.open_topic(&entry.topic).await?;
+        let db = Arc::clone(&self.db);
+        db.check_space(CommitClass::Produce)?;
+        self.topics.open(&entry.topic).await?;
         let batch = RecordBatch::from_records([&entry.record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
         let bytes = BatchBuilder::encoded_bytes(&entry.record);
@@ -35,11 +37,11 @@ impl Engine {
         }
         let expression = Expression::new(&entry)?;
         let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
-        let next_ts = expression.after(services.clock.now()).ok_or_else(never)?;
-        let ids = &services.schedule_ids;
+        let next_ts = expression.after(db.clock.now()).ok_or_else(never)?;
+        let ids = &db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         {
-            let view = services.views.schedules();
+            let view = db.views.schedules();
             if view.crons().contains_key(&entry.name) {
                 let name = &entry.name;
                 let text = format!(
@@ -65,10 +67,10 @@ impl Engine {
     /// [`Error::ScheduleRejected`] if there is none of this name; [`Error::Quarantined`].
     pub async fn delete_cron(&self, name: &CronName) -> Result<(), Error> {
         self.require_schedules()?;
-        let services = self.shared_services();
-        let ids = &services.schedule_ids;
+        let db = Arc::clone(&self.db);
+        let ids = &db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(name)).await;
-        if !services.views.schedules().crons().contains_key(name) {
+        if !db.views.schedules().crons().contains_key(name) {
             let text = format!("cron entry {name} does not exist; `logmill cron ls` lists them");
             return Err(rejected(text));
         }
@@ -79,13 +81,13 @@ impl Engine {
     /// The topic of a cron entry.
     #[must_use]
     pub fn topic_of_cron(&self, name: &CronName) -> Option<TopicName> {
-        Some(self.services().views.schedules().crons().get(name)?.entry.topic.clone())
+        Some(self.db.views.schedules().crons().get(name)?.entry.topic.clone())
     }
 
     /// The cron entries, by name.
     #[must_use]
     pub fn crons(&self) -> Vec<CronDescription> {
-        let crons: Vec<_> = self.services().views.schedules().crons().values().cloned().collect();
+        let crons: Vec<_> = self.db.views.schedules().crons().values().cloned().collect();
         crons.iter().map(|cron| describe(cron)).collect()
     }
 }

@@ -1,5 +1,7 @@
 //! Delays records, lists the delayed ones, and cancels them.
 
+use std::sync::Arc;
+
 use logmill_model::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -7,32 +9,34 @@ use logmill_model::{
     Rejection, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Timestamp,
     TopicName,
 };
+use logmill_state::commit::fingerprints;
+use logmill_state::limits::SCHEDULES_MAX;
+use logmill_state::views::catalog::Catalog;
 
-use crate::commit::fingerprints;
-use crate::limits::{SCHEDULES_MAX, SCHEDULES_PAGE_MAX};
-use crate::views::catalog::Catalog;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::limits::SCHEDULES_PAGE_MAX;
+use crate::schedules::Schedules;
 
-impl Engine {
+impl Schedules {
     /// Durably schedules a record, which is produced to its topic when due, as if by a client.
     /// Requests with the same idempotency key are deduplicated until ten minutes after delivery.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record is invalid or the delay is
     /// too long; [`Error::ScheduleRejected`] if too many records are pending; [`Error::DiskFull`], [`Error::Quarantined`].
-    pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
+    pub async fn create(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
-        let services = self.shared_services();
+        let db = Arc::clone(&self.db);
         self.require_schedules()?;
-        services.check_space(CommitClass::Produce)?;
-        self.open_topic(&topic).await?;
-        let id = services.partition(&topic, partition.unwrap_or(0))?;
-        if services.topic(&topic)?.moving.is_some() {
+        db.check_space(CommitClass::Produce)?;
+        self.topics.open(&topic).await?;
+        let id = db.partition(&topic, partition.unwrap_or(0))?;
+        if db.topic(&topic)?.moving.is_some() {
             return Err(Rejection::Moving(id).into());
         }
         let batch = RecordBatch::from_records([&record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
-        let now = services.clock.now();
+        let now = db.clock.now();
         let due = deliver.time(now)?;
         if record.create_ts == Timestamp::ZERO {
             record.create_ts = now;
@@ -41,7 +45,7 @@ impl Engine {
         if key.is_some_and(|key| !Idempotency::is_key(key)) {
             return Err(logmill_model::Error::EmptyIdempotencyKey { index: 0 }.into());
         }
-        let ids = &services.schedule_ids;
+        let ids = &db.schedule_ids;
         let of_key = |key: &[u8]| {
             let scope = id.topic.0.to_be_bytes();
             ids.for_key(fingerprints::from_key(&[&scope, key].concat()))
@@ -50,7 +54,7 @@ impl Engine {
         let id = key.map_or_else(|| ids.next(), |key| of_key(key));
         let lock = ids.locks.lock(id).await;
         {
-            let view = services.views.schedules();
+            let view = db.views.schedules();
             let before = view.get(id).map(|entry| entry.due).or_else(|| view.delivered(id, now));
             if let Some(deliver_ts) = before {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
@@ -70,12 +74,12 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::OtherShard`], [`Error::Quarantined`].
-    pub async fn cancel_schedule(&self, id: ScheduleId) -> Result<bool, Error> {
+    pub async fn cancel(&self, id: ScheduleId) -> Result<bool, Error> {
         self.require_schedules()?;
         self.require_schedule_shard(id)?;
-        let services = self.shared_services();
-        let lock = services.schedule_ids.locks.lock(id).await;
-        if services.views.schedules().get(id).is_none() {
+        let db = Arc::clone(&self.db);
+        let lock = db.schedule_ids.locks.lock(id).await;
+        if db.views.schedules().get(id).is_none() {
             return Ok(false);
         }
         let record = SchedulesRecord::Deleted(id).encode();
@@ -91,11 +95,11 @@ impl Engine {
         class: CommitClass,
         lock: impl Send + 'static,
     ) -> Result<(), Error> {
-        let services = self.shared_services();
+        let db = Arc::clone(&self.db);
         let batch = RecordBatch::from_records([&record])?;
         let change = async move {
             let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
-            let committed = services.commit(Commit { appends, class, ..Commit::default() }).await;
+            let committed = db.commit(Commit { appends, class, ..Commit::default() }).await;
             drop(lock);
             committed
         };
@@ -105,9 +109,9 @@ impl Engine {
 
     /// The next delayed records of the topics that `is_visible` selects, at most `max`.
     #[must_use]
-    pub fn schedules(&self, max: usize, is_visible: impl Fn(&TopicName) -> bool) -> SchedulesPage {
-        let view = self.services().views.schedules();
-        let catalog = self.services().views.catalog();
+    pub fn list(&self, max: usize, is_visible: impl Fn(&TopicName) -> bool) -> SchedulesPage {
+        let view = self.db.views.schedules();
+        let catalog = self.db.views.catalog();
         let max = max.min(SCHEDULES_PAGE_MAX);
         let mut found = Vec::new();
         let mut total = 0;
@@ -127,16 +131,16 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::ScheduleRejected`] if it is no longer pending; [`Error::OtherShard`]; [`Error::Corrupt`] if it cannot be read.
-    pub async fn delayed_record(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
+    pub async fn describe(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         let gone = || {
             let what = "is no longer pending; `logmill schedule ls` lists the pending ones";
             Error::ScheduleRejected(format!("delayed record {id} {what}"))
         };
         self.require_schedule_shard(id)?;
-        let services = self.services();
-        let place = services.views.schedules().get(id).ok_or_else(gone)?;
-        let schedule = describe(&services.views.catalog(), &place).ok_or_else(gone)?;
-        let batches = services.read(PartitionId::SCHEDULES, place.offset, 1).await?;
+        let db = &self.db;
+        let place = db.views.schedules().get(id).ok_or_else(gone)?;
+        let schedule = describe(&db.views.catalog(), &place).ok_or_else(gone)?;
+        let batches = db.read(PartitionId::SCHEDULES, place.offset, 1).await?;
         for stored in &batches {
             let Some(records) = stored.batch.plain() else { continue };
             for (delta, record) in records.to_records() {
@@ -152,12 +156,12 @@ impl Engine {
     /// The topic of a delayed record.
     #[must_use]
     pub fn topic_of_schedule(&self, id: ScheduleId) -> Option<TopicName> {
-        let topic = self.services().views.schedules().get(id)?.topic;
-        self.services().views.catalog().topic_name(topic).cloned()
+        let topic = self.db.views.schedules().get(id)?.topic;
+        self.db.views.catalog().topic_name(topic).cloned()
     }
 
     pub(crate) fn require_schedules(&self) -> Result<(), Error> {
-        match self.services().quarantine.schedules() {
+        match self.db.quarantine.schedules() {
             Some(why) => Err(Error::Quarantined(why.to_owned())),
             None => Ok(()),
         }
@@ -165,7 +169,7 @@ impl Engine {
 
     fn require_schedule_shard(&self, id: ScheduleId) -> Result<(), Error> {
         let shard = id.shard();
-        match shard != self.shard() && self.options().cluster.is_some() {
+        match shard != self.db.shard() && self.db.directory.cluster.is_some() {
             true => Err(Error::OtherShard { name: format!("delayed record {id}"), shard }),
             false => Ok(()),
         }

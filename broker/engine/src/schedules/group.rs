@@ -10,14 +10,14 @@ use logmill_model::{
     Append, Commit, CommitClass, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
     TopicId, TopicName, partition_of_key,
 };
+use logmill_state::database::Database;
+use logmill_state::schedule_ids::{Lock, Locks};
+use logmill_state::views::batches::batches;
 
-use super::Locks;
-use super::locks::Lock;
+use crate::Error;
 use crate::limits::{SCHEDULE_GROUP_BYTES, SCHEDULE_READ_BYTES};
-use crate::services::Services;
+use crate::topics::Topics;
 use crate::topics::produce::Produce;
-use crate::views::batches::batches;
-use crate::{Engine, Error};
 
 /// Records this close to each other are read at once.
 const NEAR: u64 = 64;
@@ -62,8 +62,8 @@ impl Group {
     }
 
     /// Proposes the commit that delivers the records, as many as fit.
-    pub(super) async fn send(&mut self, engine: &Engine, now: Timestamp) -> Result<Durable, Error> {
-        let services = engine.services();
+    pub(super) async fn send(&mut self, topics: &Topics, now: Timestamp) -> Result<Durable, Error> {
+        let db = &topics.db;
         let Some(name) = self.name.clone() else {
             let records = self.places.len();
             let topic = self.topic;
@@ -71,11 +71,11 @@ impl Group {
             let ids = self.places.iter().map(|place| SchedulesRecord::Deleted(place.id).encode());
             let appends = vec![deletion(ids)?];
             let class = CommitClass::Housekeeping;
-            services.commit(Commit { appends, class, ..Commit::default() }).await?;
+            db.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
-        let partitions = services.topic(&name)?.partitions;
-        let mut found = self.read(services).await?;
+        let partitions = db.topic(&name)?.partitions;
+        let mut found = self.read(db).await?;
         self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {
             return Ok(Box::pin(async { Ok(()) }));
@@ -108,14 +108,14 @@ impl Group {
             false => SchedulesRecord::Deleted(place.id).encode(),
         });
         others.push(deletion(marks)?);
-        let durable = engine.produce_with(&name, produced, others).await?;
+        let durable = topics.produce_with(&name, produced, others).await?;
         Ok(Box::pin(async move { durable.await.map(drop) }))
     }
 
     /// Reads the records from the log, in the order of their offsets.
     async fn read(
         &mut self,
-        services: &Services,
+        db: &Database,
     ) -> Result<HashMap<ScheduleId, (ScheduleRecord, Record)>, Error> {
         let mut wanted: BTreeMap<Offset, ScheduleId> =
             self.places.iter().map(|place| (place.offset, place.id)).collect();
@@ -126,7 +126,7 @@ impl Group {
         {
             let near = wanted.range(next..Offset(next.0.saturating_add(NEAR)));
             let bytes_max = if near.take(2).count() > 1 { SCHEDULE_READ_BYTES } else { 1 };
-            let read = services.read(PartitionId::SCHEDULES, next, bytes_max).await;
+            let read = db.read(PartitionId::SCHEDULES, next, bytes_max).await;
             let batches = match read {
                 Ok(batches) => batches,
                 Err(error)

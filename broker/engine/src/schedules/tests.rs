@@ -12,11 +12,12 @@ use logmill_model::{
     Append, Commit, CronEntry, DeliverAt, Header, OnFull, Record, RecordBatch, ScheduleDescription,
     ScheduleRequest, TopicName, TopicPolicy,
 };
+use logmill_state::clock::Clock;
+use logmill_state::testing::MockClock;
 use tempfile::TempDir;
 
 use super::*;
 use crate::Options;
-use crate::clock::{Clock, MockClock};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -78,12 +79,12 @@ async fn delay(engine: &Engine, name: &str, value: &str, delay_ms: u64) -> Sched
 
 /// The values of a topic, each with the time of its append.
 async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
-    let services = engine.services();
-    let partition = services.partition(&topic(name), 0).unwrap();
-    let mut next = services.log.start_offset(partition);
+    let db = engine.db();
+    let partition = db.partition(&topic(name), 0).unwrap();
+    let mut next = db.log.start_offset(partition);
     let mut all = Vec::new();
     loop {
-        let batches = services.read(partition, next, 1 << 20).await.unwrap();
+        let batches = db.read(partition, next, 1 << 20).await.unwrap();
         let Some(last) = batches.last() else { return all };
         next = last.envelope.end_offset();
         for stored in &batches {
@@ -98,8 +99,8 @@ async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
 
 /// Waits until a topic has this many records, and returns their values.
 async fn wait_for(engine: &Engine, name: &str, count: usize) -> Vec<String> {
-    let partition = engine.services().partition(&topic(name), 0).unwrap();
-    let mut ends = engine.services().views.watch(partition);
+    let partition = engine.db().partition(&topic(name), 0).unwrap();
+    let mut ends = engine.db().views.watch(partition);
     let waiting = ends.wait_for(|end| end.0 >= count as u64);
     tokio::time::timeout(DEADLINE, waiting).await.expect(name).unwrap();
     delivered(engine, name).await.into_iter().map(|(value, _)| value).collect()
@@ -113,16 +114,16 @@ async fn a_record_is_delivered_at_its_time_also_after_a_restart_and_not_before()
     let late = delay(&engine, "t", "late", 2 * MINUTE).await;
     let early = delay(&engine, "t", "early", MINUTE).await;
     assert_eq!(early.deliver_ts, machine.mock_clock.now().plus_ms(MINUTE));
-    machine.mock_clock.pass(MINUTE - 1);
+    machine.mock_clock.advance(MINUTE - 1);
     engine.shutdown().await.unwrap();
 
     let engine = machine.start().await;
     delay(&engine, "t", "now", 0).await;
     assert_eq!(wait_for(&engine, "t", 1).await, ["now"]);
     assert_eq!(engine.delayed_record(late.id).await.unwrap().schedule, late);
-    machine.mock_clock.pass(1);
+    machine.mock_clock.advance(1);
     assert_eq!(wait_for(&engine, "t", 2).await, ["now", "early"]);
-    machine.mock_clock.pass(MINUTE);
+    machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 3).await, ["now", "early", "late"]);
     assert!(delivered(&engine, "t").await[2].1 >= late.deliver_ts);
     assert_eq!(engine.schedules(10, |_| true).total, 0);
@@ -139,7 +140,7 @@ async fn a_canceled_record_is_not_delivered_and_a_delivered_one_not_canceled() {
     let second = delay(&engine, "t", "second", MINUTE).await;
     assert!(engine.cancel_schedule(first.id).await.unwrap());
     assert!(!engine.cancel_schedule(first.id).await.unwrap());
-    machine.mock_clock.pass(MINUTE);
+    machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["second"]);
     assert!(!engine.cancel_schedule(second.id).await.unwrap());
     engine.shutdown().await.unwrap();
@@ -161,12 +162,12 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
     let two = both.1.unwrap();
     assert_eq!((one.id, one.duplicate != two.duplicate), (two.id, true));
     assert!(!engine.schedule(keyed("other", MINUTE)).await.unwrap().duplicate);
-    machine.mock_clock.pass(MINUTE);
+    machine.mock_clock.advance(MINUTE);
     wait_for(&engine, "t", 1).await;
     engine.shutdown().await.unwrap();
     let engine = machine.start().await;
     assert!(engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
-    machine.mock_clock.pass(10 * MINUTE);
+    machine.mock_clock.advance(10 * MINUTE);
     assert!(!engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
     assert_eq!(wait_for(&engine, "t", 2).await, ["v", "v"]);
     engine.shutdown().await.unwrap();
@@ -188,7 +189,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
     engine.delete_topic(&topic("gone")).await.unwrap();
-    machine.mock_clock.pass(MINUTE);
+    machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
     let more = logmill_model::PolicyChange {
@@ -196,9 +197,9 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
         ..Default::default()
     };
     engine.alter_topic(&topic("full"), &more).await.unwrap();
-    machine.mock_clock.pass(SCHEDULE_RETRY_MS);
+    machine.mock_clock.advance(SCHEDULE_RETRY_MS);
     assert_eq!(wait_for(&engine, "full", 2).await, ["a", "b"]);
-    assert_eq!(engine.services().views.schedules().len(), 0);
+    assert_eq!(engine.db().views.schedules().len(), 0);
     engine.shutdown().await.unwrap();
 }
 
@@ -221,18 +222,18 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     let first = created.next[0];
     assert_eq!(created.next[1], first.plus_ms(MINUTE));
     for count in 1..=3 {
-        machine.mock_clock.pass(MINUTE);
+        machine.mock_clock.advance(MINUTE);
         wait_for(&engine, "t", count).await;
     }
     engine.shutdown().await.unwrap();
-    machine.mock_clock.pass(100 * MINUTE);
+    machine.mock_clock.advance(100 * MINUTE);
     let engine = machine.start().await;
     wait_for(&engine, "t", 4).await;
     let cron = engine.crons().remove(0);
     assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
     engine.delete_cron(&cron.entry.name).await.unwrap();
-    machine.mock_clock.pass(5 * MINUTE);
+    machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
     engine.shutdown().await.unwrap();
@@ -258,7 +259,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
                     Ok(_) => drop(expected.insert(value, 1)),
                     Err(_) => drop(perhaps.insert(value, 1)),
                 }
-                machine.mock_clock.pass(3);
+                machine.mock_clock.advance(3);
             }
             // An error: the storage has stopped.
             let _ = engine.shutdown().await;
@@ -266,8 +267,8 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
             machine.storage.power_cut(seed * 100 + round);
         }
         let engine = machine.start().await;
-        machine.mock_clock.pass(MINUTE);
-        let views = &engine.services().views;
+        machine.mock_clock.advance(MINUTE);
+        let views = &engine.db().views;
         let mut changes = views.watch(PartitionId::SCHEDULES);
         let waiting = changes.wait_for(|_| views.schedules().len() == 0);
         tokio::time::timeout(DEADLINE, waiting).await.unwrap().unwrap();
@@ -314,29 +315,29 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let engine = machine.start_for_real().await;
     create(&engine, "t").await;
     create(&engine, "other").await;
-    let services = engine.shared_services();
-    let target = services.partition(&topic("t"), 0).unwrap().topic;
+    let db = engine.shared_services();
+    let target = db.partition(&topic("t"), 0).unwrap().topic;
     let commit = async |dues: Vec<Timestamp>| {
         let records = dues.into_iter().map(|due| {
             let record = Record { value: Some(due.to_string().into()), ..Record::default() };
             let schedule = ScheduleRecord { due, topic: target, partition: None, hops: 0 };
-            schedule.encode(services.schedule_ids.next(), &record)
+            schedule.encode(db.schedule_ids.next(), &record)
         });
         let batch = RecordBatch::from_records(&records.collect::<Vec<_>>()).unwrap();
         let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
-        services.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     };
-    let tomorrow = services.clock.now().plus_ms(24 * 60 * MINUTE);
+    let tomorrow = db.clock.now().plus_ms(24 * 60 * MINUTE);
     for first in (0..WAITING).step_by(5000) {
         commit((first..first + 5000).map(|ms| tomorrow.plus_ms(ms)).collect()).await;
     }
-    let begin = services.clock.now().plus_ms(1000);
+    let begin = db.clock.now().plus_ms(1000);
     commit((0..DUE).map(|ms| begin.plus_ms(ms)).collect()).await;
     let before = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize / 2)).await;
-    drop(services);
+    drop(db);
     engine.shutdown().await.unwrap();
     let engine = machine.start_for_real().await;
-    let restarted = engine.services().clock.now();
+    let restarted = engine.db().clock.now();
     let after = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize)).await;
     let late = delivered(&engine, "t").await.into_iter().map(|(due, appended)| {
         let due = Timestamp(due.parse().unwrap());

@@ -7,7 +7,7 @@ use logmill_model::{DeployRequest, DeploymentSettings, ModuleLimits};
 
 /// The settings that belong to the project file after a request. A removed setting stays in the
 /// set, since a rollback can restore its value.
-pub(super) fn after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
+pub(crate) fn after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
     let set = request.setting_names();
     let mut declared = before - &set;
     if !request.config_set.is_empty() {
@@ -18,7 +18,7 @@ pub(super) fn after(before: &BTreeSet<String>, request: &DeployRequest) -> BTree
 }
 
 /// Resets these settings to their defaults.
-pub(super) fn reset(
+pub(crate) fn reset(
     names: &BTreeSet<String>,
     settings: &mut DeploymentSettings,
     limits: &mut ModuleLimits,

@@ -15,17 +15,17 @@ type Content<'a> = (ModuleDigest, &'a DeploymentSettings, ModuleLimits);
 
 /// The version that a deploy follows.
 #[derive(Debug, PartialEq)]
-pub(super) struct Previous {
-    pub(super) version: u32,
+pub(crate) struct Previous {
+    pub(crate) version: u32,
     /// Whether module and settings are the same, so that no new version is created.
-    pub(super) is_same: bool,
+    pub(crate) is_same: bool,
     /// The changed settings.
-    pub(super) changed: Vec<SettingChange>,
+    pub(crate) changed: Vec<SettingChange>,
 }
 
 impl Previous {
     /// Compares the active version with the requested one, and returns the state that the deployment gets.
-    pub(super) fn compare(
+    pub(crate) fn compare(
         record: &DeploymentRecord,
         version: &VersionRecord,
         after: Content<'_>,
@@ -61,7 +61,7 @@ fn state_name(state: &DesiredState) -> &'static str {
 }
 
 /// Each setting as text, by its JSON name; the entries of `config` are listed one by one.
-pub(super) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
+pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     let (digest, settings, limits) = content;
     let mut named = BTreeMap::from([("digest".to_owned(), digest.to_string())]);
     for part in [serde_json::to_value(settings), serde_json::to_value(limits)] {
@@ -106,7 +106,7 @@ fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, S
     named.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)))
 }
 
-pub(super) fn changes(
+pub(crate) fn changes(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> Vec<SettingChange> {

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{BuiltIn, DeploymentSettings, TopicName, World};
+use logmill_state::views::catalog::Catalog;
 
-use super::Deployments;
+use super::Supervisor;
 use crate::Error;
 use crate::matching::bindings::{Binding, Bindings};
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
-use crate::views::catalog::Catalog;
 
-impl Deployments {
+impl Supervisor {
     /// The bindings of a topic, and of the topics that they lead to, in name order.
     pub(crate) fn bindings_of(
         &self,

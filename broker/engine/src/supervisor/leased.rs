@@ -4,26 +4,26 @@ use std::sync::Arc;
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{Backoff, BuiltIn, DesiredState, LaneId, Order, TopicName, WebhookSettings};
+use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::limits::PARKED_BYTES_MAX;
+use logmill_state::seed::seed;
+use logmill_state::views::cursors::LaneCursor;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use crate::delivery::{DeliveryPolicy, ParkedLimits};
-use crate::egress::request_key::KeyScope;
 use crate::lanes::LaneStatus;
 use crate::limits::{
-    PARKED_BYTES_MAX, PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX,
-    REQUEST_BACKOFF_MS,
+    PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS,
 };
 use crate::outbox::module_requests::ModuleRequests;
-use crate::outbox::selection::Selection;
+use crate::outbox::request_key::KeyScope;
+use crate::outbox::selection::{FilterHost, Selection};
 use crate::outbox::sender::{Requests, Sender, SenderLane};
 use crate::outbox::webhook::Webhook;
 use crate::queues::lane::{LaneChannels, QueueLane};
 use crate::queues::{Queue, QueueLaneContext, QueueRequest};
-use crate::seed::seed;
-use crate::supervisor::Deployments;
+use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::{Deployment, Lanes};
-use crate::views::cursors::LaneCursor;
 
 /// The deployment that is being started.
 #[derive(Clone, Copy)]
@@ -41,7 +41,7 @@ struct LaneSpec<'a> {
     policy: DeliveryPolicy,
 }
 
-impl Deployments {
+impl Supervisor {
     /// Starts a deployment that has no module.
     ///
     /// # Errors
@@ -69,11 +69,11 @@ impl Deployments {
         let Some(key) = record.lease_key else { return };
         let (stop, stopped) = watch::channel(false);
         let available = Arc::new(watch::Sender::new(()));
-        let mut queue = Queue::new(key, Arc::clone(&available), self.services.clock.now());
+        let mut queue = Queue::new(key, Arc::clone(&available), self.db.clock.now());
         let mut lanes = Lanes { stop: Some(stop), ..Lanes::default() };
         let context = QueueLaneContext { lease_ms, ..context(parts, available) };
-        let catalog = self.services.views.catalog();
-        for (id, cursor) in self.services.views.lanes_of(record.id) {
+        let catalog = self.db.views.catalog();
+        for (id, cursor) in self.db.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
             let seed = seed(&deployment.name, topic, id.source.index);
             let policy = DeliveryPolicy::new(&version.settings, seed);
@@ -92,14 +92,14 @@ impl Deployments {
         let sender = self.sender(record, Requests::Webhook(webhook))?;
         let (stop, stopped) = watch::channel(false);
         let mut lanes = Lanes { stop: Some(stop), ..Lanes::default() };
-        let catalog = self.services.views.catalog();
-        for (id, cursor) in self.services.views.lanes_of(record.id) {
+        let catalog = self.db.views.catalog();
+        for (id, cursor) in self.db.views.lanes_of(record.id) {
             let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
             let seed = seed(&deployment.name, topic, id.source.index);
             let policy = DeliveryPolicy::new(&version.settings, seed);
             let source = (topic.clone(), id.source.index);
             let selection = Selection::new(
-                self.this.clone(),
+                self.filter_host(),
                 settings,
                 source,
                 &deployment.expression_failures,
@@ -121,7 +121,7 @@ impl Deployments {
         lanes: &mut Lanes,
     ) {
         let parts = Parts { deployment, record, version };
-        let Some((id, cursor)) = self.services.views.requests_lane(record.id) else { return };
+        let Some((id, cursor)) = self.db.views.requests_lane(record.id) else { return };
         let requests = ModuleRequests::new(&version.settings.http, &self.lane_services().outbox);
         let sender = requests.and_then(|requests| self.sender(record, Requests::Module(requests)));
         let sender = match sender {
@@ -146,10 +146,22 @@ impl Deployments {
         self.start_sending(parts, lane, &sender, None, stopped, lanes);
     }
 
+    fn filter_host(&self) -> FilterHost {
+        let this = self.this.clone();
+        FilterHost {
+            clock: self.db.clock.clone(),
+            pool: self.workers.front_pool.clone(),
+            find_filter: Box::new(move |name| {
+                let this = this.upgrade().ok_or("shutting down")?;
+                this.ready(&this.db.views.catalog(), name)
+            }),
+        }
+    }
+
     fn sender(&self, record: &DeploymentRecord, requests: Requests) -> Result<Arc<Sender>, String> {
         let key = record.lease_key.ok_or("its key is missing; deploy it again")?;
         let outbox = Arc::clone(&self.lane_services().outbox);
-        let clock = self.services.clock.clone();
+        let clock = self.db.clock.clone();
         Ok(Arc::new(Sender::new(outbox, clock, key, requests)?))
     }
 
@@ -194,9 +206,9 @@ impl Deployments {
         let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
         lanes.redrives.insert(id, redrive);
         let channels = LaneChannels { requests, redrives, stop: stopped.clone(), status };
-        let services = Arc::clone(&self.services);
+        let db = Arc::clone(&self.db);
         let context = QueueLaneContext { tracer: self.lane_services().tracer.clone(), ..context };
-        let lane = QueueLane::new(services, context, id, topic.clone(), policy, channels);
+        let lane = QueueLane::new(db, context, id, topic.clone(), policy, channels);
         lanes.tasks.push(tokio::spawn(lane.run()));
         Some(request)
     }

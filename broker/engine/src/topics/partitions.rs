@@ -1,19 +1,14 @@
 //! Adds partitions to a topic, with the lanes of the consumers that read it.
 
-use std::ops::Range;
+use logmill_model::internal::{CatalogRecord, TopicRecord};
+use logmill_model::{DeploymentName, Offset, Order, PartitionId, TopicName, limits};
+use logmill_state::database::CatalogChange;
+use logmill_state::views::catalog::Catalog;
 
-use logmill_model::internal::{CatalogRecord, CommittedRecord, GroupsRecord, TopicRecord};
-use logmill_model::{
-    Append, Commit, DeploymentName, Offset, Order, PartitionId, Record, RecordBatch, TopicId,
-    TopicName, limits,
-};
+use crate::Error;
+use crate::topics::Topics;
 
-use crate::limits::GROUP_RECORDS_MAX;
-use crate::services::{CatalogChange, Services};
-use crate::views::catalog::Catalog;
-use crate::{Engine, Error};
-
-impl Engine {
+impl Topics {
     /// Durably grows a topic to this many partitions. Keys may then map to other partitions, so the
     /// request is rejected while a consumer depends on key affinity, unless `accepts_moved_keys`.
     ///
@@ -28,10 +23,10 @@ impl Engine {
         if partitions > limits::PARTITIONS_MAX {
             return Err(Error::PartitionCount { asked: partitions });
         }
-        let services = self.services();
-        let topic = services.topic(name)?;
-        services.init_group_offsets(topic.id, topic.partitions..partitions).await?;
-        let change = |catalog: &crate::views::catalog::CatalogCopy| {
+        let db = &self.db;
+        let topic = db.topic(name)?;
+        db.init_group_offsets(topic.id, topic.partitions..partitions).await?;
+        let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if partitions < topic.partitions {
                 let has = topic.partitions;
@@ -57,13 +52,13 @@ impl Engine {
                 let id = catalog.existing(consumer)?.id;
                 let version = catalog.active_version(consumer);
                 let on = version.map(|version| version.settings.on.clone()).unwrap_or_default();
-                self.plan_lanes(id, &on, |_| Ok(Offset::ZERO), catalog, &mut change)?;
+                self.db.plan_lanes(id, &on, |_| Ok(Offset::ZERO), catalog, &mut change)?;
             }
             Ok((change, consumers))
         };
-        for consumer in services.change_catalog(change).await? {
-            let _control = self.deployments().control.lock(&consumer).await;
-            self.deployments().activate(&consumer).await;
+        for consumer in db.change_catalog(change).await? {
+            let _control = self.supervisor.control.lock(&consumer).await;
+            self.supervisor.activate(&consumer).await;
         }
         Ok(())
     }
@@ -74,40 +69,8 @@ impl Engine {
             .active_version(name)
             .is_some_and(|version| version.settings.order == Order::Key);
         let state = catalog.deployment(name).and_then(|record| PartitionId::state_of(record.id));
-        let log = &self.services().log;
+        let log = &self.db.log;
         is_ordered || state.is_some_and(|id| log.start_offset(id) < log.end_offset(id))
-    }
-}
-
-impl Services {
-    /// Starts the topic's groups at offset 0 of new partitions, regardless of their reset policy.
-    pub(crate) async fn init_group_offsets(
-        &self,
-        topic: TopicId,
-        new: Range<u32>,
-    ) -> Result<(), Error> {
-        let committed_ts = self.clock.now();
-        let mut records = Vec::new();
-        for (group, offsets) in &self.views.groups().by_name {
-            if offsets.keys().any(|id| id.topic == topic) {
-                let new = new.clone().map(|index| PartitionId::new(topic, index));
-                let offset = Offset::ZERO;
-                let metadata = String::new();
-                let start = CommittedRecord { offset, metadata, committed_ts };
-                records.extend(new.map(|id| GroupsRecord(group.clone(), id, Some(start.clone()))));
-            }
-        }
-        self.commit_groups(&records).await
-    }
-
-    /// Commits group offsets without checking membership.
-    pub(super) async fn commit_groups(&self, records: &[GroupsRecord]) -> Result<(), Error> {
-        for records in records.chunks(GROUP_RECORDS_MAX) {
-            let records: Vec<Record> = records.iter().map(GroupsRecord::encode).collect();
-            let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
-            self.commit(Commit { appends: vec![append], ..Commit::default() }).await?;
-        }
-        Ok(())
     }
 }
 

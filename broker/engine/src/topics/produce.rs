@@ -12,12 +12,12 @@ use logmill_model::{
     Outcome, PlainBatch, Precondition, ProducerIdentity, ProducerName, ProducerStamp, RecordBatch,
     Rejection, SequencedBatch, Timestamp, TopicName,
 };
+use logmill_state::commit::{Registrant, fingerprints};
+use logmill_state::views::Views;
 
-use crate::commit::{Registrant, fingerprints};
+use crate::Error;
 use crate::limits::INLINE_RECORDS_MAX;
-use crate::views::Views;
-use crate::{Engine, Error};
-pub(crate) use route::Router;
+use crate::topics::Topics;
 use route::{Route, Routes};
 use traced::TracedProduce;
 
@@ -62,7 +62,7 @@ pub struct Ack {
     pub duplicates: Vec<DuplicateRecord>,
 }
 
-impl Engine {
+impl Topics {
     /// Registers a producer, durably: its batches are then appended once, however often they are sent.
     /// Registering an existing name again returns the same producer in its next epoch, and fences off the
     /// earlier holder of the name.
@@ -73,7 +73,7 @@ impl Engine {
         &self,
         name: Option<ProducerName>,
     ) -> Result<ProducerIdentity, Error> {
-        match self.services().sequencer.register(Registrant::New(name)).await? {
+        match self.db.sequencer.register(Registrant::New(name)).await? {
             (Outcome::Committed(_), Some(identity)) => Ok(identity),
             (Outcome::Rejected(rejection), _) => Err(rejection.into()),
             (Outcome::Committed(_) | Outcome::Unknown, _) => Err(Error::Unknown),
@@ -85,8 +85,8 @@ impl Engine {
     /// # Errors
     /// [`Error::ShuttingDown`].
     pub fn topics_of_producer(&self, name: &ProducerName) -> Result<Vec<TopicName>, Error> {
-        let catalog = self.services().views.catalog();
-        let topics = self.services().sequencer.topics_of_producer(name)?.into_iter();
+        let catalog = self.db.views.catalog();
+        let topics = self.db.sequencer.topics_of_producer(name)?.into_iter();
         Ok(topics.filter_map(|id| catalog.topic_name(id).cloned()).collect())
     }
 
@@ -127,16 +127,16 @@ impl Engine {
         batches: Vec<Produce>,
         others: Vec<Append>,
     ) -> Result<impl Future<Output = Result<Vec<Ack>, Error>> + Send + use<>, Error> {
-        let services = self.services();
+        let db = &self.db;
         let traced = TracedProduce::begin(self, topic, &batches).await?;
-        let catalog = services.views.catalog();
-        let routers = self.deployments().routers_of(&catalog, topic)?;
-        let bindings = self.deployments().bindings_of(&catalog, topic)?;
+        let catalog = db.views.catalog();
+        let routers = self.supervisor.routers_of(&catalog, topic)?;
+        let bindings = self.supervisor.bindings_of(&catalog, topic)?;
         let mut commit = Commit::default();
         let count = batches.len();
         let mut decompressed = 0;
         for Produce { partition, batch, producer, expected_end } in &batches {
-            let partition = services.partition(topic, *partition)?;
+            let partition = db.partition(topic, *partition)?;
             let keys = if catalog.dedupe_window_ms(partition.topic).is_some() {
                 // These records stay in memory as well.
                 decompressed += decompressed_bytes(batch);
@@ -153,7 +153,7 @@ impl Engine {
         // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
         // can detect those.
         if batches.iter().all(|produce| produce.producer.is_none()) {
-            services.check_space(commit.class)?;
+            db.check_space(commit.class)?;
         }
         // The permits are held until memory for the outputs is reserved.
         let router = routers.first().map(|first| Arc::clone(&first.active));
@@ -170,22 +170,22 @@ impl Engine {
         };
         let payer = routers.first().map(|first| &first.deployment);
         if let Some(payer) = payer.or_else(|| binding.as_ref().map(|(name, _)| name)) {
-            let services = self.shared_services();
+            let db = Arc::clone(&self.db);
             let topic = topic.clone();
             let payer = Some(payer.clone());
             let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
             let route = move || {
                 let routes = Routes { routers, bindings, has_keys };
-                Route::all(&services, &topic, &batches, &routes)
+                Route::all(&db, &topic, &batches, &routes)
             };
-            let routed = self.services().front_pool.run(payer, route).await??;
-            commit.appends.extend(routed.into_appends(&self.services().schedule_ids));
+            let routed = self.supervisor.workers.front_pool.run(payer, route).await??;
+            commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
-        let permit = services.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
-        let handle = services.sequencer.propose_in(permit, commit)?;
-        let views = Arc::clone(&services.views);
-        let epoch = self.epoch();
+        let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
+        let handle = db.sequencer.propose_in(permit, commit)?;
+        let views = Arc::clone(&db.views);
+        let epoch = self.db.epoch();
         Ok(async move {
             let result = outcome_to_acks(handle.await, count, &views, epoch);
             traced.into_iter().for_each(|traced| traced.end(&result));

@@ -3,12 +3,13 @@
 use logmill_log::StoredBatch;
 use logmill_model::internal::{SegmentsRecord, StartRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Offset, PartitionId, RecordBatch, StartPosition, Timestamp,
-    TopicDescription, TopicName, TopicPolicy,
+    Append, Commit, CommitClass, Offset, PartitionId, RecordBatch, StartPosition, TopicDescription,
+    TopicName, TopicPolicy,
 };
 use tokio::sync::watch;
 
-use crate::{Engine, Error};
+use crate::Error;
+use crate::topics::Topics;
 
 /// A part of a partition.
 #[derive(Debug)]
@@ -21,13 +22,7 @@ pub struct PartitionChunk {
     pub end: Offset,
 }
 
-impl Engine {
-    /// The broker's time.
-    #[must_use]
-    pub fn now(&self) -> Timestamp {
-        self.services().clock.now()
-    }
-
+impl Topics {
     /// The offset of a position. May read from disk.
     ///
     /// # Errors
@@ -38,8 +33,8 @@ impl Engine {
         partition: u32,
         position: StartPosition,
     ) -> Result<Offset, Error> {
-        let partition = self.services().partition(topic, partition)?;
-        self.services().position(partition, position).await
+        let partition = self.db.partition(topic, partition)?;
+        self.db.position(partition, position).await
     }
 
     /// Reads batches from an offset on, about `bytes_max` bytes, at least one if there is any. Doesn't wait for new ones.
@@ -53,20 +48,20 @@ impl Engine {
         from: Offset,
         bytes_max: usize,
     ) -> Result<PartitionChunk, Error> {
-        let services = self.services();
-        let id = services.partition(topic, partition)?;
-        let start = services.log.start_offset(id);
-        let end = services.log.end_offset(id);
+        let db = &self.db;
+        let id = db.partition(topic, partition)?;
+        let start = db.log.start_offset(id);
+        let end = db.log.end_offset(id);
         if !(start..=end).contains(&from) {
             return Err(Error::OffsetOutOfRange { asked: from, start, end });
         }
-        let batches = match services.log.read_tail(id, from, bytes_max) {
+        let batches = match db.log.read_tail(id, from, bytes_max) {
             _ if from == end || bytes_max == 0 => Vec::new(),
             Some(batches) => batches,
             None => {
-                let _permit = services.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
-                let from = services.log.after_accepted(id, from);
-                services.read_disk(id, from, bytes_max).await?
+                let _permit = db.reads.acquire().await.map_err(|_| Error::ShuttingDown)?;
+                let from = db.log.after_accepted(id, from);
+                db.read_disk(id, from, bytes_max).await?
             }
         };
         Ok(PartitionChunk { batches, start, end })
@@ -81,7 +76,7 @@ impl Engine {
         topic: &TopicName,
         partition: u32,
     ) -> Result<watch::Receiver<Offset>, Error> {
-        Ok(self.services().views.watch(self.services().partition(topic, partition)?))
+        Ok(self.db.views.watch(self.db.partition(topic, partition)?))
     }
 
     /// Removes the records before an offset, or all for None. Returns the new start.
@@ -94,10 +89,10 @@ impl Engine {
         partition: u32,
         before: Option<Offset>,
     ) -> Result<Offset, Error> {
-        let services = self.services();
-        let id = services.partition(topic, partition)?;
-        let start = services.log.start_offset(id);
-        let end = services.log.end_offset(id);
+        let db = &self.db;
+        let id = db.partition(topic, partition)?;
+        let start = db.log.start_offset(id);
+        let end = db.log.end_offset(id);
         let before = before.unwrap_or(end);
         if before > end {
             return Err(Error::OffsetOutOfRange { asked: before, start, end });
@@ -106,7 +101,7 @@ impl Engine {
             let record = SegmentsRecord::Start(id, Some(StartRecord { offset: before })).encode();
             let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record])?);
             let class = CommitClass::Housekeeping;
-            services.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
+            db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         }
         Ok(before.max(start))
     }
@@ -116,16 +111,16 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub async fn get_or_create_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        let found = self.topic(name);
+        let found = self.describe(name);
         match found {
-            Err(Error::UnknownTopic(_)) if !self.options().create_topics => found,
-            Err(Error::UnknownTopic(_)) if self.services().directory.needs_claims() => {
-                self.services().directory.request_topic(name);
+            Err(Error::UnknownTopic(_)) if !self.create_topics => found,
+            Err(Error::UnknownTopic(_)) if self.db.directory.needs_claims() => {
+                self.db.directory.request_topic(name);
                 Err(Error::NoFirstShard)
             }
             Err(Error::UnknownTopic(_)) => {
-                match self.create_topic(name, 1, TopicPolicy::default()).await {
-                    Err(Error::TopicExists(_)) => self.topic(name),
+                match self.create(name, 1, TopicPolicy::default()).await {
+                    Err(Error::TopicExists(_)) => self.describe(name),
                     created => created,
                 }
             }

@@ -10,19 +10,19 @@ use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     DeploymentName, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch, RecordFilter,
-    RecordRef, StartPosition, TopicName, World,
+    RecordRef, StartPosition, TopicName,
 };
-use logmill_wasm::{CallContext, Instance};
+use logmill_state::database::Database;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::clock::Clock;
+use crate::Error;
 use crate::limits::{FILTER_BYTES_MAX, FILTER_TIME_MAX};
 use crate::matching::{Expression, MatchInput};
 use crate::modules::active_version::ActiveVersion;
-use crate::seed::seed;
-use crate::services::Services;
-use crate::{Engine, Error};
+use crate::modules::filter::Filter;
+use crate::supervisor::Supervisor;
+use crate::topics::Topics;
 
 /// A request for a subscription.
 #[derive(Debug, Clone)]
@@ -51,8 +51,8 @@ pub struct Chunk {
 
 /// One reader of one partition.
 pub struct Subscription {
-    engine: Engine,
-    services: Arc<Services>,
+    supervisor: Arc<Supervisor>,
+    db: Arc<Database>,
     topic: TopicName,
     partition: PartitionId,
     next: Offset,
@@ -68,15 +68,7 @@ enum Selector {
     Expression(Arc<Expression>),
 }
 
-/// A running filter.
-pub(crate) struct Filter {
-    deployment: DeploymentName,
-    active: Arc<ActiveVersion>,
-    instance: Option<Instance>,
-    clock: Clock,
-}
-
-impl Engine {
+impl Topics {
     /// Opens a subscription.
     ///
     /// # Errors
@@ -84,15 +76,15 @@ impl Engine {
     /// [`Error::UnknownDeployment`], [`Error::FilterUnusable`], [`Error::BadExpression`].
     pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
         let Subscribe { topic, partition, from, filter } = request;
-        let services = self.shared_services();
-        let partition = services.partition(&topic, partition)?;
-        let ends = services.views.watch(partition);
-        let next = services.position(partition, from).await?;
+        let db = Arc::clone(&self.db);
+        let partition = db.partition(&topic, partition)?;
+        let ends = db.views.watch(partition);
+        let next = db.position(partition, from).await?;
         // Check again: if the topic was deleted before `watch`, its reader would never wake up.
-        services.partition(&topic, partition.index)?;
+        db.partition(&topic, partition.index)?;
         let selector = match filter {
             Some(RecordFilter::Deployment(name)) => {
-                let filter = self.open_filter(&topic, name.clone())?;
+                let filter = self.supervisor.open_filter(&topic, name.clone())?;
                 Some(Selector::Module(name, Arc::new(Mutex::new(filter))))
             }
             Some(RecordFilter::Expression { expression }) => {
@@ -101,41 +93,8 @@ impl Engine {
             }
             None => None,
         };
-        let engine = self.clone();
-        Ok(Subscription { engine, services, topic, partition, next, ends, selector })
-    }
-
-    /// A filter for the records of a topic.
-    pub(crate) fn open_filter(
-        &self,
-        topic: &TopicName,
-        name: DeploymentName,
-    ) -> Result<Filter, Error> {
-        let catalog = self.services().views.catalog();
-        let version = catalog
-            .active_version(&name)
-            .ok_or_else(|| self.services().quarantine.no_deployment(&name))?;
-        let settings = &version.settings;
-        let unusable = |what| Error::FilterUnusable { deployment: name.clone(), what };
-        if settings.world != World::Filter {
-            return Err(unusable(format!("it is a {}, not a filter", settings.world)));
-        }
-        if !settings.on.contains(topic) {
-            return Err(unusable(format!("it is not deployed on topic {topic}")));
-        }
-        let active = self.filter_of(&name)?;
-        Ok(Filter::new(name, active, self.services().clock.clone()))
-    }
-
-    /// The active version of a filter.
-    fn filter_of(&self, name: &DeploymentName) -> Result<Arc<ActiveVersion>, Error> {
-        let catalog = self.services().views.catalog();
-        if catalog.deployment(name).is_none() {
-            return Err(self.services().quarantine.no_deployment(name));
-        }
-        self.deployments()
-            .ready(&catalog, name)
-            .map_err(|state| Error::FilterNotReady { deployment: name.clone(), state })
+        let supervisor = Arc::clone(&self.supervisor);
+        Ok(Subscription { supervisor, db, topic, partition, next, ends, selector })
     }
 }
 
@@ -149,7 +108,7 @@ impl Subscription {
     /// The durable end now.
     #[must_use]
     pub fn end(&self) -> Offset {
-        self.services.log.end_offset(self.partition)
+        self.db.log.end_offset(self.partition)
     }
 
     /// Moves back to an earlier position of this subscription.
@@ -171,19 +130,19 @@ impl Subscription {
             .map_err(|_| Error::UnknownTopic(self.topic.clone()))?;
         // Open subscriptions follow their filter when it is paused, deleted or redeployed.
         let active = match &self.selector {
-            Some(Selector::Module(name, _)) => Some(self.engine.filter_of(name)?),
+            Some(Selector::Module(name, _)) => Some(self.supervisor.filter_of(name)?),
             _ => None,
         };
-        let reads = active.as_ref().map_or(&self.services.reads, |active| &active.permits);
+        let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
         let mut _permit = None;
-        let mut batches = match self.services.log.read_tail(self.partition, next, bytes_max) {
+        let mut batches = match self.db.log.read_tail(self.partition, next, bytes_max) {
             Some(batches) => batches,
             None => {
                 _permit = Some(reads.acquire().await.map_err(|_| Error::ShuttingDown)?);
-                self.services.read_disk(self.partition, next, bytes_max).await?
+                self.db.read_disk(self.partition, next, bytes_max).await?
             }
         };
-        let after = self.services.log.after_accepted(self.partition, next);
+        let after = self.db.log.after_accepted(self.partition, next);
         if batches.is_empty() && after > next {
             self.next = after;
             return Ok(Chunk { batches, next: after, end: self.end() });
@@ -228,49 +187,7 @@ impl Subscription {
                 })
             }
         };
-        self.services.front_pool.run(payer, job).await?
-    }
-}
-
-impl Filter {
-    pub(crate) fn new(
-        deployment: DeploymentName,
-        active: Arc<ActiveVersion>,
-        clock: Clock,
-    ) -> Self {
-        Self { deployment, active, instance: None, clock }
-    }
-
-    /// Switches to the version that is active now.
-    pub(crate) fn follow(&mut self, active: Arc<ActiveVersion>) {
-        if !Arc::ptr_eq(&self.active, &active) {
-            (self.active, self.instance) = (active, None);
-        }
-    }
-
-    pub(crate) fn matches(&mut self, message: &Message, offset: Offset) -> Result<bool, Error> {
-        let now = self.clock.now();
-        let guest = &self.active.guest;
-        let mut instance = match self.instance.take() {
-            Some(instance) => Ok(instance),
-            None => guest.logged_instance(now),
-        };
-        let mut log = |level, text: &str| guest.log.write(now, level, Some(message), text);
-        let lane = seed(&self.deployment, &message.topic, message.partition);
-        let seed =
-            guest.seed_key.for_call(lane, offset.0, message.append_ts.unwrap_or_default(), 1);
-        let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
-            instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
-        });
-        if result.is_ok() {
-            self.instance = instance.ok();
-        }
-        result.map_err(|failure| Error::FilterFailed {
-            deployment: self.deployment.clone(),
-            offset,
-            reason: failure.reason,
-            detail: failure.detail,
-        })
+        self.supervisor.workers.front_pool.run(payer, job).await?
     }
 }
 

@@ -13,11 +13,12 @@ use logmill_model::{
     Append, Commit, CommitClass, Envelope, MoveStep, Offset, PartitionId, RecordBatch, ShardId,
     Timestamp, TopicDescription, TopicId, TopicName, TopicPartition,
 };
+use logmill_state::database::{CatalogChange, Database};
+use logmill_state::views::catalog::CatalogCopy;
 
-use crate::services::{CatalogChange, Services};
+use crate::Error;
+use crate::topics::Topics;
 use crate::topics::produce::keys_of;
-use crate::views::catalog::CatalogCopy;
-use crate::{Engine, Error};
 
 /// Upper bound on how long producers retry an unacknowledged batch, in milliseconds.
 const PRODUCER_RETRY_MS: u64 = 3_600_000;
@@ -26,13 +27,13 @@ fn rejected(topic: &TopicName, what: impl Into<String>) -> Error {
     Error::MoveRejected { topic: topic.clone(), what: what.into() }
 }
 
-impl Engine {
+impl Topics {
     /// Performs one step of moving a topic to `shard`. Idempotent.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::TopicInUse`], [`Error::MoveRejected`]; [`Error::ShardTimeout`] if the other shard has
     /// not reported completing its step.
-    pub async fn move_topic(
+    pub async fn transfer(
         &self,
         topic: &TopicName,
         shard: ShardId,
@@ -45,28 +46,28 @@ impl Engine {
             MoveStep::Finish { starts } => self.finish(topic, &starts).await?,
             MoveStep::End => return self.end_move(topic, shard).await,
         }
-        let catalog = self.services().views.catalog();
+        let catalog = self.db.views.catalog();
         let record = catalog.topic(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
-        Ok(self.services().describe(topic, record))
+        Ok(self.db.describe(topic, record))
     }
 
     async fn mark_moving(&self, name: &TopicName, to: Moving) -> Result<(), Error> {
         let (Moving::To(shard) | Moving::Sealed(shard) | Moving::From(shard)) = to;
-        self.services().directory.add_shard(shard)?;
+        self.db.directory.add_shard(shard)?;
         let plan = |catalog: &CatalogCopy| {
             let unknown = || Error::UnknownTopic(name.clone());
             let topic = catalog.topic(name).ok_or_else(unknown)?;
             if topic.is_arriving() {
                 return Err(unknown());
             }
-            if shard == self.shard() {
+            if shard == self.db.shard() {
                 return Err(rejected(name, format!("it is already in shard {shard}")));
             }
             if let Some(user) = catalog.users_of(name).first() {
                 let deployment = (*user).clone();
                 return Err(Error::TopicInUse { topic: name.clone(), deployment });
             }
-            let delayed = self.services().views.schedules().count(topic.id);
+            let delayed = self.db.views.schedules().count(topic.id);
             if delayed > 0 {
                 let what = format!(
                     "it has {delayed} pending delayed records; cancel them, or move it later"
@@ -88,14 +89,14 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        self.services().change_catalog(plan).await
+        self.db.change_catalog(plan).await
     }
 
     /// Creates the topic in its new shard, hidden.
     async fn receive(&self, name: &TopicName, from: ShardId) -> Result<(), Error> {
-        let own = self.shard();
+        let own = self.db.shard();
         let is_moving_here = |topic: &TopicRecord| matches!(topic.moving, Some(Moving::To(shard) | Moving::Sealed(shard)) if shard == own);
-        let old = self.services().directory.wait_for_topic(from, name, is_moving_here).await?;
+        let old = self.db.directory.wait_for_topic(from, name, is_moving_here).await?;
         let plan = |catalog: &CatalogCopy| {
             let mut change = CatalogChange::default();
             if catalog.topic(name).is_none() {
@@ -107,7 +108,7 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        self.services().change_catalog(plan).await
+        self.db.change_catalog(plan).await
     }
 
     /// Appends copied batches at their offsets, skipping existing ones. Returns the partition's
@@ -120,15 +121,15 @@ impl Engine {
         to: &TopicPartition,
         batches: Vec<(Envelope, RecordBatch)>,
     ) -> Result<Offset, Error> {
-        let services = self.services();
-        let catalog = services.views.catalog();
+        let db = &self.db;
+        let catalog = db.views.catalog();
         let topic = catalog.topic(&to.topic).filter(|topic| topic.partitions > to.partition);
         let topic = topic.filter(|topic| topic.is_arriving());
         let topic = topic
             .ok_or_else(|| rejected(&to.topic, "this shard is not receiving that partition"))?;
         let partition = PartitionId::new(topic.id, to.partition);
         let has_keys = topic.policy.dedupe_window_ms.is_some();
-        let mut end = services.log.end_offset(partition);
+        let mut end = db.log.end_offset(partition);
         let newest = batches.last().map_or(Timestamp::ZERO, |(envelope, _)| envelope.append_ts);
         let mut commit = Commit::default();
         for (envelope, batch) in batches {
@@ -150,18 +151,18 @@ impl Engine {
             });
         }
         if !commit.appends.is_empty() {
-            services.commit(commit).await?;
+            db.commit(commit).await?;
         }
         Ok(end)
     }
 
     /// Makes the topic visible in its new shard.
     async fn finish(&self, name: &TopicName, starts: &[Offset]) -> Result<(), Error> {
-        let services = self.services();
-        let catalog = services.views.catalog();
+        let db = &self.db;
+        let catalog = db.views.catalog();
         let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
         if let Some(place) = catalog.places().get(&PlacedName::Topic(name.clone())) {
-            services.copy_group_offsets(place.id, topic.id).await?;
+            copy_group_offsets(db, place.id, topic.id).await?;
         }
         let plan = |catalog: &CatalogCopy| {
             let mut change = CatalogChange::default();
@@ -171,7 +172,7 @@ impl Engine {
                 change.catalog.push(CatalogRecord::Topic(name.clone(), Some(visible)));
                 let partitions = topic.partition_ids().zip(starts);
                 let moved = partitions.filter(|(partition, start)| {
-                    let log = &services.log;
+                    let log = &db.log;
                     (log.start_offset(*partition).next()..=log.end_offset(*partition))
                         .contains(*start)
                 });
@@ -181,18 +182,18 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        services.change_catalog(plan).await
+        db.change_catalog(plan).await
     }
 
     /// Deletes the topic in its old shard, once it is visible in the new one.
     async fn end_move(&self, name: &TopicName, shard: ShardId) -> Result<TopicDescription, Error> {
-        let services = self.services();
-        let before = services.describe(name, &*services.topic(name)?);
-        services.directory.wait_for_topic(shard, name, |topic| topic.moving.is_none()).await?;
-        if services.directory.needs_claims() {
+        let db = &self.db;
+        let before = db.describe(name, &*db.topic(name)?);
+        db.directory.wait_for_topic(shard, name, |topic| topic.moving.is_none()).await?;
+        if db.directory.needs_claims() {
             // If the first shard saw the deletion before the arrival, it would treat the topic as
             // deleted and drop its group offsets.
-            services.directory.wait_for_placement(name, shard).await?;
+            db.directory.wait_for_placement(name, shard).await?;
         }
         let plan = |catalog: &CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
@@ -201,11 +202,11 @@ impl Engine {
             }
             let mut change = CatalogChange {
                 catalog: vec![CatalogRecord::Topic(name.clone(), None)],
-                segments: services.starts_of(topic.partition_ids()),
+                segments: db.starts_of(topic.partition_ids()),
                 class: CommitClass::Housekeeping,
                 ..CatalogChange::default()
             };
-            if !services.directory.needs_claims() {
+            if !db.directory.needs_claims() {
                 // Groups keep using the same id.
                 let id = topic.id;
                 let partitions = topic.partitions;
@@ -215,22 +216,20 @@ impl Engine {
             }
             Ok((change, ()))
         };
-        services.change_catalog(plan).await?;
+        db.change_catalog(plan).await?;
         Ok(before)
     }
 }
 
-impl Services {
-    /// Copies the committed offsets of groups to a topic's new id.
-    async fn copy_group_offsets(&self, from: TopicId, to: TopicId) -> Result<(), Error> {
-        let mut records = Vec::new();
-        for (group, offsets) in &self.views.groups().by_name {
-            for (partition, committed) in offsets.iter().filter(|(id, _)| id.topic == from) {
-                let to = PartitionId::new(to, partition.index);
-                let committed = committed.clone();
-                records.push(GroupsRecord(group.clone(), to, Some::<CommittedRecord>(committed)));
-            }
+/// Copies the committed offsets of groups to a topic's new id.
+async fn copy_group_offsets(db: &Database, from: TopicId, to: TopicId) -> Result<(), Error> {
+    let mut records = Vec::new();
+    for (group, offsets) in &db.views.groups().by_name {
+        for (partition, committed) in offsets.iter().filter(|(id, _)| id.topic == from) {
+            let to = PartitionId::new(to, partition.index);
+            let committed = committed.clone();
+            records.push(GroupsRecord(group.clone(), to, Some::<CommittedRecord>(committed)));
         }
-        self.commit_groups(&records).await
     }
+    db.commit_groups(&records).await
 }

@@ -2,11 +2,12 @@
 
 use logmill_model::internal::{CatalogRecord, TopicRecord, WebhookRecord};
 use logmill_model::{Secret, TopicDescription, TopicName, WebhookScheme};
+use logmill_state::database::CatalogChange;
 
-use crate::services::CatalogChange;
-use crate::{Engine, Error};
+use crate::Error;
+use crate::topics::Topics;
 
-impl Engine {
+impl Topics {
     /// Stores the secret of a topic's sender, encrypted; None removes it.
     ///
     /// # Errors
@@ -19,16 +20,16 @@ impl Engine {
         confirmed: bool,
     ) -> Result<TopicDescription, Error> {
         let is_unchanged = |stored: &WebhookRecord| {
-            let secret = self.unseal(&purpose(name), &stored.secret);
+            let secret = self.secrets.unseal(&purpose(name), &stored.secret);
             secret.is_ok_and(|secret| webhook == Some((stored.scheme, secret)))
         };
         let sealed = webhook.as_ref().map(|(scheme, secret)| {
             scheme.key(secret)?;
-            let secret = self.seal(&purpose(name), secret)?;
+            let secret = self.secrets.seal(&purpose(name), secret)?;
             Ok::<_, Error>(WebhookRecord { scheme: *scheme, secret })
         });
         let sealed = sealed.transpose()?;
-        let change = |catalog: &crate::views::catalog::CatalogCopy| {
+        let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if !confirmed && !topic.webhook.as_ref().is_none_or(is_unchanged) {
                 let consequence = format!(
@@ -40,8 +41,8 @@ impl Engine {
             let catalog = vec![CatalogRecord::Topic(name.clone(), Some(topic))];
             Ok((CatalogChange { catalog, ..CatalogChange::default() }, ()))
         };
-        self.services().change_catalog(change).await?;
-        self.topic(name)
+        self.db.change_catalog(change).await?;
+        self.describe(name)
     }
 
     /// The signature scheme and key of a topic's incoming webhooks, if configured.
@@ -49,9 +50,9 @@ impl Engine {
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::Secret`].
     pub fn webhook(&self, name: &TopicName) -> Result<Option<(WebhookScheme, Secret)>, Error> {
-        let topic = self.services().topic(name)?;
+        let topic = self.db.topic(name)?;
         let Some(WebhookRecord { scheme, secret }) = &topic.webhook else { return Ok(None) };
-        let secret = self.unseal(&purpose(name), secret)?;
+        let secret = self.secrets.unseal(&purpose(name), secret)?;
         Ok(Some((*scheme, scheme.key(&secret)?)))
     }
 }

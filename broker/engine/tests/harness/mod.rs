@@ -1,7 +1,5 @@
 //! Options for an engine on a simulated disk.
 
-pub(crate) mod mock_clock;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

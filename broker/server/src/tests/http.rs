@@ -60,7 +60,7 @@ async fn secure(site: &Site, server: &Server) -> impl AsyncRead + AsyncWrite + U
 async fn one_port_serves_plain_text_and_tls_also_with_a_new_certificate() {
     let site = Site::new();
     let server = site.start().await;
-    server.engine().create_topic(&"t".parse().unwrap(), 1, Default::default()).await.unwrap();
+    server.engine().topics().create(&"t".parse().unwrap(), 1, Default::default()).await.unwrap();
     let health = "GET /healthz HTTP/1.1\r\nhost: anything\r\n\r\n";
     assert_eq!(call(&mut plain(&server).await, health).await.1, "ok\n");
     let mut first = secure(&site, &server).await;
@@ -79,7 +79,7 @@ async fn one_port_serves_plain_text_and_tls_also_with_a_new_certificate() {
 async fn a_client_stays_connected_while_others_take_all_other_slots() -> Result<(), Error> {
     let site = Site::new();
     let server = site.start().await;
-    server.engine().create_topic(&"t".parse().unwrap(), 1, Default::default()).await?;
+    server.engine().topics().create(&"t".parse().unwrap(), 1, Default::default()).await?;
     let mut client = plain(&server).await;
     let request = post("t", &site.token(), "v");
     assert!(call(&mut client, &request).await.1.contains("\"offset\":0"));
@@ -100,7 +100,7 @@ async fn a_long_poll_ends_with_the_record_or_with_the_broker() {
     let site = Site::new();
     let server = site.start().await;
     let topic = "t".parse().unwrap();
-    server.engine().create_topic(&topic, 1, Default::default()).await.unwrap();
+    server.engine().topics().create(&topic, 1, Default::default()).await.unwrap();
     let token = site.token();
     let poll = format!(
         "GET /topics/t/records?from=latest&wait=60s HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\r\n"

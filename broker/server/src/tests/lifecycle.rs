@@ -30,7 +30,7 @@ async fn a_restart_keeps_certificate_token_and_records() {
     assert_eq!(second.connection().token, before.token);
     assert_eq!(second.engine().epoch(), epoch.next());
     site.client(&second).await;
-    let topic = second.engine().topic(&"t".parse().unwrap()).unwrap();
+    let topic = second.engine().topics().describe(&"t".parse().unwrap()).unwrap();
     assert_eq!(topic.partitions[0].end, Offset(1));
 }
 

@@ -45,7 +45,7 @@ async fn pipelined_batches_are_acked_in_order_with_dense_offsets() {
         assert_eq!((ack.epoch, ack.shard), (server.engine().epoch(), server.engine().shard()));
     }
     stream.ends().await;
-    let topic = server.engine().topic(&"t".parse().unwrap()).unwrap();
+    let topic = server.engine().topics().describe(&"t".parse().unwrap()).unwrap();
     assert_eq!(topic.partitions[1].end, Offset(300));
     let metrics = http(server.http_address(), "/metrics").await;
     for name in ["logmill_received_records_total", "logmill_ack_seconds_bucket"] {
@@ -236,7 +236,7 @@ async fn a_producer_faster_than_the_disk_waits_in_its_own_memory() {
     soon(writing).await.unwrap();
     // An ack is 56 bytes with its header, and there was nothing but acks.
     assert_eq!(responses.len() as u64, 56 * (sent + 1));
-    let topic = server.engine().topic(&"t".parse().unwrap()).unwrap();
+    let topic = server.engine().topics().describe(&"t".parse().unwrap()).unwrap();
     assert_eq!(topic.partitions[0].end, Offset(sent + 1));
 }
 

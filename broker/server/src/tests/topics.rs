@@ -221,6 +221,6 @@ async fn a_time_selects_the_first_batch_appended_then_or_later() {
     assert_eq!(start(StartPosition::Ago(3_600_000)).await, 0);
     assert_eq!(start(StartPosition::Ago(u64::MAX)).await, 0);
     let last = times[39];
-    server.engine().topic(&topic()).unwrap();
+    server.engine().topics().describe(&topic()).unwrap();
     assert_eq!(start(StartPosition::Time(last.plus_ms(1))).await, 40);
 }

@@ -49,7 +49,7 @@ impl Handler for ops::Backup {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().backup(self.to.into()).await
+        cx.engine().backups().create(self.to.into()).await
     }
 }
 
@@ -71,7 +71,7 @@ impl Handler for ops::AuditLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().search_audit(&self.0).await
+        cx.engine().audit().search(&self.0).await
     }
 }
 
@@ -100,7 +100,7 @@ impl Handler for ops::TokenCreate {
             .clone()
             .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
         let new = NewToken { name: name.clone(), hash, rights, ttl_ms, access_key, replace };
-        cx.engine().create_token(new).await?;
+        cx.engine().tokens().create(new).await?;
         let (access_key, secret_key) = key.unzip();
         Ok(ops::CreatedToken { name, token, access_key, secret_key })
     }
@@ -118,7 +118,7 @@ impl Handler for ops::TokenAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().alter_token(&self.name, &self.rights).await
+        cx.engine().tokens().alter(&self.name, &self.rights).await
     }
 }
 
@@ -130,7 +130,7 @@ impl Handler for ops::TokenLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Ok(cx.engine().tokens())
+        Ok(cx.engine().tokens().list())
     }
 }
 
@@ -142,6 +142,6 @@ impl Handler for ops::TokenRevoke {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().revoke_token(&self.name).await
+        cx.engine().tokens().revoke(&self.name).await
     }
 }

@@ -18,7 +18,7 @@ impl Handler for ops::DlqLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let offsets = self.from..self.to.unwrap_or(Offset(u64::MAX));
-        cx.engine().dead_letters(&self.name, self.partition, offsets, self.max).await
+        cx.engine().dead_letters().list(&self.name, self.partition, offsets, self.max).await
     }
 }
 
@@ -32,7 +32,10 @@ impl Handler for ops::DlqRedrive {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().redrive(&self.name, self.partition, &self.offsets, self.dry_run).await
+        cx.engine()
+            .dead_letters()
+            .redrive(&self.name, self.partition, &self.offsets, self.dry_run)
+            .await
     }
 }
 
@@ -46,7 +49,7 @@ impl Handler for ops::DlqPurge {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().purge_dead_letters(&self.name, self.partition, &self.offsets).await
+        cx.engine().dead_letters().purge(&self.name, self.partition, &self.offsets).await
     }
 }
 
@@ -70,6 +73,6 @@ impl Handler for DlqEdit {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().edit_dead_letter(&self.edit, self.value).await
+        cx.engine().dead_letters().edit(&self.edit, self.value).await
     }
 }

@@ -30,7 +30,7 @@ impl Handler for ModuleUpload {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let permit = cx.shard.unless_stopping(cx.service().compiling.acquire()).await;
         let _permit = permit.map_err(|_| Error::ShuttingDown)?;
-        cx.engine().upload_module(self.component).await
+        cx.engine().deployments().upload_module(self.component).await
     }
 }
 
@@ -45,7 +45,7 @@ impl Handler for ops::ModuleDeploy {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deploy(cx.principal(), *self.0).await
+        cx.engine().deployments().deploy(cx.principal(), *self.0).await
     }
 }
 
@@ -58,7 +58,7 @@ impl Handler for ops::ModuleLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         list(cx, |cx| {
-            let mut deployments = cx.engine().describe_deployments();
+            let mut deployments = cx.engine().deployments().list();
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
             deployments
         })
@@ -72,7 +72,7 @@ impl Handler for ops::ModuleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().describe_deployment(&self.name)
+        cx.engine().deployments().describe(&self.name)
     }
 }
 
@@ -82,7 +82,7 @@ impl Handler for ops::ModulePause {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().pause(&self.name).await
+        cx.engine().deployments().pause(&self.name).await
     }
 }
 
@@ -97,8 +97,8 @@ impl Handler for ops::ModuleResume {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         match self.skip_lost {
-            true => cx.engine().resume_skipping_lost(&self.name).await.map(Some),
-            false => cx.engine().resume(&self.name).await.map(|()| None),
+            true => cx.engine().deployments().resume_skipping_lost(&self.name).await.map(Some),
+            false => cx.engine().deployments().resume(&self.name).await.map(|()| None),
         }
     }
 }
@@ -109,7 +109,7 @@ impl Handler for ops::ModuleVersions {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().versions(&self.name)
+        cx.engine().deployments().versions(&self.name)
     }
 }
 
@@ -119,7 +119,7 @@ impl Handler for ops::ModuleDiff {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().compare_versions(&self.name, self.from, self.to)
+        cx.engine().deployments().compare_versions(&self.name, self.from, self.to)
     }
 }
 
@@ -133,7 +133,10 @@ impl Handler for ops::ModuleRollback {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().rollback(cx.principal(), &self.name, self.to, self.confirmed).await
+        cx.engine()
+            .deployments()
+            .rollback(cx.principal(), &self.name, self.to, self.confirmed)
+            .await
     }
 }
 
@@ -149,7 +152,7 @@ impl Handler for ops::ModuleLimits {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, memory_bytes, deadline_ms, max_state_bytes } = self;
         let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
-        cx.engine().set_limits(cx.principal(), &name, change).await
+        cx.engine().deployments().set_limits(cx.principal(), &name, change).await
     }
 }
 
@@ -163,7 +166,7 @@ impl Handler for ops::ModuleReset {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().reset(self.0).await
+        cx.engine().deployments().reset(self.0).await
     }
 }
 
@@ -173,7 +176,7 @@ impl Handler for ops::ModuleDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_deployment(&self.name).await
+        cx.engine().deployments().delete(&self.name).await
     }
 }
 
@@ -185,7 +188,7 @@ impl Handler for ops::ModuleState {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().module_state(&self.0).await
+        cx.engine().deployments().module_state(&self.0).await
     }
 }
 
@@ -196,7 +199,8 @@ impl Handler for ops::ModuleLogs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let max = self.max.min(LOG_LINES_MAX) as usize;
-        let lines = cx.engine().module_log(&self.name, self.after, max, false).await?;
+        let lines =
+            cx.engine().deployments().module_log(&self.name, self.after, max, false).await?;
         if !lines.is_empty() || self.wait_ms == 0 || max == 0 {
             return Ok(lines);
         }
@@ -205,7 +209,7 @@ impl Handler for ops::ModuleLogs {
             .shard
             .unless_stopping(timeout(
                 wait,
-                cx.engine().module_log(&self.name, self.after, max, true),
+                cx.engine().deployments().module_log(&self.name, self.after, max, true),
             ))
             .await;
         lines.map_err(|_| Error::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
@@ -223,7 +227,7 @@ impl Handler for ops::WebhookCreate {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.principal().require(Right::Deploy, &self.0.on)?;
-        cx.engine().create_webhook(cx.principal(), *self.0).await
+        cx.engine().deployments().create_webhook(cx.principal(), *self.0).await
     }
 }
 
@@ -233,6 +237,6 @@ impl Handler for ops::WebhookRotate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().rotate_webhook(cx.principal(), self.name).await
+        cx.engine().deployments().rotate_webhook(cx.principal(), self.name).await
     }
 }

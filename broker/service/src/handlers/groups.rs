@@ -17,7 +17,7 @@ impl Handler for ops::GroupPoll {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().poll_group(&self.0).await
+        cx.engine().groups().poll(&self.0).await
     }
 }
 
@@ -39,6 +39,7 @@ impl Handler for ops::GroupCommit {
         };
         let offsets = self.offsets.into_iter().map(committed).collect();
         cx.engine()
+            .groups()
             .commit_offsets(&self.group, Committer::Member(self.member.as_deref()), offsets)
             .await
     }
@@ -52,7 +53,7 @@ impl Handler for ops::GroupLeave {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().leave_group(&self.group, &self.member)
+        cx.engine().groups().leave(&self.group, &self.member)
     }
 }
 
@@ -67,9 +68,9 @@ impl Handler for ops::GroupLs {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut groups = Vec::new();
         for name in
-            cx.engine().group_names().iter().filter(|name| cx.allows(Permission::Group(name)))
+            cx.engine().groups().names().iter().filter(|name| cx.allows(Permission::Group(name)))
         {
-            match cx.engine().group(name).await {
+            match cx.engine().groups().describe(name).await {
                 // It was deleted meanwhile.
                 Err(Error::UnknownGroup(_)) => {}
                 group => groups.push(group?),
@@ -87,7 +88,7 @@ impl Handler for ops::GroupDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().group(&self.group).await
+        cx.engine().groups().describe(&self.group).await
     }
 }
 
@@ -103,7 +104,7 @@ impl Handler for ops::GroupReset {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().reset_group(&self.0).await
+        cx.engine().groups().reset(&self.0).await
     }
 }
 
@@ -115,7 +116,7 @@ impl Handler for ops::GroupDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_group(&self.group, None).await
+        cx.engine().groups().delete(&self.group, None).await
     }
 }
 
@@ -140,6 +141,6 @@ impl Handler for GroupDeleteOffsets {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_group(&self.group, Some(&self.partitions)).await
+        cx.engine().groups().delete(&self.group, Some(&self.partitions)).await
     }
 }

@@ -23,7 +23,7 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
         // Delaying the acknowledgments would let their leases expire.
         poll.max = 0;
     }
-    let polled = cx.engine().poll_queue(poll).await?;
+    let polled = cx.engine().queues().poll(poll).await?;
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     cx.caller.record_sent(polled.records.len(), bytes);
@@ -70,14 +70,14 @@ impl Handler for QueuePurge {
         const PAGE_MAX: usize = 1000;
         let Self { name } = self;
         // Delayed records belong to the topic, so other readers would lose them too.
-        let mut topics = cx.engine().queue_settings(&name)?.on;
-        for other in cx.engine().describe_deployments().iter().filter(|other| other.name != name) {
+        let mut topics = cx.engine().queues().settings(&name)?.on;
+        for other in cx.engine().deployments().list().iter().filter(|other| other.name != name) {
             topics.retain(|topic| !other.sources.contains(topic));
         }
-        let delayed = || cx.engine().schedules(PAGE_MAX, |topic| topics.contains(topic));
+        let delayed = || cx.engine().schedules().list(PAGE_MAX, |topic| topics.contains(topic));
         for _ in 0..delayed().total.div_ceil(PAGE_MAX as u64) {
             for schedule in delayed().schedules {
-                cx.engine().cancel_schedule(schedule.id).await?;
+                cx.engine().schedules().cancel(schedule.id).await?;
             }
         }
         let reset = ResetRequest {
@@ -89,7 +89,7 @@ impl Handler for QueuePurge {
             forget_state: false,
             confirmed: false,
         };
-        cx.engine().reset(reset).await.map(drop)
+        cx.engine().deployments().reset(reset).await.map(drop)
     }
 }
 

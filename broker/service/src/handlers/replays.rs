@@ -16,7 +16,8 @@ impl Handler for ops::Trace {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut trace = cx.engine().trace(&self.topic, self.partition, self.offset).await?;
+        let mut trace =
+            cx.engine().traces().trace(&self.topic, self.partition, self.offset).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
         trace.sources.retain(|source| source.topic.parse().as_ref().map_or(true, sees));
         for attempt in &mut trace.attempts {
@@ -38,7 +39,7 @@ impl Handler for ops::TraceOf {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().decisions(&self.0).await
+        cx.engine().traces().decisions(&self.0).await
     }
 }
 
@@ -52,7 +53,7 @@ impl Handler for ops::ReplayStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().replay(cx.principal(), self.0).await
+        cx.engine().replays().create(cx.principal(), self.0).await
     }
 }
 
@@ -64,7 +65,7 @@ impl Handler for ops::ReplayLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut replays = cx.engine().describe_replays();
+        let mut replays = cx.engine().replays().list();
         replays.retain(|replay| cx.allows(Permission::Replay(replay.replay)));
         Ok(replays)
     }
@@ -76,7 +77,7 @@ impl Handler for ops::ReplayShow {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut replay = cx.engine().describe_replay(self.replay, self.examples)?;
+        let mut replay = cx.engine().replays().describe(self.replay, self.examples)?;
         // An earlier version may have written to other topics than the replayed one.
         for recorded in replay.examples.iter_mut().map(|example| &mut example.before) {
             let count = recorded.outputs.len();
@@ -102,6 +103,6 @@ impl Handler for ops::ReplaySet {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().change_replay(self.replay, self.state).await
+        cx.engine().replays().change(self.replay, self.state).await
     }
 }

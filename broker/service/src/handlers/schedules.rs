@@ -15,7 +15,7 @@ impl Handler for ops::ScheduleCreate {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let bytes = BatchBuilder::encoded_bytes(&self.0.record);
         cx.caller.ready_to_write().await;
-        let schedule = cx.engine().schedule(*self.0).await?;
+        let schedule = cx.engine().schedules().create(*self.0).await?;
         cx.caller.record_received(1, bytes);
         Ok(schedule)
     }
@@ -27,7 +27,7 @@ impl Handler for ops::ScheduleLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Ok(cx.engine().schedules(self.max as usize, |topic| {
+        Ok(cx.engine().schedules().list(self.max as usize, |topic| {
             self.topic.as_ref().is_none_or(|only| only == topic) && cx.principal().sees(topic)
         }))
     }
@@ -39,7 +39,7 @@ impl Handler for ops::ScheduleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delayed_record(self.id).await
+        cx.engine().schedules().describe(self.id).await
     }
 }
 
@@ -49,7 +49,7 @@ impl Handler for ops::ScheduleCancel {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().cancel_schedule(self.id).await
+        cx.engine().schedules().cancel(self.id).await
     }
 }
 
@@ -63,7 +63,7 @@ impl Handler for ops::CronCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().create_cron(*self.0).await
+        cx.engine().schedules().create_cron(*self.0).await
     }
 }
 
@@ -73,7 +73,7 @@ impl Handler for ops::CronLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut crons = cx.engine().crons();
+        let mut crons = cx.engine().schedules().crons();
         // An entry contains its record.
         crons.retain(|cron| {
             [Right::Consume, Right::Deploy]
@@ -90,6 +90,6 @@ impl Handler for ops::CronDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_cron(&self.name).await
+        cx.engine().schedules().delete_cron(&self.name).await
     }
 }

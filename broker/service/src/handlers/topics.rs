@@ -18,7 +18,7 @@ impl Handler for ops::TopicCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().create_topic_in(self.shard, &self.topic, self.partitions, self.policy).await
+        cx.engine().topics().create_in(self.shard, &self.topic, self.partitions, self.policy).await
     }
 }
 
@@ -33,11 +33,14 @@ impl Handler for ops::TopicAlter {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         // First, because partitions cannot be removed.
-        cx.engine().check_policy_change(&self.topic, &self.change, self.confirmed).await?;
+        cx.engine().topics().check_policy_change(&self.topic, &self.change, self.confirmed).await?;
         if let Some(partitions) = self.partitions {
-            cx.engine().add_partitions(&self.topic, partitions, self.accepts_moved_keys).await?;
+            cx.engine()
+                .topics()
+                .add_partitions(&self.topic, partitions, self.accepts_moved_keys)
+                .await?;
         }
-        cx.engine().alter_topic(&self.topic, &self.change).await
+        cx.engine().topics().alter(&self.topic, &self.change).await
     }
 }
 
@@ -51,7 +54,7 @@ impl Handler for ops::TopicWebhook {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().set_webhook(&self.topic, self.webhook, self.confirmed).await
+        cx.engine().topics().set_webhook(&self.topic, self.webhook, self.confirmed).await
     }
 }
 
@@ -65,7 +68,7 @@ impl Handler for ops::TopicMove {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().move_topic(&self.topic, self.shard, self.step).await
+        cx.engine().topics().transfer(&self.topic, self.shard, self.step).await
     }
 }
 
@@ -75,7 +78,7 @@ impl Handler for ops::TopicDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_topic(&self.topic).await
+        cx.engine().topics().delete(&self.topic).await
     }
 }
 
@@ -87,7 +90,7 @@ impl Handler for ops::TopicDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topic(&self.topic)
+        cx.engine().topics().describe(&self.topic)
     }
 }
 
@@ -100,7 +103,7 @@ impl Handler for ops::TopicLs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         list(cx, |cx| {
-            let mut topics = cx.engine().topics();
+            let mut topics = cx.engine().topics().list();
             topics.retain(|topic| cx.principal().sees(&topic.name));
             topics
         })
@@ -114,7 +117,7 @@ impl Handler for ops::ProducerRegister {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().register_producer(self.name).await
+        cx.engine().topics().register_producer(self.name).await
     }
 }
 
@@ -140,7 +143,7 @@ impl Handler for TopicTrim {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().delete_records(&self.topic, self.partition, self.before).await
+        cx.engine().topics().delete_records(&self.topic, self.partition, self.before).await
     }
 }
 
@@ -160,7 +163,7 @@ impl Handler for TopicCopy {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().receive_copied(&self.to, self.batches).await
+        cx.engine().topics().receive_copied(&self.to, self.batches).await
     }
 }
 
@@ -178,6 +181,6 @@ impl Handler for TopicAutoCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().get_or_create_topic(&self.topic).await.map(drop)
+        cx.engine().topics().get_or_create_topic(&self.topic).await.map(drop)
     }
 }

@@ -42,8 +42,11 @@ impl Caller {
     /// As [`group`](Self::group).
     pub async fn describe_group(&self, name: &GroupName) -> Result<Option<ClassicGroup>> {
         let cx = self.coordinator()?.open("group.describe", &Permission::Group(name))?;
-        let group =
-            cx.engine().classic_group(name).or_else(|| cx.engine().has_offsets(name).then(empty));
+        let group = cx
+            .engine()
+            .groups()
+            .describe_classic(name)
+            .or_else(|| cx.engine().groups().has_offsets(name).then(empty));
         cx.confirmed(Ok(group)).await
     }
 
@@ -53,12 +56,12 @@ impl Caller {
     /// Forbidden without any right to consume.
     pub async fn groups(&self) -> Result<Vec<(GroupName, ClassicGroup)>> {
         let cx = self.route(|_| true).open("group.ls", &Permission::AnyTopic(Right::Consume))?;
-        let mut names = cx.engine().group_names();
+        let mut names = cx.engine().groups().names();
         names.retain(|name| {
             cx.engine().require_first_shard().is_ok() && cx.allows(Permission::Group(name))
         });
         let describe = |name: GroupName| {
-            (name.clone(), cx.engine().classic_group(&name).unwrap_or_else(empty))
+            (name.clone(), cx.engine().groups().describe_classic(&name).unwrap_or_else(empty))
         };
         cx.confirmed(Ok(names.into_iter().map(describe).collect())).await
     }
@@ -82,7 +85,7 @@ fn empty() -> ClassicGroup {
 impl Group {
     /// Joins, and waits until the next generation has formed.
     pub async fn join(&self, join: Join) -> Result<Joined, GroupError> {
-        self.confirmed(self.cx.engine().join_group(&self.name, join).await).await
+        self.confirmed(self.cx.engine().groups().join(&self.name, join).await).await
     }
 
     /// Returns a member's assignment. The leader passes those of all members.
@@ -92,7 +95,7 @@ impl Group {
         generation: i32,
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, GroupError> {
-        let assignment = self.cx.engine().sync_group(
+        let assignment = self.cx.engine().groups().sync(
             self.cx.principal(),
             &self.name,
             (member, generation),
@@ -103,17 +106,18 @@ impl Group {
 
     /// Renews a member's session.
     pub async fn heartbeat(&self, member: &str, generation: i32) -> Result<(), GroupError> {
-        self.confirmed(self.cx.engine().group_heartbeat(&self.name, member, generation)).await
+        self.confirmed(self.cx.engine().groups().heartbeat(&self.name, member, generation)).await
     }
 
     /// Removes a member, by its ID or its instance ID.
     pub async fn leave(&self, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
-        self.confirmed(self.cx.engine().leave_classic_group(&self.name, member, instance)).await
+        self.confirmed(self.cx.engine().groups().leave_classic(&self.name, member, instance)).await
     }
 
     /// Whether a static member has this instance ID.
     pub fn has_instance(&self, instance: &str) -> bool {
-        let members = self.cx.engine().classic_group(&self.name).map(|group| group.members);
+        let members =
+            self.cx.engine().groups().describe_classic(&self.name).map(|group| group.members);
         members.iter().flatten().any(|member| member.instance.as_deref() == Some(instance))
     }
 
@@ -123,7 +127,7 @@ impl Group {
     /// Forbidden unless the caller may commit offsets for it; unknown topic.
     pub fn partitions(&self, topic: &TopicName) -> Result<u32> {
         self.cx.caller.authorize("group.commit", &Permission::Topic(Right::Consume, topic))?;
-        Ok(self.cx.engine().partitions_for_groups(topic)?)
+        Ok(self.cx.engine().groups().partitions_for_groups(topic)?)
     }
 
     /// Commits offsets. A client that is not a member passes an empty ID and generation −1.
@@ -139,6 +143,7 @@ impl Group {
                 .require(Right::Consume, offsets.iter().map(|offset| &offset.partition.topic))?;
             self.cx
                 .engine()
+                .groups()
                 .commit_offsets(&self.name, Committer::Classic(member, generation), offsets)
                 .await
         };
@@ -147,8 +152,10 @@ impl Group {
 
     /// The committed offsets in the topics that the caller may consume.
     pub async fn offsets(&self) -> Result<Vec<CommittedOffset>> {
-        let mut offsets =
-            self.cx.confirmed(self.cx.engine().committed_offsets(&self.name, None).await).await?;
+        let mut offsets = self
+            .cx
+            .confirmed(self.cx.engine().groups().committed_offsets(&self.name, None).await)
+            .await?;
         offsets
             .retain(|offset| self.cx.principal().allows(Right::Consume, &offset.partition.topic));
         Ok(offsets)

@@ -44,7 +44,9 @@ impl Caller {
     pub fn topics(&self) -> BTreeMap<TopicName, TopicPlacement> {
         let mut names: Vec<_> =
             self.contents().values().flat_map(|shard| shard.topics.keys().cloned()).collect();
-        names.extend(self.contexts().flat_map(|cx| cx.engine().topics()).map(|topic| topic.name));
+        names.extend(
+            self.contexts().flat_map(|cx| cx.engine().topics().list()).map(|topic| topic.name),
+        );
         names.retain(|name| self.principal().sees(name));
         let topics =
             names.into_iter().filter_map(|name| self.place(&name).map(|place| (name, place)));
@@ -103,7 +105,7 @@ impl Caller {
 
     fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
         let local = |cx: Context| {
-            Some(TopicPlacement::new(cx.shard.id(), &*cx.engine().topic_record(topic).ok()?))
+            Some(TopicPlacement::new(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?))
         };
         self.contexts().find_map(local).or_else(|| {
             let contents = self.contents();

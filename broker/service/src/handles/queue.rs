@@ -41,10 +41,10 @@ impl Caller {
     /// # Errors
     /// Forbidden, unknown deployment, other shard.
     pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
-        let cx = self.route(|engine| engine.queue_settings(&name).is_ok());
+        let cx = self.route(|engine| engine.queues().settings(&name).is_ok());
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
         let cx = cx.open("queue.open", &Permission::Queue(right, &name))?;
-        let settings = cx.engine().queue_settings(&name).map_err(|error| cx.fault(error))?;
+        let settings = cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))?;
         Ok(Queue { cx, name, settings })
     }
 
@@ -52,8 +52,12 @@ impl Caller {
     pub fn queues(&self) -> Vec<Queue> {
         let mut queues = Vec::new();
         for cx in self.contexts() {
-            let visible =
-                cx.engine().queues().into_iter().filter(|(name, _)| any_right(&cx, name).is_some());
+            let visible = cx
+                .engine()
+                .queues()
+                .list()
+                .into_iter()
+                .filter(|(name, _)| any_right(&cx, name).is_some());
             queues.extend(visible.map(|(name, settings)| Queue { cx: cx.clone(), name, settings }));
         }
         queues.sort_by(|a, b| a.name.cmp(&b.name));
@@ -95,10 +99,10 @@ impl Queue {
     /// Forbidden without the right to consume.
     pub async fn skip_expired(&self) -> Result<()> {
         let engine = self.cx.engine();
-        if engine.has_lost_lanes(&self.name)
-            && engine.describe_deployment(&self.name)?.state != DeploymentStatus::Paused
+        if engine.deployments().has_lost_lanes(&self.name)
+            && engine.deployments().describe(&self.name)?.state != DeploymentStatus::Paused
         {
-            self.consumer()?.engine().resume_skipping_lost(&self.name).await?;
+            self.consumer()?.engine().deployments().resume_skipping_lost(&self.name).await?;
         }
         Ok(())
     }
@@ -114,7 +118,7 @@ impl Queue {
         partition: u32,
         offsets: Vec<Offset>,
     ) -> Result<DeadLettersMarked> {
-        let dlq = self.consumer()?.engine().describe_deployment(&name)?.settings.dlq;
+        let dlq = self.consumer()?.engine().deployments().describe(&name)?.settings.dlq;
         if !self.settings.on.contains(&dlq) {
             return Err(Fault::bad_request(format!(
                 "{name} no longer sends its dead letters to {}",
@@ -138,13 +142,14 @@ impl Queue {
     /// Unknown deployment.
     pub async fn stats(&self) -> Result<QueueStats> {
         let engine = self.cx.engine();
-        let lanes = self.cx.confirmed(engine.describe_deployment(&self.name)).await?.lanes;
+        let lanes = self.cx.confirmed(engine.deployments().describe(&self.name)).await?.lanes;
         let leased = lanes.iter().map(|lane| lane.in_flight).sum();
         Ok(QueueStats {
             available: lanes.iter().map(|lane| lane.lag).sum::<u64>().saturating_sub(leased),
             leased,
-            delayed: engine.schedules(0, |topic| self.settings.on.contains(topic)).total,
+            delayed: engine.schedules().list(0, |topic| self.settings.on.contains(topic)).total,
             modified_ts: engine
+                .deployments()
                 .versions(&self.name)?
                 .first()
                 .map(|version| version.created_ts)
@@ -154,7 +159,7 @@ impl Queue {
 
     /// Whether it issued a lease, which may have expired.
     pub fn has_issued(&self, lease: &LeaseId) -> bool {
-        self.cx.engine().has_issued(&self.name, lease)
+        self.cx.engine().queues().has_issued(&self.name, lease)
     }
 
     /// The ID of a topic in its shard, for deriving message IDs; 0 if it no longer exists.
@@ -162,7 +167,7 @@ impl Queue {
         topic
             .parse()
             .ok()
-            .and_then(|topic| self.cx.engine().topic_id(&topic).ok())
+            .and_then(|topic| self.cx.engine().topics().id(&topic).ok())
             .unwrap_or_default()
     }
 

@@ -21,7 +21,7 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn reader(&self, topic: &TopicName) -> Result<TopicReader> {
-        let cx = self.route(|engine| engine.topic_id(topic).is_ok());
+        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
         Ok(TopicReader {
             cx: cx.open("fetch", &Permission::Topic(Right::Consume, topic))?,
             topic: topic.clone(),
@@ -54,7 +54,7 @@ impl TopicReader {
     /// # Errors
     /// Unknown topic, other shard.
     pub async fn partitions(&self) -> Result<u32> {
-        self.cx.confirmed(self.cx.engine().partition_count(&self.topic).await).await
+        self.cx.confirmed(self.cx.engine().topics().partition_count(&self.topic).await).await
     }
 
     /// The offset of a position.
@@ -62,7 +62,9 @@ impl TopicReader {
     /// # Errors
     /// Unknown topic or partition, other shard, offset out of range.
     pub async fn offset(&self, partition: u32, position: StartPosition) -> Result<Offset> {
-        self.cx.confirmed(self.cx.engine().offset_of(&self.topic, partition, position).await).await
+        self.cx
+            .confirmed(self.cx.engine().topics().offset_of(&self.topic, partition, position).await)
+            .await
     }
 
     /// Reads about `bytes_max` bytes of batches, without waiting for new ones.
@@ -75,7 +77,8 @@ impl TopicReader {
         from: Offset,
         bytes_max: usize,
     ) -> Result<PartitionChunk> {
-        let chunk = self.cx.engine().read_partition(&self.topic, partition, from, bytes_max).await;
+        let chunk =
+            self.cx.engine().topics().read_partition(&self.topic, partition, from, bytes_max).await;
         self.cx.verify()?;
         self.cx.confirmed(chunk).await
     }
@@ -85,7 +88,11 @@ impl TopicReader {
     /// # Errors
     /// Unknown topic or partition, other shard.
     pub fn watch_end(&self, partition: u32) -> Result<watch::Receiver<Offset>> {
-        self.cx.engine().watch_end(&self.topic, partition).map_err(|error| self.cx.fault(error))
+        self.cx
+            .engine()
+            .topics()
+            .watch_end(&self.topic, partition)
+            .map_err(|error| self.cx.fault(error))
     }
 
     /// Awaits a long poll.
@@ -109,14 +116,15 @@ impl TopicReader {
     ) -> Result<Subscription> {
         self.partitions().await?;
         let Self { cx, topic } = self;
-        let topic_id = cx.engine().topic_id(&topic)?;
+        let topic_id = cx.engine().topics().id(&topic)?;
         if resumes.is_some_and(|id| id != topic_id) {
             let text = format!(
                 "cannot resume reading {topic}: it was deleted, and another topic has its name now; read that from earliest"
             );
             return Err(Fault::new(ErrorCode::TopicReplaced, text));
         }
-        let inner = cx.engine().subscribe(Subscribe { topic, partition, from, filter }).await?;
+        let inner =
+            cx.engine().topics().subscribe(Subscribe { topic, partition, from, filter }).await?;
         Ok(Subscription { cx, inner, topic_id })
     }
 }

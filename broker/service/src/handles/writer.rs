@@ -46,7 +46,7 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn writer(&self, topic: &TopicName) -> Result<TopicWriter> {
-        let cx = self.route(|engine| engine.topic_id(topic).is_ok());
+        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
         Ok(TopicWriter {
             cx: cx.open("produce", &Permission::Topic(Right::Produce, topic))?,
             topic: topic.clone(),
@@ -77,6 +77,7 @@ impl TopicWriter {
         let partitions = self
             .cx
             .engine()
+            .topics()
             .partition_count(&self.topic)
             .await
             .map_err(|error| self.cx.fault(error))?;
@@ -116,8 +117,12 @@ impl TopicWriter {
         for Produce { batch, .. } in &batches {
             cx.caller.record_received(batch.record_count(), batch.bytes().len());
         }
-        let durable =
-            cx.engine().produce_all(&topic, batches).await.map_err(|error| cx.fault(error))?;
+        let durable = cx
+            .engine()
+            .topics()
+            .produce_all(&topic, batches)
+            .await
+            .map_err(|error| cx.fault(error))?;
         Ok(async move {
             let acks =
                 durable.await.map_err(|error| cx.engine().redirect_if_moved(&topic, error))?;
@@ -167,7 +172,12 @@ impl TopicWriter {
         if record.append_ts.is_some() {
             return Ok(record.append_ts);
         }
-        match self.cx.engine().read_partition(&self.topic, record.partition, record.offset, 1).await
+        match self
+            .cx
+            .engine()
+            .topics()
+            .read_partition(&self.topic, record.partition, record.offset, 1)
+            .await
         {
             Err(Error::OffsetOutOfRange { .. }) => Ok(None),
             chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),

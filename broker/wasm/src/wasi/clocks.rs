@@ -19,7 +19,7 @@ use wasmtime_wasi::p2::bindings::io::poll as async_poll;
 use wasmtime_wasi::p2::bindings::sync::io::poll;
 use wasmtime_wasi::p2::{DynPollable, Pollable, subscribe};
 
-use crate::Failure;
+use crate::failure;
 use crate::host::Host;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -91,7 +91,7 @@ impl Host {
         let time = Arc::clone(&self.wasi().time);
         let wanted_ns = time.wanted_ns.swap(NEVER, Ordering::Relaxed);
         if wanted_ns == NEVER {
-            return Err(Failure::waits_forever().into());
+            return Err(failure::waits_forever().into());
         }
         let wait_ns = wanted_ns.saturating_sub(time.now_ns());
         self.meter.wait(Duration::from_nanos(wait_ns))?;

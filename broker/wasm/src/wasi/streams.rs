@@ -14,7 +14,7 @@ use wasmtime_wasi::p2::{
 };
 
 use super::clocks::now_or_never;
-use crate::Failure;
+use crate::failure;
 use crate::host::Host;
 use crate::lines::{Printed, SharedLines};
 
@@ -68,7 +68,7 @@ impl stderr::Host for Host {
 
 /// The result of a stream operation. Only streams that are always ready are ever created.
 fn expect_ready<T>(outcome: Option<StreamResult<T>>) -> StreamResult<T> {
-    outcome.unwrap_or_else(|| Err(StreamError::Trap(Failure::waits_forever().into())))
+    outcome.unwrap_or_else(|| Err(StreamError::Trap(failure::waits_forever().into())))
 }
 
 impl streams::Host for Host {

@@ -277,13 +277,13 @@ async fn consume(
     let (topic, out): (TopicName, TopicName) = (name.parse()?, format!("{name}-out").parse()?);
     let progress = terminal::counter("records");
     progress.set_length(plan.records);
-    engine.create_topic(&topic, 1, TopicPolicy::default()).await?;
+    engine.topics().create(&topic, 1, TopicPolicy::default()).await?;
     let mut in_flight = VecDeque::new();
     for number in 0..plan.batches() {
         let first = number * u64::from(plan.batch);
         let now = logmill_engine::clock::now();
         let batch = payload.batch(first, plan.records_of(number), now)?;
-        in_flight.push_back(engine.produce(&topic, 0, batch).await?);
+        in_flight.push_back(engine.topics().produce(&topic, 0, batch).await?);
         if in_flight.len() >= IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
         {
@@ -293,7 +293,7 @@ async fn consume(
     for ack in in_flight {
         ack.await?;
     }
-    let module = engine.upload_module(component.to_vec().into()).await?;
+    let module = engine.deployments().upload_module(component.to_vec().into()).await?;
     let name: DeploymentName = name.parse()?;
     let request = DeployRequest {
         world: Some(World::Consumer),
@@ -304,12 +304,12 @@ async fn consume(
         paused: true,
         ..DeployRequest::new(name.clone(), module.digest)
     };
-    engine.deploy(&Principal::Operator, request).await?;
+    engine.deployments().deploy(&Principal::Operator, request).await?;
     let started = Instant::now();
-    engine.resume(&name).await?;
+    engine.deployments().resume(&name).await?;
     loop {
         tokio::time::sleep(POLL).await;
-        let deployment = engine.describe_deployment(&name)?;
+        let deployment = engine.deployments().describe(&name)?;
         let done = deployment.counts.done;
         progress.set_position(done);
         if done >= plan.records {
@@ -321,9 +321,9 @@ async fn consume(
     }
     let elapsed = started.elapsed();
     progress.finish_and_clear();
-    engine.delete_deployment(&name).await?;
+    engine.deployments().delete(&name).await?;
     for topic in [topic, out, name.dead_letter_topic()] {
-        engine.delete_topic(&topic).await?;
+        engine.topics().delete(&topic).await?;
     }
     Ok(elapsed)
 }

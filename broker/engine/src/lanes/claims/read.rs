@@ -7,13 +7,13 @@ use std::sync::Arc;
 use logmill_log::{Log, StoredBatch};
 use logmill_model::internal::ClaimRecord;
 use logmill_model::{DeploymentId, Offset, PartitionId, RecordRef, RecordSource, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::views::recovery::recover;
+use logmill_state::views::view::{AppendPoint, LogChange, View};
 
 use super::table::{Fingerprint, Table};
 use crate::Error;
 use crate::limits::CLAIMS_READ_MAX;
-use crate::services::Services;
-use crate::views::recovery::recover;
-use crate::views::view::{AppendPoint, LogChange, View};
 
 /// Recovers the claims within the window.
 pub(super) async fn durable(
@@ -51,7 +51,7 @@ impl View for Table {
 /// **A module never waits for the disk.** If a claim is not in memory, the call is aborted; the
 /// lane [reads](ReadClaims::read) the claim and repeats the call.
 pub(crate) struct Claimants {
-    services: Arc<Services>,
+    db: Arc<Database>,
     partition: Option<PartitionId>,
     read: Arc<ReadClaims>,
 }
@@ -66,12 +66,8 @@ pub(crate) struct ReadClaims {
 }
 
 impl Claimants {
-    pub(crate) fn new(
-        services: Arc<Services>,
-        deployment: DeploymentId,
-        read: Arc<ReadClaims>,
-    ) -> Self {
-        Self { services, partition: PartitionId::claims_of(deployment), read }
+    pub(crate) fn new(db: Arc<Database>, deployment: DeploymentId, read: Arc<ReadClaims>) -> Self {
+        Self { db, partition: PartitionId::claims_of(deployment), read }
     }
 
     /// The record whose claim is at this offset of `_claims`; None if the claim is only on disk.
@@ -80,11 +76,11 @@ impl Claimants {
         let known = read.claims.get(&position).cloned();
         let known = known.or_else(|| claim_at(read.last.as_ref()?, position).ok());
         let in_memory = || {
-            let batches = self.services.log.read_tail(self.partition?, position, 1)?;
+            let batches = self.db.log.read_tail(self.partition?, position, 1)?;
             claim_at(batches.first()?, position).ok()
         };
         let ClaimRecord { source, offset } = known.or_else(in_memory)?;
-        let topic = self.services.views.catalog().display_topic(source.topic);
+        let topic = self.db.views.catalog().display_topic(source.topic);
         Some(RecordSource { topic, partition: source.index, offset })
     }
 
@@ -98,13 +94,13 @@ impl ReadClaims {
     /// Reads the claim at this offset of `_claims`, for a record of the lane.
     pub(crate) async fn read(
         &mut self,
-        services: &Services,
+        db: &Database,
         deployment: DeploymentId,
         record: Offset,
         position: Offset,
     ) -> Result<(), Error> {
         let partition = PartitionId::claims_of(deployment).ok_or_else(|| missing(position))?;
-        let batches = services.read(partition, position, 1).await?;
+        let batches = db.read(partition, position, 1).await?;
         let stored = batches.into_iter().next().ok_or_else(|| missing(position))?;
         let claim = claim_at(&stored, position)?;
         if record != self.record {

@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 
 use hashbrown::HashTable;
 use logmill_model::{Offset, Timestamp};
+use logmill_state::commit::fingerprints;
 
 use super::ring::{Ring, lower_half};
-use crate::commit::fingerprints;
 use crate::limits::CLAIMS_MAX;
 
 /// Number of index shards. Only one grows at a time, which bounds rehash pauses. With

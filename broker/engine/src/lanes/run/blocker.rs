@@ -1,10 +1,10 @@
 //! Conditions that block a lane from handling a record or writing its outcome.
 
 use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
+use logmill_state::delivery::AttemptResult;
 use logmill_wasm::Failure;
 
 use super::Run;
-use crate::delivery::AttemptResult;
 use crate::lanes::call::CallOutcome;
 use crate::lanes::store::ClaimWait;
 

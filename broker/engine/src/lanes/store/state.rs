@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use logmill_state::views::keyed_state::{KEY_OVERHEAD_BYTES, SharedKeyedState, StateChanges, cost};
 use logmill_wasm::StateLimitExceeded;
 
 use crate::limits::STATE_CALL_BYTES_MAX;
-use crate::views::keyed_state::{KEY_OVERHEAD_BYTES, SharedKeyedState, StateChanges, cost};
 
 const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     what: "changes of the state in one call",

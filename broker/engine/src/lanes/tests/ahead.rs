@@ -6,11 +6,11 @@ use std::task::Poll;
 
 use logmill_model::Outcome;
 use logmill_model::internal::Decision;
+use logmill_state::commit::CommitHandle;
 
 use super::super::breaker::FailureStreak;
 use super::claims::claiming;
 use super::*;
-use crate::commit::CommitHandle;
 use crate::lanes::claims::{ClaimLookup, HeldKeys};
 use crate::limits::{BROKEN_RECORDS_MAX, COMMITS_AHEAD_MAX};
 
@@ -46,7 +46,7 @@ async fn held() -> (MemoryStore, Bench, Arc<Scripted>) {
 
 /// Waits for this many outputs, and stops the lane.
 async fn finish(bench: &Bench, lane: tokio::task::JoinHandle<()>, outputs: u64) {
-    let mut ends = bench.services.views.watch(OUT);
+    let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(outputs))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
@@ -54,12 +54,12 @@ async fn finish(bench: &Bench, lane: tokio::task::JoinHandle<()>, outputs: u64) 
 
 /// Moves the cursor as an operator does: later commits of a running lane are rejected.
 async fn move_cursor(bench: &Bench, to: u64) -> CommitHandle {
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     let moved = Delivery::move_cursor(&cursor, |delivery| delivery.reset_to(Offset(to)));
     let moved: Vec<Record> = moved.records(LANE).map(|record| record.encode()).collect();
     let append = Append::new(PartitionId::CURSORS, RecordBatch::from_records(&moved).unwrap());
     let commit = Commit { appends: vec![append], ..Commit::default() };
-    bench.services.sequencer.propose(commit).await.unwrap()
+    bench.db.sequencer.propose(commit).await.unwrap()
 }
 
 /// Gives other tasks a chance to misbehave.
@@ -78,8 +78,8 @@ async fn the_next_run_is_handled_while_a_commit_waits_for_the_disk_and_is_invisi
     let (storage, bench, module) = held().await;
     let lane = tokio::spawn(bench.lane(&module).run());
     handled_ahead(&module).await;
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
-    assert_eq!(bench.services.log.end_offset(OUT), Offset(0));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
+    assert_eq!(bench.db.log.end_offset(OUT), Offset(0));
     storage.log.release();
     finish(&bench, lane, INPUTS).await;
     assert_eq!(values(&bench), expected(0));
@@ -112,7 +112,7 @@ async fn a_run_ahead_of_a_rejected_commit_has_no_effect() {
     assert!(matches!(soon(handle).await, Outcome::Committed(_)));
     finish(&bench, lane, INPUTS - 20).await;
     assert_eq!(values(&bench), expected(20));
-    let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+    let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.done, counts.outputs), (INPUTS - 20, INPUTS - 20));
     bench.close().await;
 }
@@ -127,7 +127,7 @@ async fn a_lane_that_is_stopped_finishes_its_commits_first() {
     soon(lane).await.unwrap();
     let seen = module.seen.lock().len() as u64;
     assert_eq!(
-        bench.services.views.cursor(LANE).unwrap().low_watermark(),
+        bench.db.views.cursor(LANE).unwrap().low_watermark(),
         Offset(seen),
         "every handled record is committed"
     );
@@ -221,7 +221,7 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let mut other = HeldKeys::none(claims, DEAD);
     soon(async {
         loop {
-            match other.try_claim("key".into(), Offset(0), bench.services.clock.now()).1 {
+            match other.try_claim("key".into(), Offset(0), bench.db.clock.now()).1 {
                 ClaimLookup::Held => tokio::task::yield_now().await,
                 ClaimLookup::Seen(_) => break,
                 lookup => panic!("{lookup:?}"),
@@ -266,15 +266,14 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
         bench.breaker.add(streak);
     }
     storage.log.release();
-    let mut ends = bench.services.views.watch(OUT);
+    let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(2 * RUN_RECORDS as u64))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     let claims = bench.deployment_store.claims(bench.window_ms);
     let mut other = HeldKeys::none(claims, DEAD);
     for key in RUN_RECORDS..3 * RUN_RECORDS {
-        let (_, lookup) =
-            other.try_claim(key.to_string().into(), Offset(0), bench.services.clock.now());
+        let (_, lookup) = other.try_claim(key.to_string().into(), Offset(0), bench.db.clock.now());
         assert!(matches!(lookup, ClaimLookup::Seen(_)), "{key}: {lookup:?}");
     }
     bench.close().await;

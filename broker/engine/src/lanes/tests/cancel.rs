@@ -30,7 +30,7 @@ async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committe
     bench.stop.send_replace(true);
     cancel.cancel();
     soon(lane).await.unwrap();
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!((cursor.record.next, cursor.parked()), (Offset(2), 0));
     assert_eq!(cursor.record.counts, Counts { done: 2, outputs: 2, ..Counts::default() });
 
@@ -45,7 +45,7 @@ async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committe
 async fn a_stopped_lane_does_not_wait_for_a_worker() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(1).await;
-    let pool = &bench.services.pool;
+    let pool = &bench.workers.pool;
     let busy = Arc::new(AtomicUsize::new(0));
     let mut others = Vec::new();
     let cores = std::thread::available_parallelism().unwrap().get();

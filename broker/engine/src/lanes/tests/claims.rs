@@ -3,12 +3,13 @@
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use logmill_model::internal::ClaimRecord;
+use logmill_state::clock::Clock;
+use logmill_state::testing::MockClock;
 use logmill_wasm::{Claim, SharedStateBackend};
 use tokio::task::JoinSet;
 
 use super::state::{damage, is_corrupt};
 use super::*;
-use crate::clock::{Clock, MockClock};
 use crate::lanes::claims::Claims;
 
 const OTHER: LaneId =
@@ -109,13 +110,14 @@ impl Bench {
 
     /// Runs lanes until they have handled all records, or the journal has failed. Returns whether they have.
     async fn run_all(&self, lanes: impl IntoIterator<Item = Lane>) -> bool {
-        let mut cursors = self.services.views.watch(PartitionId::CURSORS);
+        let mut cursors = self.db.views.watch(PartitionId::CURSORS);
         let mut lanes: JoinSet<()> = lanes.into_iter().map(Lane::run).collect();
-        let ends = || {
-            self.services.views.lanes_of(LANE.deployment).into_iter().all(|(lane, cursor)| {
-                cursor.low_watermark() == self.services.log.end_offset(lane.source)
-            })
-        };
+        let ends =
+            || {
+                self.db.views.lanes_of(LANE.deployment).into_iter().all(|(lane, cursor)| {
+                    cursor.low_watermark() == self.db.log.end_offset(lane.source)
+                })
+            };
         let at_end = async {
             while !ends() {
                 cursors.changed().await.unwrap();
@@ -143,7 +145,7 @@ impl Bench {
     }
 
     fn counts_of(&self, lane: LaneId) -> Counts {
-        self.services.views.cursor(lane).unwrap().record.counts
+        self.db.views.cursor(lane).unwrap().record.counts
     }
 
     fn declared(mut self) -> Self {
@@ -246,9 +248,9 @@ async fn a_record_whose_key_is_claimed_in_flight_waits_for_the_outcome() {
         assert!(claimed.try_recv().is_err());
         assert_eq!(bench.counts_of(OTHER), Counts::default());
         go.send(is_done).unwrap();
-        let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+        let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
         soon(async {
-            while bench.services.views.cursor(OTHER).unwrap().low_watermark() < Offset(1) {
+            while bench.db.views.cursor(OTHER).unwrap().low_watermark() < Offset(1) {
                 cursors.changed().await.unwrap();
             }
         })
@@ -295,7 +297,7 @@ async fn check_window(is_cut: bool) {
     for (pass, done, duplicates) in
         [(0, 1, 0), (WINDOW_MS - 1, 1, 1), (1, 2, 1), (WINDOW_MS - 1, 2, 2), (1, 3, 2)]
     {
-        mock_clock.pass(pass);
+        mock_clock.advance(pass);
         if is_cut {
             bench.close().await;
             storage.power_cut(pass);
@@ -330,7 +332,7 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
     bench.prepare(0).await;
     let module = claiming(|_, message| Ok(emit(text(message))));
     for (pass, done, duplicates) in [(0, 1, 0), (WINDOW_MS - 1, 1, 1), (1, 2, 1)] {
-        mock_clock.pass(pass);
+        mock_clock.advance(pass);
         bench.send(SOURCE, ["k".to_owned()]).await;
         assert!(bench.run_all([bench.lane_of(Arc::clone(&module))]).await);
         let counts = bench.counts_of(LANE);
@@ -338,7 +340,7 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
         if pass == 0 {
             mock_clock.set_ahead(0);
             clock.accept();
-            bench.services.sequencer.correct_time().await.unwrap();
+            bench.db.sequencer.correct_time().await.unwrap();
             bench.deployment_store.forget_claims();
         }
     }
@@ -367,9 +369,9 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     .await;
     let waiting = bench.status.lock().waiting.clone().unwrap();
     assert!(waiting.contains("claim limit reached"), "{waiting}");
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
-    mock_clock.pass(WINDOW_MS);
-    let mut ends = bench.services.views.watch(OUT);
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
+    mock_clock.advance(WINDOW_MS);
+    let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(5))).await.unwrap();
     assert_eq!(bench.outputs(), ["a", "b", "c", "d", "a"]);
     bench.stop.send_replace(true);

@@ -62,7 +62,7 @@ async fn a_run_decompresses_a_limited_number_of_bytes() {
     }
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let mut lane = bench.lane(&module);
-    let batches = bench.services.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
+    let batches = bench.db.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
     assert_eq!(batches.len(), 21, "one read returns all batches");
     let run = lane.next_run();
     let result = run.execute(Batches { new: batches, ..Batches::default() }).result;
@@ -102,7 +102,7 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
     .await;
     assert!(waiting().unwrap().starts_with("the batch at offset 2 cannot be read: "));
     assert_eq!(
-        bench.services.views.cursor(LANE).unwrap().low_watermark(),
+        bench.db.views.cursor(LANE).unwrap().low_watermark(),
         Offset(2),
         "earlier records are done"
     );

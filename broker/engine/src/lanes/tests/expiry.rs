@@ -15,7 +15,7 @@ async fn no_module_gets_an_expired_record_and_its_topic_decides_what_happens_to_
         let bench = Bench::open(&storage);
         bench.prepare(0).await;
         let policy = TopicPolicy { on_expired, ..TopicPolicy::default() };
-        let catalog = bench.services.views.catalog();
+        let catalog = bench.db.views.catalog();
         let topic =
             TopicRecord { policy, ..(**catalog.topic(&"in".parse().unwrap()).unwrap()).clone() };
         let record = CatalogRecord::Topic("in".parse().unwrap(), Some(topic));
@@ -30,7 +30,7 @@ async fn no_module_gets_an_expired_record_and_its_topic_decides_what_happens_to_
         bench.run(&module, 4).await;
         let seen: Vec<_> = module.seen.lock().iter().map(|message| message.offset).collect();
         assert_eq!(seen, [Some(Offset(1)), Some(Offset(3))]);
-        let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+        let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
         let dead = bench.read(DEAD);
         let expected = if on_expired == OnExpired::Drop { (2, 2, 0) } else { (2, 0, 2) };
         assert_eq!((counts.done, counts.expired, counts.dead_lettered), expected);
@@ -50,17 +50,18 @@ async fn a_delayed_output_waits_and_is_committed_with_the_outcome_of_its_input()
     bench.prepare(3).await;
     let module = module(|offset, _| {
         let year = 365 * 24 * 3_600_000;
-        let at = crate::clock::now().plus_ms([3_600_000, 0, year + 60_000][offset as usize]);
+        let at =
+            logmill_state::clock::now().plus_ms([3_600_000, 0, year + 60_000][offset as usize]);
         let headers = vec![Header::new("deliver-at", at.to_string()), Header::new("a", "1")];
         Ok(Verdict::Done(vec![Output { headers, ..output(offset, 0) }]))
     });
     bench.run(&module, 3).await;
-    let waiting = bench.services.views.schedules().pending(OUT.topic).collect::<Vec<_>>();
+    let waiting = bench.db.views.schedules().pending(OUT.topic).collect::<Vec<_>>();
     assert_eq!(waiting.len(), 1);
     // The time of the second has passed, and that of the third is too late.
     let out = bench.read(OUT);
     assert_eq!((out.len(), &out[0].headers[..]), (1, &[Header::new("a", "1")][..]));
-    let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+    let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.done, counts.outputs, counts.dead_lettered), (2, 2, 1));
     bench.close().await;
 }

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::internal::{Decision, DecisionsRecord};
+use logmill_state::views::cursors::LaneCursor;
 use proptest::prelude::*;
 
 use super::*;
-use crate::views::cursors::LaneCursor;
 
 /// A module's scripted response to one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl Model {
     }
 
     fn check(&self, bench: &Bench) {
-        let cursor = bench.services.views.cursor(LANE).unwrap();
+        let cursor = bench.db.views.cursor(LANE).unwrap();
         let end = Offset(self.inputs.len() as u64);
         assert_eq!((cursor.low_watermark(), cursor.parked_records.len()), (end, 0));
         assert_eq!(cursor.record.counts, counts(&self.inputs));
@@ -274,11 +274,11 @@ async fn run(model: &Model, parked_max: u64, cuts: &[u8]) {
     let last = bench(&storage, model.order, parked_max);
     last.run_lane(last.lane_of(Arc::new(model.clone())), until).await;
     model.check(&last);
-    let cursor: LaneCursor = last.services.views.cursor(LANE).unwrap();
+    let cursor: LaneCursor = last.db.views.cursor(LANE).unwrap();
     last.close().await;
     // A restart recovers the same cursor.
     let again = bench(&storage, model.order, parked_max);
-    assert_eq!(again.services.views.cursor(LANE).unwrap(), cursor);
+    assert_eq!(again.db.views.cursor(LANE).unwrap(), cursor);
     again.close().await;
 }
 

@@ -1,7 +1,8 @@
 //! `order = key`: a failing record blocks its key and nothing else.
 
+use logmill_state::database::CatalogChange;
+
 use super::*;
-use crate::services::CatalogChange;
 
 const KEYS: u64 = 5;
 const INPUTS: u64 = 120;
@@ -59,7 +60,7 @@ fn check(bench: &Bench, inputs: u64) {
         let of_key = outputs.iter().filter(|at| *at % KEYS == key && !at.is_multiple_of(7));
         assert!(of_key.is_sorted(), "records of key {key} are out of order");
     }
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!((cursor.parked_records.len(), cursor.low_watermark()), (0, Offset(inputs)));
 }
 
@@ -99,11 +100,11 @@ async fn a_key_that_keeps_failing_blocks_no_other() {
     };
     let healthy = (0..INPUTS).filter(|at: &u64| at % KEYS != 1 || at.is_multiple_of(7)).count();
     let lane = tokio::spawn(bench.lane(&module(poisoned)).run());
-    let mut ends = bench.services.views.watch(OUT);
+    let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(healthy as u64))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!(cursor.parked_records.len() + healthy, INPUTS as usize);
     assert_eq!((cursor.low_watermark(), cursor.record.next), (Offset(1), Offset(INPUTS)));
     let tried: Vec<_> = cursor
@@ -137,7 +138,7 @@ async fn a_lane_at_its_limit_of_parked_records_reports_it_and_waits() {
     .await;
     let waiting = bench.status.lock().waiting.clone().unwrap();
     assert!(waiting.contains("4 records") && waiting.contains("parked"), "{waiting}");
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().record.next, Offset(4));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().record.next, Offset(4));
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     bench.stop.send_replace(false);
@@ -157,13 +158,13 @@ async fn records_parked_by_key_are_settled_first_after_a_change_to_the_order_of_
         }
         _ => Ok(Verdict::Done(vec![output(offset, 0)])),
     };
-    let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+    let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(once)).run());
     soon(cursors.wait_for(|end| *end > Offset(2))).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     bench.stop.send_replace(false);
-    assert!(!bench.services.views.cursor(LANE).unwrap().parked_records.is_empty());
+    assert!(!bench.db.views.cursor(LANE).unwrap().parked_records.is_empty());
     let mut bench = bench;
     bench.order = Order::Partition;
     bench.append(SOURCE, &[Record::default()]).await;
@@ -181,10 +182,9 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     let later = |_, _| {
         Ok(Verdict::Retry(RetryRequest { after_ms: Some(1_000_000), reason: "later".into() }))
     };
-    let mut cursors = bench.services.views.watch(PartitionId::CURSORS);
+    let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
-    let parked =
-        || bench.services.views.cursor(LANE).map_or(0, |cursor| cursor.parked_records.len());
+    let parked = || bench.db.views.cursor(LANE).map_or(0, |cursor| cursor.parked_records.len());
     soon(cursors.wait_for(|_| parked() == 20)).await.unwrap();
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
@@ -194,14 +194,11 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     };
     append(CursorsRecord::Cursor(LANE, None)).await;
     // As a deploy does before it creates a lane.
-    bench.services.change_catalog(|_| Ok((CatalogChange::default(), ()))).await.unwrap();
+    bench.db.change_catalog(|_| Ok((CatalogChange::default(), ()))).await.unwrap();
     append(CursorsRecord::Cursor(LANE, Some(LaneCursor::new(1, Offset(0)).record))).await;
-    assert!(bench.services.views.cursor(LANE).unwrap().parked_records.is_empty());
+    assert!(bench.db.views.cursor(LANE).unwrap().parked_records.is_empty());
     bench.close().await;
     let bench = Bench::open(&storage).by_key();
-    assert!(
-        bench.services.views.cursor(LANE).unwrap().parked_records.is_empty(),
-        "nor after a restart"
-    );
+    assert!(bench.db.views.cursor(LANE).unwrap().parked_records.is_empty(), "nor after a restart");
     bench.close().await;
 }

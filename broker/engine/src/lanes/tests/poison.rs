@@ -10,7 +10,7 @@ async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     let parked_record =
         ParkedRecord { key: 1, bytes: 10, failed: None, crashes: MAX_ATTEMPTS, place: None };
     let parked_record = CursorsRecord::Parked(LANE, Offset(0), Some(parked_record));
-    let mut cursor = bench.services.views.cursor(LANE).unwrap().record;
+    let mut cursor = bench.db.views.cursor(LANE).unwrap().record;
     cursor.next = Offset(1);
     let cursor = CursorsRecord::Cursor(LANE, Some(cursor));
     bench.append(PartitionId::CURSORS, &[cursor.encode(), parked_record.encode()]).await;
@@ -30,7 +30,7 @@ async fn waits_as(bench: &Bench, why: &str) {
 }
 
 async fn check_dead_letter(bench: &Bench, lane: tokio::task::JoinHandle<()>, module: &Scripted) {
-    until(|| bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(2)).await;
+    until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(2)).await;
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     let dead_letters: Vec<_> =
@@ -53,13 +53,13 @@ async fn a_record_that_has_to_be_dead_lettered_waits_for_a_full_disk_and_commits
     let module = module(done);
     let lane = at_the_limit(&bench, &module).await;
     bench.fill(&storage, CommitClass::Produce).await;
-    let cursors = bench.services.log.end_offset(PartitionId::CURSORS);
+    let cursors = bench.db.log.end_offset(PartitionId::CURSORS);
     let lane = tokio::spawn(lane.run());
     waits_as(&bench, "disk full").await;
     for _ in 0..1000 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(bench.services.log.end_offset(PartitionId::CURSORS), cursors);
+    assert_eq!(bench.db.log.end_offset(PartitionId::CURSORS), cursors);
     storage.set_capacity(None);
     check_dead_letter(&bench, lane, &module).await;
     bench.close().await;

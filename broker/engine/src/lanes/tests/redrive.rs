@@ -2,13 +2,13 @@
 
 use logmill_model::internal::RecordPosition;
 use logmill_model::{DeadLetterStatus, Header, Timestamp};
+use logmill_state::database::CatalogChange;
+use logmill_state::delivery::{RedriveCandidate, RedriveOutcome};
+use logmill_state::seed::key_hash;
 
 use super::*;
-use crate::delivery::{RedriveCandidate, RedriveOutcome};
 use crate::lanes::redrive::redrive;
 use crate::limits::HOPS_MAX;
-use crate::seed::key_hash;
-use crate::services::CatalogChange;
 
 const KEYS: u64 = 4;
 const INPUTS: u64 = 80;
@@ -21,7 +21,7 @@ impl Bench {
 
     /// Appends more records, with few keys.
     async fn add_keyed(&self, records: u64) {
-        let end = self.services.log.end_offset(SOURCE).0;
+        let end = self.db.log.end_offset(SOURCE).0;
         let inputs: Vec<_> = (end..end + records).map(input).collect();
         for chunk in inputs.chunks(7) {
             self.append(SOURCE, chunk).await;
@@ -37,7 +37,7 @@ impl Bench {
     }
 
     fn open_dead_letters(&self) -> Vec<RedriveCandidate> {
-        let marks = self.services.views.dead_letters();
+        let marks = self.db.views.dead_letters();
         let is_open =
             |letter: &RedriveCandidate| marks.status(letter.position) == DeadLetterStatus::Open;
         self.dead_letters().into_iter().filter(is_open).collect()
@@ -45,9 +45,9 @@ impl Bench {
 
     /// Redrives dead letters while no lane runs.
     async fn redrive(&self, candidates: &[RedriveCandidate]) -> Result<Vec<RedriveOutcome>, Error> {
-        let cursor = self.services.views.cursor(LANE).unwrap();
+        let cursor = self.db.views.cursor(LANE).unwrap();
         let mut delivery = Delivery::load(self.policy(), &cursor, Timestamp(u64::MAX));
-        redrive(&self.services, LANE, &mut delivery, candidates).await
+        redrive(&self.db, LANE, &mut delivery, candidates).await
     }
 
     /// Redrives dead letters of the running lane.
@@ -70,7 +70,7 @@ impl Bench {
     }
 
     fn counts(&self) -> Counts {
-        self.services.views.cursor(LANE).unwrap().record.counts
+        self.db.views.cursor(LANE).unwrap().record.counts
     }
 }
 
@@ -142,7 +142,7 @@ async fn redriven_records_come_before_later_ones_of_their_key() {
         // Newer records exist already, and have to wait.
         bench.add_keyed(INPUTS).await;
         assert!(all_accepted(&bench.redrive(&dead_letters).await.unwrap()));
-        let cursor = bench.services.views.cursor(LANE).unwrap();
+        let cursor = bench.db.views.cursor(LANE).unwrap();
         assert_eq!(
             (cursor.low_watermark(), cursor.parked()),
             (Offset(INPUTS), 27),
@@ -268,15 +268,8 @@ async fn redriven_records_count_toward_the_limit_of_parked_ones() {
         outcomes.iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
         "{outcomes:?}"
     );
-    let parked_records: Vec<u64> = bench
-        .services
-        .views
-        .cursor(LANE)
-        .unwrap()
-        .parked_records
-        .keys()
-        .map(|offset| offset.0)
-        .collect();
+    let parked_records: Vec<u64> =
+        bench.db.views.cursor(LANE).unwrap().parked_records.keys().map(|offset| offset.0).collect();
     assert_eq!(parked_records, [0, 3, 6, 9, 12, 15, 18], "the first ones are first");
     bench.close().await;
 }
@@ -327,7 +320,7 @@ async fn redriven_dead_letters_are_open_again_when_their_lane_ends() {
     bench.redrive(&bench.dead_letters()[..4]).await.unwrap();
     assert_eq!(bench.open_dead_letters().len(), 6);
     bench.append(PartitionId::CURSORS, &[CursorsRecord::Cursor(LANE, None).encode()]).await;
-    bench.services.change_catalog(|_| Ok((CatalogChange::default(), ()))).await.unwrap();
+    bench.db.change_catalog(|_| Ok((CatalogChange::default(), ()))).await.unwrap();
     assert_eq!(bench.open_dead_letters().len(), 10);
     bench.close().await;
 }
@@ -342,7 +335,7 @@ async fn an_idle_lane_wakes_up_for_a_redrive() {
         bench.run(&module(poisoned), 30).await;
         let dead_letters = bench.dead_letters();
         let module = module(healthy);
-        let mut ends = bench.services.views.watch(OUT);
+        let mut ends = bench.db.views.watch(OUT);
         let lane = tokio::spawn(bench.lane(&module).run());
         assert!(all_accepted(&soon(bench.send_redrive(&dead_letters)).await.unwrap()));
         soon(ends.wait_for(|end| *end == Offset(30))).await.unwrap();
@@ -364,7 +357,7 @@ async fn a_redrive_repeats_no_call_of_a_running_lane() {
     bench.run(&module(poisoned), INPUTS).await;
     let dead_letters = bench.dead_letters();
     let module = module(healthy);
-    let mut ends = bench.services.views.watch(OUT);
+    let mut ends = bench.db.views.watch(OUT);
     let lane = tokio::spawn(bench.lane(&module).run());
     for dead_letter in &dead_letters {
         bench.add_keyed(9).await;
@@ -457,10 +450,10 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     for hops in [HOPS_MAX, HOPS_MAX + 1] {
         let append = Append::new(SOURCE, RecordBatch::from_records([&input(hops.into())]).unwrap());
         let appends = vec![Append { hops, ..append }];
-        bench.services.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        bench.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     }
     let hops = |partition| {
-        let read = wait(bench.services.read(partition, Offset(0), 1 << 20)).unwrap();
+        let read = wait(bench.db.read(partition, Offset(0), 1 << 20)).unwrap();
         read.iter().map(|stored| stored.envelope.hops).collect::<Vec<_>>()
     };
     let reject = module(|_, _| Ok(Verdict::DeadLetter("bad".into())));

@@ -9,7 +9,7 @@ impl Bench {
     async fn propose(&self, class: CommitClass) -> Result<(), Error> {
         let record = Record { value: Some(vec![1; 1000].into()), ..Record::default() };
         let appends = vec![Append::new(OUT, RecordBatch::from_records([&record]).unwrap())];
-        self.services.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
+        self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
     }
 
     /// Fills the disk until commits of this class are rejected.
@@ -26,7 +26,7 @@ impl Bench {
     }
 
     fn level(&self) -> DiskLevel {
-        self.services.space_level()
+        self.db.space_level()
     }
 
     pub(super) fn waits(&self) -> Option<String> {
@@ -52,12 +52,12 @@ async fn on_a_full_disk_lanes_continue_up_to_the_first_output() {
     bench.prepare(INPUTS as usize).await;
     bench.fill(&storage, CommitClass::Produce).await;
     assert_eq!(bench.level(), DiskLevel::Full);
-    let outputs = bench.services.log.end_offset(OUT);
+    let outputs = bench.db.log.end_offset(OUT);
 
     let lane = tokio::spawn(bench.lane(&module(rare_outputs)).run());
     until(|| bench.waits().is_some()).await;
     assert_eq!(bench.waits().as_deref(), Some("disk full"));
-    let cursor = bench.services.views.cursor(LANE).unwrap();
+    let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!(
         (cursor.low_watermark(), cursor.record.counts.dropped, cursor.record.counts.done),
         (Offset(12), 12, 0)
@@ -65,10 +65,10 @@ async fn on_a_full_disk_lanes_continue_up_to_the_first_output() {
     assert_eq!(bench.level(), DiskLevel::Full, "there is room for cursors");
 
     storage.set_capacity(None);
-    until(|| bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
-    assert_eq!(bench.services.log.end_offset(OUT), outputs.next());
+    until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
+    assert_eq!(bench.db.log.end_offset(OUT), outputs.next());
     assert_eq!(bench.read(DEAD).len(), 1);
-    let counts = bench.services.views.cursor(LANE).unwrap().record.counts;
+    let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.dropped, counts.done, counts.dead_lettered), (28, 1, 1));
     bench.propose(CommitClass::Produce).await.unwrap();
     bench.stop.send_replace(true);
@@ -94,7 +94,7 @@ async fn on_a_critical_disk_only_commits_that_free_space_are_accepted_and_no_mod
     }
 
     storage.set_capacity(None);
-    until(|| bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
+    until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     bench.close().await;
@@ -120,9 +120,9 @@ async fn outputs_are_written_once_when_the_broker_is_killed_while_the_disk_is_fu
         let storage = FaultyStorage::new();
         let bench = Bench::open(&storage);
         bench.prepare(INPUTS as usize).await;
-        let prepared = bench.services.log.end_offset(OUT);
+        let prepared = bench.db.log.end_offset(OUT);
         bench.fill(&storage, CommitClass::Produce).await;
-        let filled = bench.services.log.end_offset(OUT).0 - prepared.0;
+        let filled = bench.db.log.end_offset(OUT).0 - prepared.0;
         let module = module(every_outcome);
         let lane = tokio::spawn(bench.lane(&module).run());
         until(|| bench.waits().is_some()).await;
@@ -134,11 +134,10 @@ async fn outputs_are_written_once_when_the_broker_is_killed_while_the_disk_is_fu
         let bench = Bench::open(&storage);
         let lane = tokio::spawn(bench.lane(&module).run());
         storage.set_capacity(None);
-        until(|| bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS))
-            .await;
+        until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
         bench.stop.send_replace(true);
         soon(lane).await.unwrap();
-        assert_eq!(bench.services.log.end_offset(OUT).0, filled + 30, "seed {seed}");
+        assert_eq!(bench.db.log.end_offset(OUT).0, filled + 30, "seed {seed}");
         assert_eq!(bench.read(DEAD).len(), 20, "seed {seed}");
         bench.close().await;
     }
@@ -174,9 +173,9 @@ async fn changes_of_state_wait_for_a_full_disk_as_outputs_do() {
     let lane = tokio::spawn(bench.lane_of(Arc::new(Silent)).run());
     until(|| bench.waits().is_some()).await;
     assert_eq!(bench.waits().as_deref(), Some("disk full"));
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(10));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(10));
     storage.set_capacity(None);
-    until(|| bench.services.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
+    until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
     assert_eq!(bench.deployment_store.lane(SOURCE).read().after(None).count() as u64, INPUTS - 10);

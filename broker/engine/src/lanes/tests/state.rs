@@ -74,10 +74,10 @@ async fn check(bench: &Bench) {
     let expected: Vec<u64> = (0..INPUTS).filter(|at| !matches!(at % 7, 1 | 2)).collect();
     assert_eq!(counts.values().sum::<u64>(), expected.len() as u64);
     let counted = counts.into_iter().map(|(key, count)| (key, count.to_string())).collect();
-    bench.deployment_store.recover(&bench.services).await.unwrap();
+    bench.deployment_store.recover(&bench.db).await.unwrap();
     assert_eq!(keys_of(&bench.deployment_store), counted);
     let recover = DeploymentStore::new(LANE.deployment);
-    recover.recover(&bench.services).await.unwrap();
+    recover.recover(&bench.db).await.unwrap();
     assert_eq!(keys_of(&recover), counted);
 }
 
@@ -152,7 +152,7 @@ async fn a_lane_that_may_have_lost_state_is_halted_until_the_loss_is_accepted() 
     assert!(why.contains("repair --accept-loss"), "{why}");
     bench.stop.send_replace(true);
     soon(lane).await.unwrap();
-    assert_eq!(bench.services.views.cursor(LANE).unwrap().low_watermark(), Offset(INPUTS));
+    assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(INPUTS));
     bench.close().await;
     let storage_of_repair: Arc<dyn logmill_log::storage::Storage> = Arc::new(storage.clone());
     assert_eq!(

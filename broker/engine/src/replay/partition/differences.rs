@@ -78,9 +78,7 @@ impl PartitionReplay<'_> {
         if first.outputs > 0 && first.decision == Decision::Done {
             for (topic, partition, written) in self.job.wait(self.outputs_of(offset, first.at))? {
                 let record = match written {
-                    Some(offset) => {
-                        self.job.wait(self.job.services.record_at(partition, offset))?
-                    }
+                    Some(offset) => self.job.wait(self.job.db.record_at(partition, offset))?,
                     None => None,
                 };
                 match record {
@@ -101,7 +99,7 @@ impl PartitionReplay<'_> {
         offset: Offset,
         decision: Offset,
     ) -> Result<Vec<(TopicName, PartitionId, Option<Offset>)>, Error> {
-        let services = &self.job.services;
+        let db = &self.job.db;
         let Some(((csn, ts), record)) = self.job.decision_at(decision).await? else {
             return Ok(Vec::new());
         };
@@ -111,13 +109,13 @@ impl PartitionReplay<'_> {
         for (partition, place) in found.map(|found| found.outputs).unwrap_or_default() {
             let topic = match partition.topic {
                 TopicId::REQUESTS => Some(TopicName::requests()),
-                id => services.views.catalog().topic_name(id).cloned(),
+                id => db.views.catalog().topic_name(id).cloned(),
             };
             if let Some(topic) = topic {
                 locations.push((
                     topic,
                     partition,
-                    find_in_commit(services, partition, csn, ts, place).await?,
+                    find_in_commit(db, partition, csn, ts, place).await?,
                 ));
             }
         }

@@ -10,15 +10,16 @@ use logmill_model::{
     Append, Commit, CommitClass, DeadLetterStatus, Offset, PartitionId, RecordBatch, Rejection,
     ReplayMode,
 };
+use logmill_state::delivery::RecordWrite;
+use logmill_state::views::batches::batches;
+use logmill_state::views::replays::revision_precondition;
 
 use super::PartitionReplay;
 use crate::Error;
 use crate::limits::{REPLAY_COMMIT_EVERY, RUN_BYTES_MAX, RUN_RECORDS_MAX};
-use crate::modules::outputs::{OutputsHash, RecordWrite, TopicMissing};
+use crate::modules::outputs::{OutputsHash, TopicMissing};
 use crate::replay::runner::Handled;
 use crate::replay::shadow_topic;
-use crate::views::batches::batches;
-use crate::views::replays::revision_precondition;
 
 impl PartitionReplay<'_> {
     /// Adds the effects of a record to the next commit.
@@ -37,7 +38,7 @@ impl PartitionReplay<'_> {
             Decision::DeadLettered(_) if !open.is_empty() => return Ok(()),
             _ => {}
         }
-        let catalog = job.services.views.catalog();
+        let catalog = job.db.views.catalog();
         let mut partitions = Vec::new();
         let mut hash = OutputsHash::default();
         for write in outputs.into_iter().chain(dead_letter) {
@@ -63,7 +64,7 @@ impl PartitionReplay<'_> {
         }
         if is_live {
             let source = self.range.source;
-            let now = job.services.clock.now();
+            let now = job.db.clock.now();
             let version = job.record.version.number;
             let decisions = self.unsent.decisions.get_or_insert_with(|| DecisionsRecord {
                 replay: Some(job.id.0),
@@ -84,7 +85,7 @@ impl PartitionReplay<'_> {
         decision: Offset,
     ) -> Result<Option<(RecordPosition, DeadLetterStatus)>, Error> {
         let written = self.outputs_of(offset, decision).await?;
-        let dead_letters = self.job.services.views.dead_letters();
+        let dead_letters = self.job.db.views.dead_letters();
         let position = written
             .into_iter()
             .find_map(|(_, partition, offset)| Some(RecordPosition { partition, offset: offset? }));
@@ -120,8 +121,7 @@ impl PartitionReplay<'_> {
         let unsent = std::mem::take(&mut self.unsent);
         let record = ReplaysRecord::Progress(job.id, source, Some(progress.clone()));
         let records = unsent.differences.iter().chain([&record]).map(ReplaysRecord::encode);
-        let mut appends: Vec<Append> =
-            unsent.outputs.into_appends(&job.services.schedule_ids).collect();
+        let mut appends: Vec<Append> = unsent.outputs.into_appends(&job.db.schedule_ids).collect();
         let class = match appends.is_empty() {
             true => CommitClass::Progress,
             false => CommitClass::Produce,
@@ -137,7 +137,7 @@ impl PartitionReplay<'_> {
             appends.push(Append::new(partition, RecordBatch::from_records([&decisions.encode()])?));
         }
         if !unsent.dead_letters.is_empty() {
-            let dead_letters = job.services.views.dead_letters();
+            let dead_letters = job.db.views.dead_letters();
             let is_open = |position: &RecordPosition| {
                 dead_letters.status(*position) == DeadLetterStatus::Open
             };
@@ -156,7 +156,7 @@ impl PartitionReplay<'_> {
         if let Some((claims, partition)) = &claims {
             appends.extend(batches(claims.records())?.into_iter().map(append(*partition)));
         }
-        let committed = job.wait(job.services.commit(Commit { appends, preconditions, class }))?;
+        let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {
             claims.mark_durable(*base, committed.time);
         }

@@ -1,11 +1,14 @@
 //! Routes produced records through the topic's routers and bindings.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DeploymentName, LogLevel, Message, PlainBatch, TopicName, Unrouted};
+use logmill_state::database::Database;
+use logmill_state::delivery::RecordWrite;
+use logmill_state::seed::seed;
+use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Failure};
 
 use super::Produce;
@@ -13,18 +16,9 @@ use crate::Error;
 use crate::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
 use crate::matching::MatchInput;
 use crate::matching::bindings::Bindings;
-use crate::modules::active_version::ActiveVersion;
-use crate::modules::outputs::{BatchAccumulator, RecordWrite, TopicMissing};
+use crate::modules::active_version::Router;
+use crate::modules::outputs::{BatchAccumulator, TopicMissing};
 use crate::modules::pool::yield_if_preempted;
-use crate::seed::seed;
-use crate::services::Services;
-use crate::views::catalog::Catalog;
-
-/// A router that is ready to run.
-pub(crate) struct Router {
-    pub(crate) deployment: DeploymentName,
-    pub(crate) active: Arc<ActiveVersion>,
-}
 
 /// The routers and bindings of a topic.
 pub(super) struct Routes {
@@ -36,7 +30,7 @@ pub(super) struct Routes {
 
 /// One batch that the topic's routers and bindings handle.
 pub(super) struct Route<'a> {
-    services: &'a Services,
+    db: &'a Database,
     topic: &'a TopicName,
     partition: u32,
     /// The index of its append; None if its records cannot be duplicates.
@@ -49,7 +43,7 @@ pub(super) struct Route<'a> {
 impl<'a> Route<'a> {
     /// The outputs of the routers and bindings for all batches together.
     pub(super) fn all(
-        services: &'a Services,
+        db: &'a Database,
         topic: &'a TopicName,
         batches: &[Produce],
         routes: &Routes,
@@ -60,7 +54,7 @@ impl<'a> Route<'a> {
             let records = batch.decompressed(BATCH_BYTES_MAX)?;
             let crc = batch.crc();
             let append = routes.has_keys.then_some(append);
-            let route = Self { services, topic, partition: *partition, append, records, crc };
+            let route = Self { db, topic, partition: *partition, append, records, crc };
             let mut routers = routes.routers.iter();
             routers.try_for_each(|router| route.run_router(router, started, &mut outputs))?;
             route.copy(&routes.bindings, started, &mut outputs)?;
@@ -76,7 +70,7 @@ impl<'a> Route<'a> {
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         let Some((first, _)) = bindings.first_of(self.topic) else { return Ok(()) };
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         for record in &self.records {
             // Expressions cannot be preempted, so yield between records.
             yield_if_preempted(&|| false);
@@ -130,14 +124,14 @@ impl<'a> Route<'a> {
         started: Instant,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
-        let now = self.services.clock.now();
+        let now = self.db.clock.now();
         let active = &router.active;
         let name = &router.deployment;
         let failed = |index, failure: Failure| {
             rejected(name, index, failure.reason.as_str(), failure.detail)
         };
         let mut instance = active.take_instance(now).map_err(|failure| failed(0, failure))?;
-        let catalog = self.services.views.catalog();
+        let catalog = self.db.views.catalog();
         let seed = seed(&router.deployment, self.topic, self.partition);
         for record in &self.records {
             let index = record.offset_delta;

@@ -7,8 +7,9 @@ use std::time::Instant;
 use logmill_model::{PlainBatch, Timestamp, TopicName};
 
 use super::{Ack, Produce, with_records};
+use crate::Error;
 use crate::spans::{HEADER, Span, TraceParent, Tracer, Work};
-use crate::{Engine, Error};
+use crate::topics::Topics;
 
 /// The tracing state of a produce request.
 pub(super) struct TracedProduce {
@@ -29,12 +30,12 @@ struct TracedRecord {
 impl TracedProduce {
     /// Starts the spans, if tracing is enabled.
     pub(super) async fn begin(
-        engine: &Engine,
+        topics: &Topics,
         topic: &TopicName,
         batches: &[Produce],
     ) -> Result<Option<Self>, Error> {
-        let Some(tracer) = &engine.options().tracer else { return Ok(None) };
-        let started = (engine.now(), Instant::now());
+        let Some(tracer) = &topics.supervisor.lane_services().tracer else { return Ok(None) };
+        let started = (topics.db.now(), Instant::now());
         let mut traced = Vec::new();
         for Produce { partition, batch, .. } in batches {
             let records =

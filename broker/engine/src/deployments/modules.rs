@@ -1,0 +1,60 @@
+//! Uploads modules, and removes those that no version uses.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use logmill_model::{CommitClass, ModuleDescription};
+use tokio::sync::watch;
+
+use crate::Error;
+use crate::deployments::Deployments;
+use crate::limits::UNUSED_MODULES_EVERY;
+
+impl Deployments {
+    /// Uploads a module: checks it, compiles it, and stores it under its digest. Uploading the same
+    /// bytes again changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::ModuleRejected`]; [`Error::DiskFull`]; [`Error::Log`] if it cannot be stored.
+    pub async fn upload_module(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
+        self.db.check_space(CommitClass::Produce)?;
+        let modules = &self.supervisor.modules;
+        let compiler = Arc::clone(modules);
+        let component = bytes.clone();
+        let compile = move || compiler.compile(&component);
+        let module =
+            tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)??;
+        modules.keep(module.description().digest, bytes).await?;
+        Ok(module.description().clone())
+    }
+}
+
+impl Deployments {
+    /// Removes the modules that no version uses. Does nothing while a change is in progress, which
+    /// may be about to use one.
+    pub(crate) async fn remove_unused_modules(&self) {
+        let Some(_control) = self.supervisor.control.try_lock_all() else { return };
+        // A backup copies the modules of the versions that existed when it started, and a corrupt
+        // catalog may not list all versions.
+        if self.backups.progress().is_some() || self.db.quarantine.everything().is_some() {
+            return;
+        }
+        let named = self.db.views.catalog().modules();
+        if let Err(error) = self.supervisor.modules.remove_unused(&named, Instant::now()).await {
+            tracing::warn!(%error, "failed to remove unused modules; will retry");
+        }
+    }
+}
+
+/// Removes unused modules periodically, until `stop` is set.
+pub(crate) async fn run(deployments: Deployments, mut stop: watch::Receiver<bool>) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(UNUSED_MODULES_EVERY) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+        deployments.supervisor.modules.forget_unused(Instant::now());
+        deployments.remove_unused_modules().await;
+    }
+}

@@ -1,0 +1,37 @@
+//! The threads and the memory that modules run with.
+
+use std::num::NonZero;
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use super::machine_memory;
+use super::pool::Pool;
+use crate::limits::{CONSUMER_NICENESS, INSTANCES_MAX, INSTANCES_MEMORY_PART};
+
+/// Shared by all deployments of an engine.
+pub(crate) struct Workers {
+    /// Runs consumers.
+    pub(crate) pool: Pool,
+    /// Runs routers and filters, for which a client waits.
+    pub(crate) front_pool: Pool,
+    /// Permits for the instances that lanes cache between runs: one per MiB, at least one each.
+    pub(crate) instances: Arc<Semaphore>,
+}
+
+impl Workers {
+    pub(crate) fn start() -> std::io::Result<Self> {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Ok(Self {
+            pool: Pool::start(cores, CONSUMER_NICENESS)?,
+            front_pool: Pool::start(cores, 0)?,
+            instances: Arc::new(Semaphore::new(instances_mib_max())),
+        })
+    }
+}
+
+/// The memory budget for instances that lanes cache, in MiB.
+fn instances_mib_max() -> usize {
+    let mib = (machine_memory::total_bytes() / INSTANCES_MEMORY_PART) >> 20;
+    usize::try_from(mib).map_or(INSTANCES_MAX, |mib| mib.clamp(1, INSTANCES_MAX))
+}

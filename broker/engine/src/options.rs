@@ -1,0 +1,78 @@
+//! The options of an engine.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::{Cluster, LogStore};
+use logmill_state::clock::Clock;
+use logmill_wasm::Runtime;
+
+use crate::modules::pool;
+use crate::{BeforeCall, Error, HttpClient, SecretsKey, Tracer};
+
+/// Options for opening an engine.
+#[derive(Clone)]
+pub struct Options {
+    /// Holds the log, its modules and its snapshots.
+    pub log: Arc<dyn LogStore>,
+    /// The data directory. Its cache of compiled modules (`cache/`) can be rebuilt.
+    pub data_dir: PathBuf,
+    /// Whether `deploy` creates the topics that a deployment needs.
+    pub create_topics: bool,
+    /// Whether producing to or reading from a missing topic creates it.
+    pub topics_on_demand: bool,
+    /// Whether modules are compiled in separate processes. The program must then begin with
+    /// `logmill_wasm::run_if_compiler_process`.
+    pub compile_in_subprocess: bool,
+    /// The clock.
+    pub clock: Clock,
+    /// How often retention runs.
+    pub retention_interval: Duration,
+    /// How long module state history is retained for replays.
+    pub state_history: Duration,
+    /// The cluster that the log is a shard of.
+    pub cluster: Option<Arc<dyn Cluster>>,
+    /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
+    pub secrets_key: Option<Arc<SecretsKey>>,
+    /// Sends outgoing HTTP requests. If `None`, none are sent.
+    pub http_client: Option<Arc<dyn HttpClient>>,
+    /// Receives tracing spans. If `None`, tracing is disabled.
+    pub tracer: Option<Arc<dyn Tracer>>,
+    /// For tests and benchmarks: called before each call of a consumer, on the same thread.
+    pub before_call: Option<BeforeCall>,
+}
+
+impl Options {
+    /// The options of a standalone engine without secrets, outgoing HTTP or tracing, which compiles
+    /// modules in this process.
+    #[must_use]
+    pub fn new(log: Arc<dyn LogStore>, data_dir: PathBuf) -> Self {
+        Self {
+            log,
+            data_dir,
+            create_topics: true,
+            topics_on_demand: false,
+            compile_in_subprocess: false,
+            clock: Clock::machine(),
+            retention_interval: Duration::from_secs(1),
+            state_history: Duration::from_secs(3600),
+            cluster: None,
+            secrets_key: None,
+            http_client: None,
+            tracer: None,
+            before_call: None,
+        }
+    }
+}
+
+/// Creates the Wasm runtime, with its compilation cache in the data directory.
+pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
+    Runtime::new(logmill_wasm::Settings {
+        cache: Some(options.data_dir.join("cache")),
+        compile_in_subprocess: options.compile_in_subprocess,
+        between_ticks: Some(pool::yield_if_preempted),
+        ..logmill_wasm::Settings::default()
+    })
+    .map_err(|error| Error::Wasm(error.into()))
+}

@@ -1,0 +1,363 @@
+//! The sequencer, which assigns a total order to commits under a single lock.
+//!
+//! Bytes in flight are limited by permits, which proposers acquire first. The sequencer validates each
+//! proposal against everything sequenced before it (durable or not, so that proposals pipeline) and passes
+//! the entry to the journal. When the journal reports the entry durable and visible, the views apply it, and
+//! then its [`CommitHandle`] resolves.
+//!
+//! **The sequencer never reads from or waits for a disk.** Proposers therefore sequence their
+//! commits inline, within microseconds, instead of waking a thread.
+
+mod capacity;
+pub mod fingerprints;
+mod handle;
+mod keys;
+mod proposal;
+mod register;
+mod sequence;
+mod time;
+mod validator;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use logmill_log::{Durability, LogWriter, StoredBatch};
+use logmill_model::{
+    Commit, CommitClass, Committed, Csn, Epoch, Offset, Outcome, PartitionId, ProducerIdentity,
+    ProducerName, Rejection, TopicId,
+};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+pub use handle::CommitHandle;
+pub use keys::Keys;
+pub use proposal::Proposal;
+pub use validator::{CommitValidator, Sequenced};
+
+use crate::Error;
+use crate::clock::Clock;
+use crate::limits::{
+    CHECKPOINT_LOG_BYTES, CHECKPOINT_PART, MODULES_BYTES_MAX, PROPOSALS_BYTES_MAX,
+};
+use crate::views::Views;
+use capacity::Capacity;
+use handle::OutcomeSender;
+pub use register::Registrant;
+
+/// Size of a proposal in addition to its batches, in bytes.
+const PROPOSAL_OVERHEAD_BYTES: usize = 512;
+
+/// Every change of durable state goes through [`propose`](Self::propose).
+#[derive(Clone)]
+pub struct Sequencer {
+    /// `None` once closed.
+    order: Arc<Mutex<Option<CommitOrder>>>,
+    bytes: Arc<Semaphore>,
+    /// A separate budget for modules, whose outputs would otherwise starve producers.
+    module_bytes: Arc<Semaphore>,
+}
+
+impl Sequencer {
+    pub fn new(
+        validator: CommitValidator,
+        journal: Box<dyn LogWriter>,
+        views: Arc<Views>,
+        epoch: Epoch,
+        clock: Clock,
+    ) -> Self {
+        let held = Arc::new(HeldRejections::after(validator.last_csn()));
+        let capacity = Capacity::new(Arc::clone(views.log()));
+        let order =
+            CommitOrder { validator, journal, views, epoch, clock, held, capacity, grown: 0 };
+        let bytes = Arc::new(Semaphore::new(PROPOSALS_BYTES_MAX));
+        let module_bytes = Arc::new(Semaphore::new(MODULES_BYTES_MAX));
+        Self { order: Arc::new(Mutex::new(Some(order))), bytes, module_bytes }
+    }
+
+    /// Runs `work` under the sequencer lock.
+    fn with_order<T>(&self, work: impl FnOnce(&mut CommitOrder) -> T) -> Result<T, Error> {
+        let mut order = self.order.lock();
+        order.as_mut().map(work).ok_or(Error::ShuttingDown)
+    }
+
+    /// Reserves space for a commit of up to `batch_bytes`. Waits while too many bytes are in
+    /// flight: this is the broker's backpressure.
+    pub async fn reserve(&self, batch_bytes: usize) -> Result<CommitPermit, Error> {
+        reserve(&self.bytes, batch_bytes).await
+    }
+
+    /// Proposes a commit. Releases the part of the permit that the commit does not need.
+    pub fn propose_in(&self, permit: CommitPermit, commit: Commit) -> Result<CommitHandle, Error> {
+        let CommitPermit(mut permit) = permit;
+        let needed = permits(commit.batch_bytes()) as usize;
+        drop(permit.split(permit.num_permits().saturating_sub(needed)));
+        let (reply, handle) = CommitHandle::new();
+        match Proposal::new(commit) {
+            Ok(proposal) => {
+                self.with_order(|order| order.propose(proposal, reply, permit))?;
+            }
+            Err(rejection) => drop(reply.send(Outcome::Rejected(rejection))),
+        }
+        Ok(handle)
+    }
+
+    /// Proposes a commit, waiting for capacity.
+    pub async fn propose(&self, commit: Commit) -> Result<CommitHandle, Error> {
+        self.propose_in(self.reserve(commit.batch_bytes()).await?, commit)
+    }
+
+    /// Proposes the result of a run, waiting for capacity in the modules' budget.
+    pub async fn propose_for_module(&self, commit: Commit) -> Result<CommitHandle, Error> {
+        self.propose_in(reserve(&self.module_bytes, commit.batch_bytes()).await?, commit)
+    }
+
+    /// Registers a producer, and waits until that is durable.
+    pub async fn register(
+        &self,
+        registrant: Registrant,
+    ) -> Result<(Outcome, Option<ProducerIdentity>), Error> {
+        let (reply, handle) = CommitHandle::new();
+        let identity = self.with_order(|order| order.register(registrant, reply))?;
+        Ok((handle.await, identity))
+    }
+
+    /// The topics that the holder of a producer name has written to.
+    pub fn topics_of_producer(&self, name: &ProducerName) -> Result<BTreeSet<TopicId>, Error> {
+        self.with_order(|order| order.validator.producers().topics(name))
+    }
+
+    /// Writes changed producers to `_producers`, and waits until that is durable.
+    pub async fn checkpoint(&self) -> Result<Outcome, Error> {
+        let (reply, handle) = CommitHandle::new();
+        self.with_order(|order| order.checkpoint(reply))?;
+        Ok(handle.await)
+    }
+
+    /// Makes entries follow the clock again if earlier ones are ahead of it, and waits until that
+    /// is durable.
+    pub async fn correct_time(&self) -> Result<Outcome, Error> {
+        let (reply, handle) = CommitHandle::new();
+        self.with_order(|order| order.correct_time(reply))?;
+        Ok(handle.await)
+    }
+
+    /// Stops accepting proposals, and closes the journal once all earlier ones are durable.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.bytes.close();
+        self.module_bytes.close();
+        let order = self.order.lock().take();
+        let Some(CommitOrder { journal, .. }) = order else { return Ok(()) };
+        let closed = tokio::task::spawn_blocking(|| journal.close()).await;
+        closed.map_err(|_| Error::ShuttingDown)?.map_err(Error::Log)
+    }
+
+    /// Proposes a commit and waits for its outcome.
+    pub async fn commit(&self, commit: Commit) -> Result<Outcome, Error> {
+        Ok(self.propose(commit).await?.await)
+    }
+}
+
+async fn reserve(bytes: &Arc<Semaphore>, batch_bytes: usize) -> Result<CommitPermit, Error> {
+    let permit = Arc::clone(bytes).acquire_many_owned(permits(batch_bytes)).await;
+    permit.map(CommitPermit).map_err(|_| Error::ShuttingDown)
+}
+
+/// A reservation of in-flight bytes.
+pub struct CommitPermit(OwnedSemaphorePermit);
+
+fn permits(batch_bytes: usize) -> u32 {
+    let bytes = (batch_bytes + PROPOSAL_OVERHEAD_BYTES).min(PROPOSALS_BYTES_MAX);
+    u32::try_from(bytes).expect("PROPOSALS_BYTES_MAX fits")
+}
+
+/// The sequencer's state, guarded by its lock.
+struct CommitOrder {
+    validator: CommitValidator,
+    journal: Box<dyn LogWriter>,
+    views: Arc<Views>,
+    epoch: Epoch,
+    clock: Clock,
+    held: Arc<HeldRejections>,
+    capacity: Capacity,
+    /// Bytes appended to the log since the last checkpoint of the producers.
+    grown: usize,
+}
+
+impl CommitOrder {
+    fn propose(&mut self, proposal: Proposal, reply: OutcomeSender, permit: OwnedSemaphorePermit) {
+        // Kafka producers keep an id that has expired or that another shard issued. Registering it in
+        // the same step keeps pipelined batches in order. If that fails, so does the commit.
+        if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
+            self.register(Registrant::Forgotten(id), CommitHandle::new().0);
+        }
+        let depends_on = self.validator.last_csn();
+        let validated = match self.check_space(&proposal.commit) {
+            Ok(()) => self.validator.validate(proposal, self.clock.now()),
+            // A duplicate needs no space.
+            Err(full) => match self.validator.check_producers(&proposal.commit, self.clock.now()) {
+                Err(duplicate @ Rejection::Duplicate(_)) => Err(duplicate),
+                _ => Err(full),
+            },
+        };
+        match validated {
+            Ok(sequenced) => self.append(sequenced, reply, Some(permit)),
+            // Not held: it depends on no entry, and earlier entries may be waiting for space
+            // themselves.
+            Err(Rejection::DiskFull) => drop(reply.send(Outcome::Rejected(Rejection::DiskFull))),
+            Err(rejection) => self.held.hold(depends_on, rejection, reply),
+        }
+        let due = self.validator.producers().changed_bytes().saturating_mul(CHECKPOINT_PART);
+        if self.grown >= CHECKPOINT_LOG_BYTES.max(due) {
+            self.checkpoint(CommitHandle::new().0);
+        }
+    }
+
+    fn check_space(&self, commit: &Commit) -> Result<(), Rejection> {
+        if !self.journal.disk_level().admits(commit.class) {
+            return Err(Rejection::DiskFull);
+        }
+        self.capacity.check(self.validator.catalog(), commit)
+    }
+
+    fn register(
+        &mut self,
+        registrant: Registrant,
+        reply: OutcomeSender,
+    ) -> Option<ProducerIdentity> {
+        if !self.journal.disk_level().admits(CommitClass::Produce) {
+            let _ = reply.send(Outcome::Rejected(Rejection::DiskFull));
+            return None;
+        }
+        let depends_on = self.validator.last_csn();
+        match self.validator.register(registrant, self.clock.now()) {
+            Ok((sequenced, registered)) => {
+                self.append(sequenced, reply, None);
+                Some(registered)
+            }
+            Err(rejection) => {
+                self.held.hold(depends_on, rejection, reply);
+                None
+            }
+        }
+    }
+
+    fn correct_time(&mut self, reply: OutcomeSender) {
+        let sequenced = self.validator.correct_time(self.clock.now());
+        self.append(sequenced, reply, None);
+    }
+
+    /// Appends changed producers, even if the disk is full: the cleaner needs the checkpoint to
+    /// free space.
+    fn checkpoint(&mut self, reply: OutcomeSender) {
+        self.grown = 0;
+        if self.validator.has_no_producers() {
+            return;
+        }
+        loop {
+            match self.validator.checkpoint(self.clock.now()) {
+                Ok((sequenced, true)) => return self.append(sequenced, reply, None),
+                Ok((sequenced, false)) => self.append(sequenced, CommitHandle::new().0, None),
+                Err(rejection) => {
+                    let depends_on = self.validator.last_csn();
+                    return self.held.hold(depends_on, rejection, reply);
+                }
+            }
+        }
+    }
+
+    fn append(
+        &mut self,
+        sequenced: Sequenced,
+        reply: OutcomeSender,
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let Sequenced { entry, internal, bases, duplicates } = sequenced;
+        let committed = Committed {
+            csn: entry.csn,
+            epoch: self.epoch,
+            time: entry.time,
+            base_offsets: bases,
+            duplicates,
+        };
+        self.grown += entry.appends.iter().map(StoredBatch::bytes).sum::<usize>();
+        let ends: Vec<(PartitionId, Offset)> = entry
+            .appends
+            .iter()
+            .map(|stored| (stored.partition, stored.envelope.end_offset()))
+            .collect();
+        let views = Arc::clone(&self.views);
+        let held = Arc::clone(&self.held);
+        let load = self.capacity.load(self.validator.catalog(), &entry);
+        let completion = Box::new(move |durability| {
+            let outcome = match durability {
+                Durability::Durable => {
+                    views.apply(internal, &ends, committed.time);
+                    held.release(committed.csn);
+                    Outcome::Committed(committed)
+                }
+                Durability::Unknown => {
+                    held.abandon();
+                    Outcome::Unknown
+                }
+            };
+            drop((load, permit));
+            // The proposer may have stopped waiting.
+            let _ = reply.send(outcome);
+        });
+        // A stopped journal runs the completion with `Unknown`, or drops it, which has the same
+        // effect.
+        let _ = self.journal.append(entry, completion);
+    }
+}
+
+/// Rejections that depend on entries that are not durable yet. Reporting them earlier would let a
+/// power failure undo their cause.
+struct HeldRejections(Mutex<Held>);
+
+struct Held {
+    durable: Csn,
+    /// In the order of the entries that they depend on.
+    waiting: VecDeque<(Csn, Rejection, OutcomeSender)>,
+    failed: bool,
+}
+
+impl HeldRejections {
+    fn after(durable: Csn) -> Self {
+        Self(Mutex::new(Held { durable, waiting: VecDeque::new(), failed: false }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Held> {
+        self.0.lock()
+    }
+
+    fn hold(&self, depends_on: Csn, rejection: Rejection, reply: OutcomeSender) {
+        let mut held = self.lock();
+        if depends_on <= held.durable {
+            let _ = reply.send(Outcome::Rejected(rejection));
+        } else if held.failed {
+            let _ = reply.send(Outcome::Unknown);
+        } else {
+            held.waiting.push_back((depends_on, rejection, reply));
+        }
+    }
+
+    fn release(&self, durable: Csn) {
+        let mut held = self.lock();
+        held.durable = durable;
+        while let Some((_, rejection, reply)) =
+            held.waiting.pop_front_if(|(depends_on, ..)| *depends_on <= durable)
+        {
+            let _ = reply.send(Outcome::Rejected(rejection));
+        }
+    }
+
+    /// The journal has failed: the entries that rejections depend on will never be durable.
+    fn abandon(&self) {
+        let mut held = self.lock();
+        held.failed = true;
+        held.waiting.drain(..).for_each(|(.., reply)| drop(reply.send(Outcome::Unknown)));
+    }
+}
+
+#[cfg(test)]
+mod tests;

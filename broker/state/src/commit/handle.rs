@@ -1,0 +1,32 @@
+//! The handle that delivers the outcome of a proposed commit.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use logmill_model::Outcome;
+use tokio::sync::oneshot;
+
+/// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
+#[derive(Debug)]
+#[must_use = "the commit may be rejected"]
+pub struct CommitHandle(oneshot::Receiver<Outcome>);
+
+/// The sending end of a [`CommitHandle`].
+pub(crate) type OutcomeSender = oneshot::Sender<Outcome>;
+
+impl CommitHandle {
+    pub fn new() -> (OutcomeSender, Self) {
+        let (sender, outcome) = oneshot::channel();
+        (sender, Self(outcome))
+    }
+}
+
+impl Future for CommitHandle {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        // The sender was dropped: the broker stopped with the commit in flight.
+        Pin::new(&mut self.0).poll(context).map(|result| result.unwrap_or(Outcome::Unknown))
+    }
+}

@@ -1,0 +1,30 @@
+//! A proposed commit. Its internal records are decoded before it is queued, not by the sequencer.
+
+use logmill_model::{Commit, Rejection, Revision, RevisionKey};
+
+use crate::views::table::InternalRecords;
+
+/// A commit with its decoded internal records.
+#[derive(Debug)]
+pub struct Proposal {
+    pub(super) commit: Commit,
+    /// The internal records of each append, with the index of the append.
+    pub(super) internal: Vec<(usize, InternalRecords)>,
+    pub(super) revisions: Vec<(RevisionKey, Revision)>,
+}
+
+impl Proposal {
+    /// # Errors
+    /// [`Rejection::Invalid`] if an internal record cannot be decoded.
+    pub fn new(commit: Commit) -> Result<Self, Rejection> {
+        let mut internal = Vec::new();
+        let mut revisions = Vec::new();
+        for (index, append) in commit.appends.iter().enumerate() {
+            if let Some(records) = InternalRecords::decode(append)? {
+                revisions.extend(records.revisions());
+                internal.push((index, records));
+            }
+        }
+        Ok(Self { commit, internal, revisions })
+    }
+}

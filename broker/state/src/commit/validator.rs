@@ -1,0 +1,295 @@
+//! Validates and sequences commits: a function of what was sequenced before, the commit, and the
+//! time.
+//!
+//! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
+//! so the order of commits can be tested without a disk.
+
+use std::collections::HashMap;
+
+use logmill_log::NewEntry;
+use logmill_model::internal::{CatalogRecord, SegmentsRecord};
+use logmill_model::{
+    Append, Commit, Csn, DuplicateRecord, Offset, PartitionId, Precondition, Rejection, Revision,
+    RevisionKey, ShardId, Timestamp, limits,
+};
+
+use super::keys::Keys;
+use super::proposal::Proposal;
+use crate::views::catalog::Catalog;
+use crate::views::producers::{Producers, SequenceCheck};
+use crate::views::table::{InternalAppend, InternalRecords};
+use crate::views::view::LogChange;
+
+/// The ends of all partitions, the revisions of all cursors, and the catalog, as sequenced.
+#[derive(Debug)]
+pub struct CommitValidator {
+    ends: HashMap<PartitionId, Offset>,
+    revisions: HashMap<RevisionKey, Revision>,
+    pub(super) producers: Producers,
+    pub(super) keys: Keys,
+    catalog: Catalog,
+    last_csn: Csn,
+    last_time: Timestamp,
+    /// The shard that this validator belongs to.
+    pub(super) shard: ShardId,
+}
+
+/// A sequenced commit.
+#[derive(Debug)]
+pub struct Sequenced {
+    pub entry: NewEntry,
+    pub internal: Vec<InternalAppend>,
+    /// The base offset of each append, including appends without any records left.
+    pub(crate) bases: Vec<Offset>,
+    /// The records left out because their idempotency keys exist, each with the index of its
+    /// append.
+    pub duplicates: Vec<(usize, DuplicateRecord)>,
+}
+
+/// The state before the first commit.
+#[cfg(test)]
+impl Default for CommitValidator {
+    fn default() -> Self {
+        let ends =
+            PartitionId::INTERNAL.iter().map(|partition| (*partition, Offset::ZERO)).collect();
+        let (catalog, revisions, producers) = Default::default();
+        Self::recovered(catalog, ends, revisions, producers, Csn::default(), Timestamp::default())
+    }
+}
+
+impl CommitValidator {
+    /// The state after recovery: the ends of all partitions that exist, and the newest commit.
+    pub fn recovered(
+        catalog: Catalog,
+        ends: HashMap<PartitionId, Offset>,
+        revisions: HashMap<RevisionKey, Revision>,
+        producers: Producers,
+        last_csn: Csn,
+        last_time: Timestamp,
+    ) -> Self {
+        let keys = Keys::default();
+        let shard = ShardId::default();
+        Self { ends, revisions, producers, keys, catalog, last_csn, last_time, shard }
+    }
+
+    pub(crate) fn in_shard(self, shard: ShardId) -> Self {
+        Self { shard, ..self }
+    }
+
+    pub(super) fn set_end(&mut self, partition: PartitionId, end: Offset) {
+        self.ends.insert(partition, end);
+    }
+
+    pub(super) fn resume_after(&mut self, csn: Csn, time: Timestamp) {
+        (self.last_csn, self.last_time) = (csn, time);
+    }
+
+    pub(crate) fn last_csn(&self) -> Csn {
+        self.last_csn
+    }
+
+    /// The end of `_producers`.
+    pub(super) fn producers_end(&self) -> Offset {
+        self.ends.get(&PartitionId::PRODUCERS).copied().unwrap_or_default()
+    }
+
+    /// Whether no producer has ever registered.
+    pub(super) fn has_no_producers(&self) -> bool {
+        self.producers_end() == Offset::ZERO
+    }
+
+    /// The idempotency keys within their windows.
+    pub fn keys(&mut self) -> &mut Keys {
+        &mut self.keys
+    }
+
+    /// The registered producers.
+    pub fn producers(&mut self) -> &mut Producers {
+        &mut self.producers
+    }
+
+    /// The catalog, including changes that are not durable yet.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// Sequences the commit, or returns why it is rejected. A rejected commit changes nothing.
+    pub(crate) fn validate(
+        &mut self,
+        proposal: Proposal,
+        now: Timestamp,
+    ) -> Result<Sequenced, Rejection> {
+        let Proposal { commit, internal, revisions } = proposal;
+        self.check_size(&commit)?;
+        // First, because a duplicate remains one, whatever has changed since.
+        self.check_producers(&commit, now)?;
+        commit.preconditions.iter().try_for_each(|precondition| self.check(precondition))?;
+        self.check_appends(&commit)?;
+        self.check_starts(&internal)?;
+        self.check_keys(&commit, now)?;
+        let sequenced = self.sequence(commit.appends, internal, now);
+        for (key, revision) in revisions {
+            match revision {
+                (0, 0) => self.revisions.remove(&key),
+                _ => self.revisions.insert(key, revision),
+            };
+        }
+        Ok(sequenced)
+    }
+
+    /// As [`validate`](Self::validate), for a commit that is not decoded yet.
+    #[cfg(test)]
+    pub fn propose(&mut self, commit: Commit, now: Timestamp) -> Result<Sequenced, Rejection> {
+        self.validate(Proposal::new(commit)?, now)
+    }
+
+    /// The time of the next entry.
+    pub(super) fn time(&self, now: Timestamp) -> Timestamp {
+        now.max(self.last_time)
+    }
+
+    /// Checks that each batch is the next one of its producer.
+    pub(crate) fn check_producers(&self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
+        let time = self.time(now);
+        let mut known = Vec::new();
+        let mut ends = HashMap::new();
+        // Copied batches were already checked in their source shard.
+        let new = commit.appends.iter().filter(|append| append.copied_from.is_none());
+        let stamped = new.filter_map(|append| Some((append, append.producer?)));
+        for (Append { partition, batch, .. }, stamp) in stamped.clone() {
+            self.end(*partition)?;
+            let count = batch.last_delta().saturating_add(1);
+            let end = stamp.first_sequence + u64::from(count);
+            // A batch may be sent in several parts, which follow each other.
+            if ends.insert((stamp.id, *partition), end) == Some(stamp.first_sequence)
+                && known.is_empty()
+            {
+                continue;
+            }
+            match self.producers.check_sequence(stamp, count, *partition, time)? {
+                SequenceCheck::Next => {}
+                SequenceCheck::Known(batch) => known.push((*partition, batch)),
+            }
+        }
+        match known.first() {
+            None => Ok(()),
+            Some((partition, _)) if known.len() < stamped.count() => {
+                let what = "only part of its commit was already appended";
+                Err(Rejection::Invalid { partition: *partition, what: what.to_owned() })
+            }
+            Some(_) => Err(Rejection::Duplicate(
+                known.into_iter().map(|(_, batch)| batch.clone()).collect(),
+            )),
+        }
+    }
+
+    fn check_size(&self, commit: &Commit) -> Result<(), Rejection> {
+        let appends = commit.appends.len();
+        if appends > limits::APPENDS_MAX {
+            return Err(Rejection::TooManyAppends { appends, max: limits::APPENDS_MAX });
+        }
+        let bytes = logmill_log::entry_bytes(appends, commit.batch_bytes());
+        if bytes > limits::COMMIT_BYTES_MAX {
+            return Err(Rejection::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
+        }
+        Ok(())
+    }
+
+    fn check(&self, precondition: &Precondition) -> Result<(), Rejection> {
+        match precondition {
+            Precondition::EndOffset { partition, end } => {
+                let actual = *self.end(*partition)?;
+                if actual == *end {
+                    Ok(())
+                } else {
+                    Err(Rejection::EndMoved { partition: *partition, end: actual })
+                }
+            }
+            Precondition::Revision { key, revision } => {
+                let actual = self.revisions.get(key).copied().unwrap_or_default();
+                if actual == *revision {
+                    Ok(())
+                } else {
+                    Err(Rejection::StaleRevision(key.clone()))
+                }
+            }
+        }
+    }
+
+    pub(super) fn end(&self, partition: PartitionId) -> Result<&Offset, Rejection> {
+        self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
+    }
+
+    /// Checks that each append is possible. A commit cannot write to a topic that it creates: the
+    /// topic's partitions exist from the next commit on.
+    fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
+        for Append { partition, batch, copied_from, .. } in &commit.appends {
+            let end = self.end(*partition)?;
+            let end = match copied_from {
+                Some(offset) if offset < end => {
+                    return Err(Rejection::EndMoved { partition: *partition, end: *end });
+                }
+                None if self.catalog.is_sealed(partition.topic) => {
+                    return Err(Rejection::Moving(*partition));
+                }
+                copied_from => copied_from.as_ref().unwrap_or(end),
+            };
+            let invalid =
+                |what: &str| Rejection::Invalid { partition: *partition, what: what.to_owned() };
+            if end.checked_add(batch.span()).is_none() {
+                return Err(invalid("its offsets are exhausted"));
+            }
+            if *partition == PartitionId::PRODUCERS {
+                return Err(invalid("only the sequencer appends to it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that partitions whose start moves exist, and that no start is after the end.
+    fn check_starts(&self, internal: &[(usize, InternalRecords)]) -> Result<(), Rejection> {
+        for (_, records) in internal {
+            let InternalRecords::Segments(records) = records else { continue };
+            for (_, record) in records {
+                let SegmentsRecord::Start(partition, Some(start)) = record else { continue };
+                let start = start.offset;
+                let end = *self.end(*partition)?;
+                if start > end {
+                    let what = format!("{partition} ends at {end} and cannot start at {start}");
+                    return Err(Rejection::Invalid { partition: PartitionId::SEGMENTS, what });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a change of the catalog.
+    pub(super) fn apply(&mut self, record: &CatalogRecord) {
+        if let CatalogRecord::Topic(_, Some(topic)) = record
+            && topic.policy.dedupe_window_ms.is_none()
+        {
+            self.keys.expire(topic.id, None, self.last_time);
+        }
+        match self.catalog.apply(record) {
+            Some(LogChange::Created(partitions)) => {
+                for partition in partitions {
+                    self.ends.entry(partition).or_default();
+                }
+            }
+            Some(LogChange::Deleted(partitions)) => {
+                for partition in &partitions {
+                    self.ends.remove(partition);
+                }
+                // All of them belong to one topic, or to a deployment, where no producer appends.
+                if let Some(first) = partitions.first() {
+                    self.producers.forget_topic(first.topic);
+                    self.keys.expire(first.topic, None, self.last_time);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,50 @@
+//! Describes corrupt offsets to users.
+
+use std::fmt;
+
+use logmill_model::{Offset, TopicId};
+
+/// Recovery advice for operators, appended to corruption errors.
+pub const ADVICE: &str = "restore the data directory from a backup, or stop the broker and run `logmill inspect repair --accept-loss` on it";
+
+/// Lost offsets of a partition, and the location of the damaged bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CorruptRange {
+    /// The topic name.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The first offset that is lost.
+    pub from: Offset,
+    /// The first offset after the lost range.
+    pub to: Offset,
+    /// The damaged file.
+    pub path: String,
+    /// The byte position in the file.
+    pub position: u64,
+}
+
+impl CorruptRange {
+    /// Extracts the lost range from a log error; returns any other error unchanged.
+    pub(crate) fn from_log_error(
+        error: logmill_log::Error,
+        name: impl FnOnce(TopicId) -> String,
+    ) -> Result<Self, logmill_log::Error> {
+        let logmill_log::Error::CorruptRange { partition, from, to, path, position } = error else {
+            return Err(error);
+        };
+        let topic = name(partition.topic);
+        let partition = partition.index;
+        Ok(Self { topic, partition, from, to, path, position })
+    }
+}
+
+impl fmt::Display for CorruptRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { topic, partition, from, to, path, position } = self;
+        write!(
+            f,
+            "{topic}/{partition} is corrupt from offset {from} to {to} (exclusive), at byte {position} of {path}"
+        )
+    }
+}

@@ -1,0 +1,331 @@
+//! The durable state of a shard as the features of the engine use it: the log to read, the views to
+//! query and the sequencer to commit to.
+
+pub mod directory;
+mod groups;
+pub mod lanes;
+mod position;
+mod topics;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
+use logmill_model::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
+use logmill_model::{
+    Append, Commit, CommitClass, Committed, DiskLevel, Envelope, Epoch, Offset, Outcome,
+    PartitionId, Precondition, Record, RecordBatch, Rejection, ShardId, Timestamp,
+};
+use tokio::sync::{Semaphore, watch};
+
+use crate::Error;
+use crate::clock::Clock;
+use crate::commit::Sequencer;
+use crate::database::directory::{Claimed, Directory, NewNames, new_names};
+use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
+use crate::recovery::RecoveredState;
+use crate::schedule_ids::ScheduleIds;
+use crate::views::Views;
+use crate::views::catalog::CatalogCopy;
+use crate::views::dead_letters::Marking;
+use crate::views::quarantine::Quarantine;
+
+/// A shard's log, views and sequencer.
+pub struct Database {
+    pub log: Arc<dyn Log>,
+    pub views: Arc<Views>,
+    pub sequencer: Sequencer,
+    /// Permits for reads from disk of subscriptions without a filter.
+    pub reads: Semaphore,
+    pub clock: Clock,
+    /// The components that are halted because internal records are lost.
+    pub quarantine: Quarantine,
+    /// How long all records of `_state` are kept.
+    state_history: Duration,
+    /// Notified when a topic's policy has changed.
+    pub policies: watch::Sender<()>,
+    /// The disk level that the journal reported last.
+    space: watch::Receiver<DiskLevel>,
+    /// Serializes catalog changes: each depends on the one before.
+    catalog_changes: tokio::sync::Mutex<()>,
+    /// Tracks which shard owns which name.
+    pub directory: Directory,
+    pub schedule_ids: ScheduleIds,
+}
+
+/// A change of the catalog, with the internal records that belong to it.
+#[derive(Debug, Default)]
+pub struct CatalogChange {
+    pub catalog: Vec<CatalogRecord>,
+    /// Records for `_cursors`.
+    pub cursors: Vec<CursorsRecord>,
+    /// Records for `_segments`.
+    pub segments: Vec<SegmentsRecord>,
+    /// New marks on dead letters.
+    pub dead_letters: Option<Marking>,
+    pub preconditions: Vec<Precondition>,
+    /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
+    /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
+    pub class: CommitClass,
+}
+
+/// The result of an attempt to change the catalog.
+enum Changed<T> {
+    Done(T),
+    /// These names must be claimed first.
+    NeedsClaim(NewNames),
+}
+
+/// A started database, and the maintenance that the caller must run.
+pub struct Started {
+    pub db: Arc<Database>,
+    pub recovered: Recovered,
+    pub maintenance: Box<dyn LogMaintenance>,
+}
+
+impl Database {
+    /// Starts the sequencer on a log that was just opened.
+    pub fn start(
+        opened: OpenLog,
+        recovered_state: RecoveredState,
+        clock: Clock,
+        state_history: Duration,
+        cluster: Option<Arc<dyn Cluster>>,
+    ) -> Started {
+        let OpenLog { log, writer, maintenance, recovered } = opened;
+        let RecoveredState { validator, views, deleted, quarantine, .. } = recovered_state;
+        for partition in deleted {
+            log.forget(partition);
+        }
+        let views = Arc::new(Views::new(Arc::clone(&log), views, recovered.last_time));
+        let (level, space) = watch::channel(DiskLevel::default());
+        writer.watch_disk_level(Box::new(move |now| {
+            level.send_replace(now);
+        }));
+        let epoch = recovered.epoch;
+        let shared_views = Arc::clone(&views);
+        let validator = validator.in_shard(recovered.shard);
+        let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
+        let db = Arc::new(Self {
+            log,
+            views,
+            sequencer,
+            reads: Semaphore::new(READS_MAX),
+            clock,
+            quarantine,
+            state_history,
+            policies: watch::Sender::new(()),
+            space,
+            catalog_changes: tokio::sync::Mutex::default(),
+            directory: Directory::new(recovered.shard, epoch, cluster),
+            schedule_ids: ScheduleIds::new(recovered.shard, epoch),
+        });
+        Started { db, recovered, maintenance }
+    }
+
+    /// The broker's time.
+    pub fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// The shard that this database holds.
+    pub fn shard(&self) -> ShardId {
+        self.directory.shard
+    }
+
+    /// The number of this start.
+    pub fn epoch(&self) -> Epoch {
+        self.directory.epoch
+    }
+
+    /// How full the disk is.
+    pub fn space_level(&self) -> DiskLevel {
+        *self.space.borrow()
+    }
+
+    /// The time that the next entry would get now. Compare entry times with this one.
+    pub fn entry_time(&self) -> Timestamp {
+        self.clock.now().max(self.views.time())
+    }
+
+    /// The earliest time for which module state history is retained.
+    pub fn state_since(&self) -> Timestamp {
+        let kept_ms = u64::try_from(self.state_history.as_millis()).unwrap_or(u64::MAX);
+        self.clock.confirmed_now().minus_ms(kept_ms)
+    }
+
+    /// Checks that the disk has space for a commit of this class.
+    pub fn check_space(&self, class: CommitClass) -> Result<(), Error> {
+        if self.space_level().admits(class) { Ok(()) } else { Err(Error::DiskFull) }
+    }
+
+    /// Waits until the disk has space for a commit of this class.
+    pub async fn wait_for_space(&self, class: CommitClass) {
+        let mut space = self.space.clone();
+        // An error means that the journal has stopped: there will be no more space.
+        if space.wait_for(|level| level.admits(class)).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Reads batches starting at `from`, from memory if they are cached.
+    pub async fn read(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
+            return Ok(batches);
+        }
+        self.read_disk(partition, from, bytes_max).await
+    }
+
+    /// The record at an offset, and the envelope of its batch; `None` if it was removed.
+    pub async fn record_at(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<(Envelope, Record)>, Error> {
+        let batches = match self.read(partition, offset, 1).await {
+            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
+            batches => batches?,
+        };
+        let Some(stored) = batches.first() else { return Ok(None) };
+        Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
+    }
+
+    /// Reads batches starting at `from`, which are not in memory.
+    pub async fn read_disk(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>, Error> {
+        let read = self.log.read(partition, from, bytes_max).await;
+        read.map_err(|error| match error {
+            // The next owner of the log has the records: clients try again there.
+            logmill_log::Error::Fenced { .. } => Error::ShuttingDown,
+            error => self.views.catalog().read_error(error),
+        })
+    }
+
+    /// Commits, and returns a rejection or an unknown outcome as an error.
+    pub async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
+        match self.sequencer.commit(commit).await? {
+            Outcome::Committed(committed) => Ok(committed),
+            Outcome::Rejected(rejection) => Err(self.views.to_error(rejection)),
+            Outcome::Unknown => Err(Error::Unknown),
+        }
+    }
+
+    /// Changes the catalog. `plan` returns the change for the current catalog, and runs again if another
+    /// change was committed first.
+    pub async fn change_catalog<T>(
+        &self,
+        mut plan: impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error>,
+    ) -> Result<T, Error> {
+        let mut claimed = None;
+        loop {
+            match self.try_change_catalog(&mut plan, claimed.as_ref()).await? {
+                Changed::Done(planned) => return Ok(planned),
+                Changed::NeedsClaim(names) => claimed = Some(self.directory.claim(names).await?),
+            }
+        }
+    }
+
+    async fn try_change_catalog<T>(
+        &self,
+        plan: &mut impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error>,
+        claimed: Option<&Claimed<'_>>,
+    ) -> Result<Changed<T>, Error> {
+        if let Some(why) = self.quarantine.everything() {
+            return Err(Error::Quarantined(why.to_owned()));
+        }
+        let _guard = self.catalog_changes.lock().await;
+        self.clear_orphans().await?;
+        let mut conflict = None;
+        for _ in 0..CATALOG_TRIES_MAX {
+            let catalog = self.views.catalog();
+            let (change, planned) = plan(&catalog)?;
+            if change.catalog.is_empty() && change.cursors.is_empty() {
+                return Ok(Changed::Done(planned));
+            }
+            let names = new_names(&change, &catalog);
+            let place =
+                |name: &PlacedName| Some((name.to_string(), self.directory.place(name, &catalog)?));
+            if let Some((name, shard)) = names.keys().find_map(place) {
+                return Err(Error::OtherShard { name, shard });
+            }
+            let is_claimed =
+                names.is_empty() || claimed.is_some_and(|claimed| claimed.includes(&names));
+            if self.directory.needs_claims() && !is_claimed {
+                return Ok(Changed::NeedsClaim(names));
+            }
+            match self.commit(change.into_commit(catalog.end())?).await {
+                Ok(_) => return Ok(Changed::Done(planned)),
+                Err(Error::Rejected(
+                    rejection @ Rejection::EndMoved { partition: PartitionId::CATALOG, .. },
+                )) => conflict = Some(rejection),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(conflict.map_or(Error::ShuttingDown, Error::Rejected))
+    }
+}
+
+impl Database {
+    /// Deletes parked records of deleted lanes, so that a new lane with the same cursor does not
+    /// find them. Unhandled redriven records become open dead letters again.
+    async fn clear_orphans(&self) -> Result<(), Error> {
+        let mut tries = 0;
+        loop {
+            let orphans = self.views.orphans(ORPHANS_MAX);
+            if orphans.is_empty() {
+                return Ok(());
+            }
+            let dead_letters = orphans.iter().flat_map(|(_, places)| places).copied();
+            let dead_letters = self.views.dead_letters().reopen(dead_letters)?;
+            let cursors = orphans.into_iter().map(|(record, _)| record).collect();
+            let class = CommitClass::Housekeeping;
+            let change = CatalogChange { cursors, dead_letters, class, ..CatalogChange::default() };
+            match self.commit(change.into_commit(Offset::ZERO)?).await {
+                Err(error) if error.is_conflict() && tries < DEAD_LETTERS_TRIES_MAX => tries += 1,
+                done => drop(done?),
+            }
+        }
+    }
+}
+
+impl CatalogChange {
+    pub(crate) fn into_commit(self, end: Offset) -> Result<Commit, Error> {
+        let Self { preconditions, class, .. } = &self;
+        let mut commit =
+            Commit { appends: Vec::new(), preconditions: preconditions.clone(), class: *class };
+        if !self.catalog.is_empty() {
+            let records: Vec<Record> = self.catalog.iter().map(CatalogRecord::encode).collect();
+            let append = Append::new(PartitionId::CATALOG, RecordBatch::from_records(&records)?);
+            commit.appends.push(append);
+            commit
+                .preconditions
+                .push(Precondition::EndOffset { partition: PartitionId::CATALOG, end });
+        }
+        if !self.cursors.is_empty() {
+            let records: Vec<Record> = self.cursors.iter().map(CursorsRecord::encode).collect();
+            commit
+                .appends
+                .push(Append::new(PartitionId::CURSORS, RecordBatch::from_records(&records)?));
+        }
+        if !self.segments.is_empty() {
+            let records: Vec<Record> = self.segments.iter().map(SegmentsRecord::encode).collect();
+            commit
+                .appends
+                .push(Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?));
+        }
+        if let Some(dead_letters) = self.dead_letters {
+            commit.appends.extend(dead_letters.appends);
+            commit.preconditions.push(dead_letters.precondition);
+        }
+        Ok(commit)
+    }
+}

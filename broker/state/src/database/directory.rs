@@ -1,0 +1,247 @@
+//! Maps topic and deployment names to the shards of a cluster.
+//!
+//! Each shard has its own log, so two shards could create the same name concurrently. The first
+//! shard therefore allocates names: another shard *claims* a name and creates it once the first
+//! shard has recorded its placement. Shards learn about each other from the [`ShardContents`] that
+//! their owners publish. The first shard also stores the tokens; the others replicate them, so that
+//! clients can authenticate while it has no owner.
+
+pub mod follow;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use logmill_log::{Cluster, Contents};
+use logmill_model::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
+use logmill_model::limits::SHARDS_MAX;
+use logmill_model::{Epoch, Rejection, ShardId, TopicName};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::Error;
+use crate::database::{CatalogChange, Database};
+use crate::views::catalog::Catalog;
+
+/// Timeout for claiming a name. Brokers exchange state once per second.
+const CLAIM_WAIT: Duration = Duration::from_secs(10);
+
+/// New names, each with the number of partitions if it is a topic.
+pub type NewNames = BTreeMap<PlacedName, u32>;
+
+/// This shard's view of the cluster, if there is one.
+pub struct Directory {
+    pub shard: ShardId,
+    pub epoch: Epoch,
+    pub cluster: Option<Arc<dyn Cluster>>,
+    /// The names that this shard waits for, or is about to use.
+    claims: watch::Sender<BTreeMap<PlacedName, NameClaim>>,
+    claimed: AtomicU64,
+    /// Topics that the first shard is requested to create.
+    missing: watch::Sender<BTreeSet<TopicName>>,
+}
+
+/// Names that no other shard can use until this is dropped.
+pub struct Claimed<'a> {
+    directory: &'a Directory,
+    claims: BTreeMap<PlacedName, NameClaim>,
+}
+
+impl Drop for Claimed<'_> {
+    fn drop(&mut self) {
+        let is_other = |name: &PlacedName, claim: &NameClaim| self.claims.get(name) != Some(claim);
+        self.directory
+            .claims
+            .send_modify(|claims| claims.retain(|name, claim| is_other(name, claim)));
+    }
+}
+
+impl Claimed<'_> {
+    pub fn includes(&self, names: &NewNames) -> bool {
+        names.keys().all(|name| self.claims.contains_key(name))
+    }
+}
+
+impl Directory {
+    pub fn new(shard: ShardId, epoch: Epoch, cluster: Option<Arc<dyn Cluster>>) -> Self {
+        let claims = watch::Sender::default();
+        let claimed = AtomicU64::new(0);
+        Self { shard, epoch, cluster, claims, claimed, missing: watch::Sender::default() }
+    }
+
+    /// Requests that the first shard create a topic, which takes a few seconds.
+    pub fn request_topic(&self, topic: &TopicName) {
+        self.missing.send_if_modified(|all| all.insert(topic.clone()));
+    }
+
+    /// Waits until `shard` publishes a topic record that satisfies `predicate`, and returns it.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`]; [`Error::ShardTimeout`] after a timeout.
+    pub async fn wait_for_topic(
+        &self,
+        shard: ShardId,
+        topic: &TopicName,
+        predicate: impl Fn(&TopicRecord) -> bool,
+    ) -> Result<TopicRecord, Error> {
+        let Some(cluster) = &self.cluster else { return Err(Error::NoCluster) };
+        let mut contents = cluster.contents();
+        let find = |all: &Contents| {
+            let found = all.get(&shard)?.topics.get(topic)?;
+            predicate(found).then(|| found.clone())
+        };
+        let published = timeout(CLAIM_WAIT, contents.wait_for(|all| find(all).is_some())).await;
+        let published = published.ok().and_then(|all| find(&**all.as_ref().ok()?));
+        published.ok_or(Error::ShardTimeout(shard))
+    }
+
+    /// Waits until the first shard has recorded that a topic is in `shard`.
+    ///
+    /// # Errors
+    /// [`Error::NoCluster`]; [`Error::ShardTimeout`] after a timeout.
+    pub async fn wait_for_placement(&self, topic: &TopicName, shard: ShardId) -> Result<(), Error> {
+        let mut contents = self.cluster.as_ref().ok_or(Error::NoCluster)?.contents();
+        let name = PlacedName::Topic(topic.clone());
+        let is_placed = |all: &Arc<Contents>| {
+            all.get(&ShardId::FIRST).is_some_and(|first| shard_of(&name, first) == Some(shard))
+        };
+        match timeout(CLAIM_WAIT, contents.wait_for(is_placed)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Error::ShardTimeout(ShardId::FIRST)),
+        }
+    }
+
+    /// Ensures that the shard exists.
+    pub fn add_shard(&self, shard: ShardId) -> Result<(), Error> {
+        let cluster = self.cluster.as_ref().ok_or(Error::NoCluster)?;
+        if shard.0 >= SHARDS_MAX {
+            return Err(Error::ShardNumber { asked: shard });
+        }
+        cluster.add_shard(shard);
+        Ok(())
+    }
+
+    /// The other shard that owns a name, according to this shard's catalog.
+    pub fn place(&self, name: &PlacedName, catalog: &Catalog) -> Option<ShardId> {
+        // A backup of the first shard may be served alone.
+        catalog.place(name).filter(|_| self.cluster.is_some()).map(|place| place.shard)
+    }
+
+    /// This shard's ID, or `None` for a standalone broker.
+    pub(crate) fn cluster_shard(&self) -> Option<ShardId> {
+        self.cluster.as_ref().map(|_| self.shard)
+    }
+
+    /// Whether new names must be claimed.
+    pub fn needs_claims(&self) -> bool {
+        self.cluster.is_some() && self.shard != ShardId::FIRST
+    }
+
+    /// Waits until this shard may create these names.
+    ///
+    /// # Errors
+    /// [`Error::NameTaken`] if another shard owns a name; [`Error::NoFirstShard`] on timeout.
+    pub async fn claim(&self, names: NewNames) -> Result<Claimed<'_>, Error> {
+        let Some(cluster) = &self.cluster else {
+            unreachable!("only shards of a cluster claim names")
+        };
+        let claim = |(name, partitions)| {
+            let number = self.claimed.fetch_add(1, Ordering::Relaxed) + 1;
+            (name, NameClaim { claim: self.epoch.0 << 32 | number, partitions })
+        };
+        let claims: BTreeMap<_, _> = names.into_iter().map(claim).collect();
+        self.claims.send_modify(|all| all.extend(claims.clone()));
+        let claimed = Claimed { directory: self, claims };
+        let mut contents = cluster.contents();
+        let mut taken = None;
+        let granted = contents.wait_for(|all| {
+            let Some(first) = all.get(&ShardId::FIRST) else { return false };
+            taken = claimed.claims.keys().find_map(|name| {
+                let shard = shard_of(name, first).filter(|shard| *shard != self.shard);
+                shard.map(|shard| Error::NameTaken { name: name.clone(), shard, own: self.shard })
+            });
+            let is_granted = |(name, claim): (&PlacedName, &NameClaim)| {
+                first.places.get(name).is_some_and(|place| place.claim == claim.claim)
+            };
+            taken.is_some() || claimed.claims.iter().all(is_granted)
+        });
+        match timeout(CLAIM_WAIT, granted).await {
+            Ok(Ok(_)) => {}
+            _ => return Err(Error::NoFirstShard),
+        }
+        taken.map_or(Ok(claimed), Err)
+    }
+}
+
+/// The shard that owns a name, according to the first shard.
+fn shard_of(name: &PlacedName, first: &ShardContents) -> Option<ShardId> {
+    if first.has(name) {
+        Some(ShardId::FIRST)
+    } else {
+        first.places.get(name).map(|place| place.shard)
+    }
+}
+
+/// The names that a change of the catalog adds.
+pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
+    let new = change.catalog.iter().filter_map(|record| match record {
+        // A topic that is moving here already owns its name.
+        CatalogRecord::Topic(name, Some(topic))
+            if catalog.topic(name).is_none() && topic.moving.is_none() =>
+        {
+            Some((PlacedName::Topic(name.clone()), topic.partitions))
+        }
+        CatalogRecord::Deployment(name, Some(_)) if catalog.deployment(name).is_none() => {
+            Some((PlacedName::Deployment(name.clone()), 0))
+        }
+        _ => None,
+    });
+    new.collect()
+}
+
+impl Database {
+    /// Converts an unknown-name error into a redirect if another shard may own the name.
+    #[must_use]
+    pub fn redirect(&self, error: Error) -> Error {
+        let name = match &error {
+            Error::UnknownTopic(name) => PlacedName::Topic(name.clone()),
+            Error::UnknownDeployment(name) => PlacedName::Deployment(name.clone()),
+            _ => return error,
+        };
+        let directory = &self.directory;
+        let place = directory.place(&name, &self.views.catalog());
+        match place.or_else(|| directory.needs_claims().then_some(ShardId::FIRST)) {
+            Some(shard) => Error::OtherShard { name: name.to_string(), shard },
+            None => error,
+        }
+    }
+
+    /// Converts the error for a rejected batch into a redirect if its topic has since moved.
+    #[must_use]
+    pub fn redirect_if_moved(&self, topic: &TopicName, error: Error) -> Error {
+        match self.redirect(Error::UnknownTopic(topic.clone())) {
+            moved @ Error::OtherShard { .. }
+                if matches!(error, Error::Rejected(Rejection::NoSuchPartition(_)))
+                    && self.topic(topic).is_err() =>
+            {
+                moved
+            }
+            _ => error,
+        }
+    }
+
+    /// Checks that this is the first shard, which stores groups and tokens.
+    ///
+    /// # Errors
+    /// [`Error::OtherShard`].
+    pub fn require_first_shard(&self) -> Result<(), Error> {
+        match self.directory.needs_claims() {
+            true => Err(Error::OtherShard {
+                name: "groups and tokens".to_owned(),
+                shard: ShardId::FIRST,
+            }),
+            false => Ok(()),
+        }
+    }
+}

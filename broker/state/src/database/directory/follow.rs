@@ -1,0 +1,276 @@
+//! Publishes this shard's contents and follows those of the others: the first shard allocates
+//! names, and the others replicate its tokens.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::Contents;
+use logmill_model::internal::{
+    CatalogRecord, Moving, PlacedName, PlacementRecord, ShardContents, TokensRecord,
+};
+use logmill_model::{
+    Append, Commit, CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy,
+};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Directory;
+use crate::Error;
+use crate::database::{CatalogChange, Database};
+use crate::views::catalog::CatalogCopy;
+
+/// How long to wait after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Adds the placement changes that result from the contents that `shard` has published.
+fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, known: &Contents) {
+    let published = &known[&shard];
+    let has = |shard: &ShardId, name: &PlacedName| {
+        known.get(shard).is_some_and(|contents| contents.has(name))
+    };
+    let is_sealed = |shard: &ShardId, name: &PlacedName| {
+        let PlacedName::Topic(name) = name else { return false };
+        let topic = known.get(shard).and_then(|contents| contents.topics.get(name));
+        topic.is_some_and(|topic| matches!(topic.moving, Some(Moving::Sealed(_))))
+    };
+    let topics = published.topics.iter();
+    let topics = topics.map(|(name, topic)| (PlacedName::Topic(name.clone()), topic.partitions));
+    let deployments =
+        published.deployments.iter().map(|name| (PlacedName::Deployment(name.clone()), 0));
+    let existing = topics.chain(deployments).map(|(name, partitions)| (name, None, partitions));
+    let claims = published.claims.iter().filter(|(name, _)| !published.has(name));
+    let claims = claims.map(|(name, claim)| (name.clone(), Some(claim.claim), claim.partitions));
+    for (name, claim, partitions) in existing.chain(claims) {
+        let place = catalog.place(&name);
+        // A moving topic is in both shards for a while. It belongs to the one that has not sealed it.
+        let is_elsewhere = |place: &PlacementRecord| {
+            let is_live_there = has(&place.shard, &name) && !is_sealed(&place.shard, &name);
+            place.shard != shard && (claim.is_some() || is_live_there || is_sealed(&shard, &name))
+        };
+        if catalog.has(&name) || place.is_some_and(is_elsewhere) {
+            continue;
+        }
+        let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
+        let new = PlacementRecord { id, shard, claim: claim.unwrap_or_default(), partitions };
+        let same = place.filter(|place| claim.is_none_or(|claim| claim == place.claim));
+        let next = same.map_or(new, |place| PlacementRecord { shard, partitions, ..*place });
+        if place != Some(&next) {
+            change.catalog.push(CatalogRecord::Place(name, Some(next)));
+        }
+    }
+    let gone = |(name, place): &(&PlacedName, &PlacementRecord)| {
+        let is_used = published.has(name) || published.claims.contains_key(name);
+        place.shard == shard && !is_used && !known.keys().any(|other| has(other, name))
+    };
+    let gone = catalog.places().iter().filter(gone);
+    change.catalog.extend(gone.map(|(name, _)| CatalogRecord::Place(name.clone(), None)));
+}
+
+/// Publishes this shard's contents and follows those of the others until the engine stops.
+pub async fn run(db: Arc<Database>, mut stop: watch::Receiver<bool>) {
+    let Directory { shard, epoch, cluster, claims, missing, .. } = &db.directory;
+    let Some(cluster) = cluster else { return };
+    let mut published = None;
+    let mut others = cluster.contents();
+    let mut claims = claims.subscribe();
+    let mut requested = missing.subscribe();
+    let mut catalog = db.views.watch(PartitionId::CATALOG);
+    let mut tokens = db.views.watch(PartitionId::TOKENS);
+    loop {
+        claims.mark_unchanged();
+        requested.mark_unchanged();
+        catalog.mark_unchanged();
+        tokens.mark_unchanged();
+        let contents = db.contents();
+        if published.as_ref() != Some(&contents) {
+            // After a restore, the others may not exist: then their names are free.
+            contents.places.values().for_each(|place| cluster.add_shard(place.shard));
+            cluster.publish(*shard, *epoch, contents.clone());
+            published = Some(contents);
+        }
+        let known = Arc::clone(&others.borrow_and_update());
+        missing.send_if_modified(|all| {
+            let before = all.len();
+            all.retain(|name| !known.values().any(|contents| contents.topics.contains_key(name)));
+            all.len() < before
+        });
+        let followed = match *shard {
+            ShardId::FIRST => db.grant_names(&known).await,
+            _ => db.copy_tokens(&known).await,
+        };
+        if let Err(error) = &followed {
+            tracing::warn!(%error, "failed to sync with the other shards; retrying");
+        }
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => return,
+            Ok(()) = claims.changed() => {}
+            Ok(()) = requested.changed() => {}
+            Ok(()) = catalog.changed() => {}
+            Ok(()) = tokens.changed() => {}
+            Ok(()) = others.changed() => {}
+            () = sleep(RETRY_DELAY), if followed.is_err() => {}
+        }
+    }
+}
+
+impl Database {
+    fn contents(&self) -> ShardContents {
+        let catalog = self.views.catalog();
+        let copied = |(name, topic): (_, &Arc<_>)| (Clone::clone(name), Clone::clone(&**topic));
+        let visible = catalog.topics().filter(|(_, topic)| !topic.is_arriving());
+        let tokens = self.views.tokens();
+        let tokens = tokens.by_name.iter().filter(|_| self.directory.shard == ShardId::FIRST);
+        ShardContents {
+            topics: visible.map(copied).collect(),
+            deployments: catalog.deployments().map(|(name, _)| name.clone()).collect(),
+            claims: self.directory.claims.borrow().clone(),
+            missing: self.directory.missing.borrow().clone(),
+            places: catalog.places().clone(),
+            tokens: tokens.map(|(name, token)| (name.clone(), (**token).clone())).collect(),
+        }
+    }
+
+    /// Records the placement of other shards' names, and grants their claims.
+    async fn grant_names(&self, known: &Contents) -> Result<(), Error> {
+        let others = || known.iter().filter(|(shard, _)| **shard != ShardId::FIRST);
+        let catalog = self.views.catalog();
+        for (name, place) in catalog.places() {
+            let PlacedName::Topic(topic) = name else { continue };
+            let topic = known.get(&place.shard).and_then(|contents| contents.topics.get(topic));
+            if let Some(topic) = topic.filter(|topic| topic.partitions > place.partitions) {
+                self.init_group_offsets(place.id, place.partitions..topic.partitions).await?;
+            }
+        }
+        let plan = |catalog: &CatalogCopy| {
+            let class = CommitClass::Housekeeping;
+            let mut change = CatalogChange { class, ..CatalogChange::default() };
+            others().for_each(|(shard, _)| follow(&mut change, catalog, *shard, known));
+            for topic in
+                others().flat_map(|(_, contents)| &contents.missing).collect::<BTreeSet<_>>()
+            {
+                if catalog.group_topic(topic).is_none() {
+                    change.create_topic(catalog, topic, 1, TopicPolicy::default());
+                }
+            }
+            Ok((change, ()))
+        };
+        self.change_catalog(plan).await
+    }
+
+    /// Replicates the first shard's tokens.
+    async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
+        let Some(first) = known.get(&ShardId::FIRST) else { return Ok(()) };
+        let own = self.views.tokens();
+        let is_new = |(name, token): &(&_, &_)| {
+            own.by_name.get(name).is_none_or(|current| **current != **token)
+        };
+        let new = first.tokens.iter().filter(is_new);
+        let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
+        let revoked = own.by_name.keys().filter(|name| !first.tokens.contains_key(name));
+        let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
+        let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
+        if records.is_empty() {
+            return Ok(());
+        }
+        let append = Append::new(PartitionId::TOKENS, RecordBatch::from_records(&records)?);
+        let class = CommitClass::Housekeeping;
+        self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use logmill_model::internal::{NameClaim, TopicRecord};
+    use logmill_model::{Offset, Timestamp};
+
+    use super::*;
+    use crate::views::view::{AppendPoint, View as _};
+
+    fn topic(name: &str) -> PlacedName {
+        PlacedName::Topic(name.parse().unwrap())
+    }
+
+    /// A shard with these topics, which claims others.
+    fn shard(topics: &[&str], claims: &[(&str, u64)]) -> ShardContents {
+        let record = TopicRecord {
+            id: TopicId(16),
+            partitions: 2,
+            created_ts: Timestamp(1),
+            policy: TopicPolicy::default(),
+            moving: None,
+            identity: None,
+            webhook: None,
+        };
+        let claim =
+            |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });
+        ShardContents {
+            topics: topics.iter().map(|name| (name.parse().unwrap(), record.clone())).collect(),
+            claims: claims.iter().map(claim).collect(),
+            ..ShardContents::default()
+        }
+    }
+
+    /// Applies the contents of shards 1 and 2, and returns the placements with shard and claim.
+    fn places(catalog: &mut CatalogCopy, one: ShardContents, two: ShardContents) -> Vec<String> {
+        let known = BTreeMap::from([(ShardId(1), one), (ShardId(2), two)]);
+        for number in [1, 2] {
+            let mut change = CatalogChange::default();
+            follow(&mut change, catalog, ShardId(number), &known);
+            for record in change.catalog {
+                let at = AppendPoint { offset: Offset::ZERO, time: Timestamp(0) };
+                catalog.view_mut().fold(at, record);
+            }
+        }
+        let shown = |(name, place): (&PlacedName, &PlacementRecord)| {
+            format!("{name}: {} for {}", place.shard, place.claim)
+        };
+        catalog.places().iter().map(shown).collect()
+    }
+
+    #[test]
+    fn name_is_granted_to_the_first_claimant_and_freed_when_unused() {
+        let mut catalog = CatalogCopy::default();
+        let nothing = || shard(&[], &[]);
+        let both = (shard(&[], &[("a", 7)]), shard(&[], &[("a", 8), ("b", 9)]));
+        let given = ["topic a: 1 for 7", "topic b: 2 for 9"];
+        assert_eq!(places(&mut catalog, both.0, both.1), given);
+        assert_eq!(
+            places(&mut catalog, shard(&["a"], &[]), nothing()),
+            given[..1],
+            "b was given up"
+        );
+        // The old claim could be used to create the name before its shard learns that it was freed.
+        let again = places(&mut catalog, shard(&[], &[("a", 10)]), nothing());
+        assert_eq!(again, ["topic a: 1 for 10"], "another claim");
+        assert!(places(&mut catalog, nothing(), nothing()).is_empty());
+    }
+
+    #[test]
+    fn a_sealed_topic_changes_its_place_before_the_old_shard_deletes_it() {
+        let mut catalog = CatalogCopy::default();
+        let mut sealed = shard(&["a"], &[]);
+        for topic in sealed.topics.values_mut() {
+            topic.moving = Some(Moving::Sealed(ShardId(2)));
+        }
+        assert_eq!(places(&mut catalog, sealed.clone(), shard(&[], &[])), ["topic a: 1 for 0"]);
+        for _ in 0..2 {
+            let moved = places(&mut catalog, sealed.clone(), shard(&["a"], &[]));
+            assert_eq!(moved, ["topic a: 2 for 0"]);
+        }
+    }
+
+    #[test]
+    fn a_topic_that_moves_keeps_its_place_until_only_the_new_shard_has_it() {
+        let mut catalog = CatalogCopy::default();
+        let has = || shard(&["a"], &[]);
+        let nothing = || shard(&[], &[]);
+        assert_eq!(places(&mut catalog, has(), nothing()), ["topic a: 1 for 0"]);
+        let id = catalog.place(&topic("a")).unwrap().id;
+        assert_eq!(places(&mut catalog, has(), has()), ["topic a: 1 for 0"]);
+        assert_eq!(places(&mut catalog, nothing(), has()), ["topic a: 2 for 0"]);
+        assert_eq!(catalog.place(&topic("a")).unwrap().id, id, "groups continue");
+    }
+}

@@ -1,0 +1,96 @@
+//! Creates and deletes the cursors of lanes, and measures their lag.
+
+use std::collections::BTreeSet;
+
+use logmill_model::internal::CursorsRecord;
+use logmill_model::{
+    DeploymentId, LaneId, LostOffsets, Offset, PartitionId, StartOffset, Timestamp, TopicName,
+};
+
+use super::{CatalogChange, Database};
+use crate::Error;
+use crate::views::catalog::Catalog;
+use crate::views::cursors::{LaneCursor, revision_precondition};
+
+impl Database {
+    /// The offsets that a lane has lost, if its cursor is before the partition's start. A cursor that may be
+    /// outdated proves nothing.
+    pub fn lost(&self, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
+        let from = cursor.low_watermark();
+        let to = self.log.start_offset(lane.source);
+        let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
+        is_lost.then_some(LostOffsets { from, to })
+    }
+
+    /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
+    pub fn plan_lanes(
+        &self,
+        id: DeploymentId,
+        on: &[TopicName],
+        start_offset: impl Fn(PartitionId) -> Result<Offset, Error>,
+        catalog: &Catalog,
+        change: &mut CatalogChange,
+    ) -> Result<Vec<StartOffset>, Error> {
+        let mut with_new_topics = catalog.clone();
+        for record in &change.catalog {
+            with_new_topics.apply(record);
+        }
+        let wanted: BTreeSet<LaneId> = with_new_topics.lanes(id, on).into_iter().collect();
+        let mut start = Vec::new();
+        for lane in &wanted {
+            let (cursor, skipped) = match self.views.cursor(*lane) {
+                Some(cursor) => (cursor, 0),
+                None => {
+                    let source = lane.source;
+                    let next = start_offset(lane.source)?;
+                    change.start_lane(*lane, next);
+                    let log = &self.log;
+                    let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
+                    (LaneCursor::new(1, next), skipped)
+                }
+            };
+            let topic = with_new_topics.topic_name(lane.source.topic).cloned();
+            let topic = topic
+                .ok_or_else(|| Error::DeploymentRejected("a source topic is missing".into()))?;
+            start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
+        }
+        for (lane, cursor) in self.views.lanes_of(id) {
+            if !wanted.contains(&lane) {
+                change.end_lane(lane, &cursor);
+            }
+        }
+        Ok(start)
+    }
+
+    /// How many records of a lane's source have no outcome, without lost ones.
+    pub fn lag(&self, lane: LaneId, cursor: &LaneCursor) -> u64 {
+        let untouched = cursor.record.next..self.log.end_offset(lane.source);
+        cursor.lag(self.log.count_outside_losses(lane.source, untouched))
+    }
+
+    /// The append time of the first record at or after this offset.
+    pub async fn append_time(&self, partition: PartitionId, from: Offset) -> Option<Timestamp> {
+        let batches = self.read(partition, from, 1).await.ok()?;
+        Some(batches.first()?.envelope.append_ts)
+    }
+}
+
+impl CatalogChange {
+    pub fn start_lane(&mut self, lane: LaneId, next: Offset) {
+        let cursor = LaneCursor::new(1, next).record;
+        self.cursors.push(CursorsRecord::Cursor(lane, Some(cursor)));
+        self.preconditions.push(revision_precondition(lane, None));
+    }
+
+    pub fn end_lane(&mut self, lane: LaneId, cursor: &LaneCursor) {
+        self.cursors.push(CursorsRecord::Cursor(lane, None));
+        self.preconditions.push(revision_precondition(lane, Some(&cursor.record)));
+    }
+}
+
+/// Where a version continues on a lane.
+pub fn start_of(topic: TopicName, lane: LaneId, cursor: &LaneCursor) -> StartOffset {
+    let offset = cursor.record.next;
+    let parked = cursor.parked();
+    StartOffset { topic, partition: lane.source.index, offset, parked, skipped: 0 }
+}

@@ -1,0 +1,57 @@
+//! The changes that a commit writes to `_cursors`: the cursor, parked records and leases.
+
+use logmill_model::internal::{CursorRecord, CursorsRecord, Lease, ParkedRecord};
+use logmill_model::{LaneId, Offset, Precondition};
+
+use super::{Change, Delivery};
+use crate::views::cursors::revision_precondition;
+
+#[derive(Debug)]
+pub struct DeliveryChanges {
+    /// The cursor after the previous commit, which is this commit's precondition.
+    pub before: CursorRecord,
+    pub after: CursorRecord,
+    /// `None`: the record has its outcome.
+    parked: Vec<(Offset, Option<ParkedRecord>)>,
+    /// `None`: all its records are settled.
+    leases: Vec<(u64, Option<Lease>)>,
+}
+
+impl DeliveryChanges {
+    pub fn records(&self, lane: LaneId) -> impl Iterator<Item = CursorsRecord> + '_ {
+        let parked = self.parked.iter();
+        let parked =
+            parked.map(move |(at, record)| CursorsRecord::Parked(lane, *at, record.clone()));
+        let leases = self.leases.iter();
+        let leases = leases.map(move |(id, lease)| CursorsRecord::Leased(lane, *id, lease.clone()));
+        let cursor = CursorsRecord::Cursor(lane, Some(self.after.clone()));
+        [cursor].into_iter().chain(parked).chain(leases)
+    }
+
+    pub fn precondition(&self, lane: LaneId) -> Precondition {
+        revision_precondition(lane, Some(&self.before))
+    }
+}
+
+impl Delivery {
+    /// Whether there is anything to commit.
+    pub fn has_changes(&self) -> bool {
+        !self.changed.is_empty() || self.cursor.next != self.committed.next
+    }
+
+    /// The changes since the last call.
+    pub fn commit(&mut self) -> DeliveryChanges {
+        self.cursor.revision += 1;
+        let after = self.cursor.clone();
+        let before = std::mem::replace(&mut self.committed, after.clone());
+        self.granted = 0;
+        let mut changes = DeliveryChanges { before, after, parked: Vec::new(), leases: Vec::new() };
+        for change in std::mem::take(&mut self.changed) {
+            match change {
+                Change::Parked(at) => changes.parked.push((at, self.parked.get(at).cloned())),
+                Change::Lease(id) => changes.leases.push((id, self.leases.get(id))),
+            }
+        }
+        changes
+    }
+}

@@ -1,0 +1,70 @@
+//! Builds dead letters.
+
+use logmill_model::internal::FailedAttempts;
+use logmill_model::{
+    DeadLetter, DeploymentName, Failure, HttpOutput, ModuleDigest, Offset, Record, RecordSource,
+    Timestamp, TopicName,
+};
+
+/// A record and its destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordWrite {
+    pub topic: TopicName,
+    pub record: Record,
+    /// Number of modules that it has passed through.
+    pub hops: u8,
+    /// When to deliver it; `None` means immediately.
+    pub deliver_at: Option<Timestamp>,
+}
+
+impl RecordWrite {
+    /// Whether it is an HTTP request.
+    pub fn is_request(&self) -> bool {
+        self.topic.as_str() == HttpOutput::TOPIC
+    }
+}
+
+/// The deployment and source partition that a dead letter comes from.
+#[derive(Debug, Clone, Copy)]
+pub struct DeadLetterOrigin<'a> {
+    pub deployment: &'a DeploymentName,
+    pub version: u32,
+    pub digest: ModuleDigest,
+    pub topic: &'a TopicName,
+    pub partition: u32,
+    pub dlq: &'a TopicName,
+}
+
+/// A record to be dead-lettered.
+#[derive(Debug, Clone, Copy)]
+pub struct FailedRecord<'a> {
+    pub offset: Offset,
+    pub append_ts: Option<Timestamp>,
+    /// How many modules it has come through.
+    pub hops: u8,
+    /// As it was read: if it was redriven, this is its first dead letter.
+    pub record: &'a Record,
+}
+
+impl DeadLetterOrigin<'_> {
+    /// Builds the dead letter. For a redriven record, it keeps the history of the first one.
+    pub fn dead_letter(
+        &self,
+        failed_record: FailedRecord<'_>,
+        Failure { reason, detail, .. }: &Failure,
+        failed: &FailedAttempts,
+    ) -> RecordWrite {
+        let Self { deployment, version, digest, topic, partition, dlq } = *self;
+        let FailedRecord { offset, append_ts, hops, record } = failed_record;
+        let source = RecordSource { topic: topic.to_string(), partition, offset };
+        let dead_letter = DeadLetter {
+            attempts: failed.attempts,
+            first_failed_ts: failed.first_failed_ts,
+            last_failed_ts: failed.last_failed_ts,
+            source_append_ts: append_ts,
+            ..DeadLetter::new(*reason, detail, source, deployment.as_str(), version, digest)
+        };
+        let record = dead_letter.attach_to(record);
+        RecordWrite { topic: dlq.clone(), record, hops: hops.saturating_add(1), deliver_at: None }
+    }
+}

@@ -1,0 +1,32 @@
+//! Record expiry: expired records are not delivered to consumers.
+//!
+//! The caller exempts redriven records, which are handled regardless of their age.
+
+use logmill_model::internal::TopicRecord;
+use logmill_model::{Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
+
+/// A topic's policy for expired records.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExpiryPolicy {
+    ttl_ms: Option<u64>,
+    on_expired: OnExpired,
+}
+
+impl ExpiryPolicy {
+    pub fn new(topic: &TopicRecord) -> Self {
+        Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
+    }
+
+    /// Returns a failure if the record has expired.
+    #[inline]
+    pub fn check(self, append_ts: Timestamp, record: &Record, now: Timestamp) -> Option<Failure> {
+        let expires = expiry(self.ttl_ms, append_ts, record).filter(|expires| now >= *expires)?;
+        let detail = format!("it expired at {}", expires.to_rfc3339());
+        Some(Failure { reason: FailureReason::Expired, detail, instance_lost: false })
+    }
+
+    /// Whether expired records are dropped instead of dead-lettered.
+    pub fn drops(self) -> bool {
+        self.on_expired == OnExpired::Drop
+    }
+}

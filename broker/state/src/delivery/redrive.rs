@@ -1,0 +1,64 @@
+//! Redrives dead letters by parking their records again at their source offsets.
+
+use logmill_model::Offset;
+use logmill_model::internal::{ParkedRecord, RecordPosition};
+
+use super::{Delivery, RecordInfo};
+
+/// A dead letter to redrive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RedriveCandidate {
+    /// The offset of its record in the source.
+    pub source: Offset,
+    /// Where the dead letter itself is.
+    pub position: RecordPosition,
+    /// As in [`RecordInfo`].
+    pub key: u64,
+    pub bytes: u32,
+}
+
+/// The outcome of redriving a dead letter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RedriveOutcome {
+    Accepted,
+    /// It was redriven or purged already.
+    NotOpen,
+    NoRoom(String),
+    /// Its record is still to be handled.
+    Busy(&'static str),
+}
+
+impl Delivery {
+    /// Accepts dead letters in the given order, which must be source order. Once one does not fit,
+    /// no later one is accepted.
+    pub fn redrive(
+        &mut self,
+        candidates: &[RedriveCandidate],
+        is_open: impl Fn(RecordPosition) -> bool,
+    ) -> Vec<RedriveOutcome> {
+        let mut is_full = false;
+        let outcomes = candidates.iter().map(|candidate| {
+            let RedriveCandidate { source, position, key, bytes } = *candidate;
+            if !is_open(position) {
+                return RedriveOutcome::NotOpen;
+            }
+            if source >= self.cursor.next {
+                return RedriveOutcome::Busy("its lane has not reached its record yet");
+            }
+            if self.parked.get(source).is_some() {
+                return RedriveOutcome::Busy("its lane is handling its record");
+            }
+            if self.leases.records().any(|(_, leased)| leased.offset == source) {
+                return RedriveOutcome::Busy("its record is leased to a worker");
+            }
+            is_full |= !self.parked.has_room_for(bytes, self.policy.limits);
+            if is_full {
+                return RedriveOutcome::NoRoom(self.parked.describe_limit());
+            }
+            let record = ParkedRecord::from(RecordInfo { key, bytes });
+            self.park(source, ParkedRecord { place: Some(Box::new(position)), ..record });
+            RedriveOutcome::Accepted
+        });
+        outcomes.collect()
+    }
+}

@@ -1,0 +1,67 @@
+//! Moves the cursor past records that no longer exist, or to a position set by an operator.
+
+use logmill_model::internal::RecordPosition;
+use logmill_model::{LostOffsets, Offset, Timestamp};
+
+use super::leases::Leases;
+use super::parked::ParkedQueue;
+use super::{Change, Delivery, DeliveryChanges, DeliveryPolicy};
+use crate::views::cursors::LaneCursor;
+
+impl Delivery {
+    /// Continues at `next` if that is later: compaction removed the records before it.
+    pub fn skip_to(&mut self, next: Offset) {
+        self.cursor.next = self.cursor.next.max(next);
+    }
+
+    /// Skips records of the source that are lost, and counts those without an outcome.
+    pub fn skip_lost(&mut self, lost: LostOffsets) {
+        let parked = self.parked.range(lost.from..lost.to);
+        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
+        let parked: Vec<Offset> = parked.collect();
+        let leased = self.leases.records().filter(|(_, leased)| {
+            leased.record.place.is_none() && (lost.from..lost.to).contains(&leased.offset)
+        });
+        let leased: Vec<(u64, Offset)> = leased.map(|(id, leased)| (id, leased.offset)).collect();
+        let new = self.cursor.next.max(lost.from).distance_to(lost.to);
+        self.cursor.counts.lost += new + (parked.len() + leased.len()) as u64;
+        self.skip_to(lost.to);
+        for offset in parked {
+            self.unpark(offset);
+        }
+        for (id, offset) in leased {
+            self.take_leased(id, offset);
+        }
+    }
+
+    /// Continues at `next`, before or after the cursor, and drops all parked records and leases.
+    pub fn reset_to(&mut self, next: Offset) {
+        let parked = self.parked.range(Offset::ZERO..Offset(u64::MAX));
+        self.changed.extend(parked.map(|(offset, _)| Change::Parked(offset)));
+        self.changed.extend(self.leases.ids().map(Change::Lease));
+        (self.parked, self.leases) = (ParkedQueue::new(self.policy.order), Leases::default());
+        self.cursor.next = next;
+    }
+
+    /// Starts a new generation of idempotency keys for the lane's HTTP requests.
+    pub fn renew_request_keys(&mut self, now: Timestamp) {
+        self.cursor.reset_ts = Some(now).max(self.cursor.reset_ts.map(|last| last.plus_ms(1)));
+    }
+
+    /// Removes a parked record that no longer exists. Compaction removes a record for a newer one of its
+    /// key, but nothing replaces a dead letter: then the record is lost, and this returns where it was.
+    pub fn remove_missing(&mut self, offset: Offset) -> Option<RecordPosition> {
+        let dead_letter = *self.unpark(offset)?.place?;
+        self.cursor.counts.lost += 1;
+        Some(dead_letter)
+    }
+
+    /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which
+    /// the lane may still have in flight are rejected.
+    pub fn move_cursor(durable: &LaneCursor, update: impl FnOnce(&mut Self)) -> DeliveryChanges {
+        let mut delivery = Self::load(DeliveryPolicy::default(), durable, Timestamp(u64::MAX));
+        update(&mut delivery);
+        delivery.cursor.generation += 1;
+        delivery.commit()
+    }
+}

@@ -1,0 +1,616 @@
+//! The engine's error type and its mapping to error codes.
+
+use std::fmt;
+
+use logmill_model::internal::PlacedName;
+use logmill_model::{
+    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Rejection, Right, ShardId,
+    TopicName,
+};
+use logmill_wire::{ErrorCode, Fault};
+
+use crate::CorruptRange;
+
+/// An error returned by an engine request.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The cluster's store is not responding.
+    #[error(
+        "the cluster's store is not responding; the broker resumes when it recovers, so check whether the request took effect and retry"
+    )]
+    NoStore,
+    /// The request requires a cluster, but the broker is standalone.
+    #[error("this is a standalone broker; use `logmill serve --store URL` to run a cluster")]
+    NoCluster,
+    /// The resource belongs to another shard.
+    #[error("{name} is in shard {shard}; connect to that shard")]
+    OtherShard {
+        /// The resource, such as `topic orders`.
+        name: String,
+        /// The shard.
+        shard: ShardId,
+    },
+    /// A name is in use in another shard of the cluster.
+    #[error(
+        "{name} already exists in shard {shard}, not in shard {own}; all topics of a deployment must be in the same shard, so move them with `logmill topic move`"
+    )]
+    NameTaken {
+        /// The name.
+        name: PlacedName,
+        /// The shard that owns the name.
+        shard: ShardId,
+        /// The shard that claimed the name.
+        own: ShardId,
+    },
+    /// The shard did not respond in time.
+    #[error("shard {0} did not respond in time; try again")]
+    ShardTimeout(ShardId),
+    /// A topic cannot be moved as requested. Nothing was changed.
+    #[error("cannot move topic {topic}: {what}")]
+    MoveRejected {
+        /// The topic.
+        topic: TopicName,
+        /// The reason.
+        what: String,
+    },
+    /// The shard number is out of range.
+    #[error("shard must be between 0 and {max}, got {asked}", max = logmill_model::limits::SHARDS_MAX - 1)]
+    ShardNumber {
+        /// The requested number.
+        asked: ShardId,
+    },
+    /// Shard 0, which allocates new names, is unavailable.
+    #[error("cannot claim the name because shard 0 has no owner; try again")]
+    NoFirstShard,
+    /// The topic does not exist.
+    #[error(
+        "topic {0} does not exist; list topics with `logmill topic ls`, or create it with `logmill topic create {0}`"
+    )]
+    UnknownTopic(TopicName),
+    /// A topic of this name already exists.
+    #[error("topic {0} already exists")]
+    TopicExists(TopicName),
+    /// A deployment reads from or writes to the topic.
+    #[error(
+        "topic {topic} is in use by deployment {deployment}; delete or redeploy the deployment first"
+    )]
+    TopicInUse {
+        /// The topic.
+        topic: TopicName,
+        /// The deployment.
+        deployment: DeploymentName,
+    },
+    /// The requested number of partitions is out of range.
+    #[error("partition count must be between 1 and {max}, got {asked}", max = logmill_model::limits::PARTITIONS_MAX)]
+    PartitionCount {
+        /// The requested number.
+        asked: u32,
+    },
+    /// Partitions can only be added.
+    #[error("cannot remove partitions from topic {topic}; partition count must be at least {has}")]
+    FewerPartitions {
+        /// The topic.
+        topic: TopicName,
+        /// The current partition count.
+        has: u32,
+    },
+    /// Adding partitions would remap keys, and deployments depend on the mapping.
+    #[error(
+        "adding partitions to {topic} remaps keys to other partitions, but these deployments rely on keyed state or per-key order: {deployments}; run `logmill topic alter {topic} --partitions N --yes` to proceed anyway"
+    )]
+    KeysRemapped {
+        /// The topic.
+        topic: TopicName,
+        /// The names of the deployments.
+        deployments: String,
+    },
+    /// The partition does not exist.
+    #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
+    UnknownPartition {
+        /// The topic.
+        topic: TopicName,
+        /// The requested partition.
+        partition: u32,
+        /// The topic's partition count.
+        partitions: u32,
+    },
+    /// A batch or record is invalid.
+    #[error(transparent)]
+    Invalid(#[from] logmill_model::Error),
+    /// The offset is not in the partition: it was never written, or retention has removed it.
+    #[error(
+        "offset out of range: requested {asked}, valid range is {start} to {end}; read from earliest or from an offset in this range"
+    )]
+    OffsetOutOfRange {
+        /// The requested offset.
+        asked: Offset,
+        /// The first available offset.
+        start: Offset,
+        /// The durable end.
+        end: Offset,
+    },
+    /// A group membership error.
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    /// An offset was given for several partitions.
+    #[error(
+        "topic {topic} has {partitions} partitions; specify the offset's partition with `logmill group reset --partition`"
+    )]
+    AmbiguousOffset {
+        /// The topic.
+        topic: TopicName,
+        /// The topic's partition count.
+        partitions: u32,
+    },
+    /// The group has neither members nor committed offsets.
+    #[error("group {0} does not exist; list groups with `logmill group ls`")]
+    UnknownGroup(GroupName),
+    /// The group has members.
+    #[error("group {0} has members; stop them first (see `logmill group describe {0}`)")]
+    GroupInUse(GroupName),
+    /// The client's token lacks a right. Nothing was changed.
+    #[error(
+        "token {token} lacks the {right} right on {resource}; list each token's rights with `logmill token ls`"
+    )]
+    Forbidden {
+        /// The token's name.
+        token: String,
+        /// The missing right.
+        right: Right,
+        /// The resource that requires the right, such as `topic orders`.
+        resource: String,
+    },
+    /// The change would exceed a quota of the client's token. Nothing was changed.
+    #[error("token {token} has a quota of {max} {quota}, but this request requires {needed}")]
+    QuotaExceeded {
+        /// The token's name.
+        token: String,
+        /// The unit of the quota.
+        quota: &'static str,
+        /// The quota.
+        max: u64,
+        /// The usage after the change.
+        needed: u64,
+    },
+    /// A parameter is outside its range.
+    #[error("{0}")]
+    InvalidParameter(String),
+    /// The request has a destructive side effect that it did not confirm. Nothing was changed.
+    #[error("this would {consequence}; add {flag} to confirm")]
+    ConfirmationRequired {
+        /// The side effect, as a verb phrase.
+        consequence: String,
+        /// The command-line flag that confirms it.
+        flag: &'static str,
+    },
+    /// A token cannot be created or revoked.
+    #[error("{0}")]
+    TokenRejected(String),
+    /// A secret cannot be encrypted or decrypted.
+    #[error(transparent)]
+    Secret(#[from] crate::SecretsKeyError),
+    /// The deployment does not exist.
+    #[error("deployment {0} does not exist; list deployments with `logmill module ls`")]
+    UnknownDeployment(DeploymentName),
+    /// The module was not uploaded.
+    #[error("unknown module {0}; upload it first")]
+    UnknownModule(logmill_model::ModuleDigest),
+    /// The module cannot run on this broker.
+    #[error("module refused: {0}")]
+    ModuleRejected(String),
+    /// The deployment's settings are incompatible with its module, its world or the broker.
+    #[error("deployment refused: {0}")]
+    DeploymentRejected(String),
+    /// The deployment's cursors cannot be moved as requested. Nothing was changed.
+    #[error("cannot reset deployment {deployment}: {what}")]
+    ResetRejected {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The reason.
+        what: String,
+    },
+    /// A worker's request is invalid for the queue.
+    #[error("queue request rejected: {0}")]
+    QueueRejected(String),
+    /// The replay request is invalid, or the replay could not continue.
+    #[error("replay request rejected: {0}")]
+    ReplayRejected(String),
+    /// The request is invalid for these dead letters. Nothing was changed.
+    #[error("dead-letter request rejected: {0}")]
+    LettersRejected(String),
+    /// Tracking more redriven or purged dead letters would take too much memory.
+    #[error(
+        "too many redriven or purged dead letters to track; shorten the retention of their topics, so that old ones expire"
+    )]
+    LettersFull,
+    /// A request to delay a record or change a cron entry is invalid. Nothing was changed.
+    #[error("{0}")]
+    ScheduleRejected(String),
+    /// The backup request is invalid. Nothing was changed.
+    #[error("backup failed: {0}")]
+    Backup(String),
+    /// A router of the topic is compiling, paused or failed.
+    #[error("router not ready: deployment {deployment} is {state}")]
+    RouterNotReady {
+        /// The router.
+        deployment: DeploymentName,
+        /// Its state.
+        state: String,
+    },
+    /// A router rejected a record of the batch, or failed on it.
+    #[error("router {deployment} rejected record {index}: {reason}: {detail}")]
+    RouterRejected {
+        /// The router.
+        deployment: DeploymentName,
+        /// The record's index in the batch.
+        index: u32,
+        /// `unrouted`, or how the router failed.
+        reason: String,
+        /// Details.
+        detail: String,
+    },
+    /// A subscription's filter is compiling, paused or failed.
+    #[error("filter not ready: deployment {deployment} is {state}")]
+    FilterNotReady {
+        /// The filter.
+        deployment: DeploymentName,
+        /// Its state.
+        state: String,
+    },
+    /// A subscription names a deployment that is not a filter on its topic.
+    #[error("cannot use filter {deployment}: {what}")]
+    FilterUnusable {
+        /// The filter.
+        deployment: DeploymentName,
+        /// The reason.
+        what: String,
+    },
+    /// A subscription's expression failed to compile.
+    #[error("invalid expression: {0}")]
+    BadExpression(String),
+    /// A subscription's expression timed out on a record.
+    #[error("filter failed at offset {offset}: {why}")]
+    TooSlow {
+        /// The record's offset.
+        offset: Offset,
+        /// Details.
+        why: String,
+    },
+    /// A subscription's filter failed on a record.
+    #[error("filter {deployment} failed at offset {offset}: {reason}: {detail}")]
+    FilterFailed {
+        /// The filter.
+        deployment: DeploymentName,
+        /// The record's offset.
+        offset: Offset,
+        /// The failure reason.
+        reason: FailureReason,
+        /// Details.
+        detail: String,
+    },
+    /// An accepted batch has the right checksum, but its records don't match its header.
+    #[error("cannot read the batch at offset {base}: {error}")]
+    Unreadable {
+        /// Its first offset.
+        base: Offset,
+        /// The decoding error.
+        error: logmill_model::Error,
+    },
+    /// The partition is full and rejects new records. Nothing was written.
+    #[error(
+        "topic full: partition {partition} of {topic} has {bytes} bytes, and its limit is {max}; produce again after retention has removed records, or raise the limit with `logmill topic alter {topic} --retention-bytes`"
+    )]
+    TopicFull {
+        /// The topic.
+        topic: TopicName,
+        /// The partition.
+        partition: u32,
+        /// Its size, including in-flight commits.
+        bytes: u64,
+        /// Its limit.
+        max: u64,
+    },
+    /// The commit was rejected. Nothing was written.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// The disk is full. Nothing was written. Writes resume when there is space.
+    #[error("{}", Rejection::DiskFull)]
+    DiskFull,
+    /// The requested offsets are lost.
+    #[error("{0}; resume from offset {to}, or restore from a backup", to = .0.to)]
+    CorruptRange(CorruptRange),
+    /// The requested data is corrupt on disk.
+    #[error(transparent)]
+    Corrupt(logmill_log::Error),
+    /// Internal records that the request may depend on are corrupt on disk.
+    #[error("{0}")]
+    Quarantined(String),
+    /// The broker stopped with the commit in flight. It was written entirely or not at all.
+    #[error(
+        "outcome unknown: the broker stopped before the commit was durable; check whether it was applied"
+    )]
+    Unknown,
+    /// A task of the broker has panicked.
+    #[error("internal error: {0}; see the broker's log")]
+    Panicked(&'static str),
+    /// The broker is shutting down.
+    #[error("the broker is shutting down; reconnect after it restarts")]
+    ShuttingDown,
+    /// An internal record cannot be decoded: it is invalid, or a newer broker wrote it.
+    #[error(
+        "cannot read the internal record at or after offset {offset} of {partition}: {source}; upgrade the broker, or restore the data directory from a backup"
+    )]
+    UnreadableState {
+        /// The internal topic.
+        partition: PartitionId,
+        /// The first offset of the batch.
+        offset: Offset,
+        /// The decoding error.
+        source: logmill_model::Error,
+    },
+    /// The log cannot be read or written.
+    #[error(transparent)]
+    Log(logmill_log::Error),
+    /// The Wasm runtime could not be set up.
+    #[error(transparent)]
+    Wasm(Box<dyn std::error::Error + Send + Sync>),
+    /// A file of the data directory cannot be read or written.
+    #[error("{what}: {source}")]
+    Io {
+        /// The failed operation, including the path.
+        what: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+}
+
+/// A membership error, which clients handle according to the group protocol.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    /// The member is not in the group and must rejoin as a new member.
+    #[error("unknown member")]
+    Unknown,
+    /// The member must rejoin with this ID.
+    #[error("member ID required; rejoin as {0}")]
+    IdRequired(String),
+    /// The member's generation is stale.
+    #[error("the member's generation is stale")]
+    OldGeneration,
+    /// The group is rebalancing: the member must rejoin.
+    #[error("the group is rebalancing")]
+    Rebalancing,
+    /// The other members use another protocol, or the group belongs to clients of the other kind.
+    #[error(
+        "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
+    )]
+    OtherProtocol,
+    /// Another client has replaced this static member.
+    #[error("fenced by another client with the same instance ID")]
+    Fenced,
+    /// The session timeout is too short or too long.
+    #[error("session timeout must be between 500ms and 30m")]
+    Session,
+    /// The group has too many members.
+    #[error("the group is full")]
+    Full,
+}
+
+impl From<logmill_log::Error> for Error {
+    fn from(error: logmill_log::Error) -> Self {
+        match error {
+            logmill_log::Error::OutOfRange { asked, start, end, .. } => {
+                Self::OffsetOutOfRange { asked, start, end }
+            }
+            logmill_log::Error::Interrupted => Self::ShuttingDown,
+            logmill_log::Error::BackupRejected(what) => Self::Backup(what),
+            logmill_log::Error::ObjectDamaged { name } => Self::damaged_module(&name),
+            error if error.is_corrupt() => Self::Corrupt(error),
+            other => Self::Log(other),
+        }
+    }
+}
+
+impl Error {
+    /// The error for a stored module that does not match its digest.
+    pub fn damaged_module(path: &str) -> Self {
+        Self::ModuleRejected(format!("{path} is damaged; upload the module again"))
+    }
+
+    /// The corruption that caused this error, if any.
+    pub fn corrupt(&self) -> Option<&dyn fmt::Display> {
+        match self {
+            Self::CorruptRange(range) => Some(range),
+            Self::Corrupt(error) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Whether the same request may succeed later.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::RouterNotReady { .. }
+                | Self::FilterNotReady { .. }
+                | Self::ShuttingDown
+                | Self::OtherShard { .. }
+                | Self::NoFirstShard
+                | Self::ShardTimeout(_)
+                | Self::TopicFull { .. }
+                | Self::DiskFull
+                | Self::Rejected(Rejection::TooManyKeys(_) | Rejection::Moving(_))
+        ) || self.is_conflict()
+    }
+
+    /// Whether the commit conflicted with a concurrent change to internal state.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        match self {
+            Self::Rejected(Rejection::EndMoved { partition, .. }) => partition.topic.is_internal(),
+            Self::Rejected(Rejection::StaleRevision(_)) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether it is certain that nothing was changed.
+    #[must_use]
+    pub fn has_no_side_effects(&self) -> bool {
+        !matches!(
+            self,
+            Self::Unknown | Self::NoStore | Self::Log(_) | Self::Io { .. } | Self::Panicked(_)
+        )
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::DiskFull => Self::DiskFull,
+            other => Self::Rejected(other),
+        }
+    }
+}
+
+/// The only mapping to error codes. Each protocol maps the codes to its own.
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        let code = match &error {
+            Error::Invalid(error) => return error.clone().into(),
+            Error::OtherShard { .. } => ErrorCode::OtherShard,
+            Error::NameTaken { name: PlacedName::Topic(_), .. } => ErrorCode::TopicExists,
+            Error::NameTaken { .. } => ErrorCode::DeploymentRejected,
+            Error::NoFirstShard | Error::ShardTimeout(_) => ErrorCode::NotOwner,
+            Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
+            Error::TopicExists(_) => ErrorCode::TopicExists,
+            Error::TopicInUse { .. } | Error::KeysRemapped { .. } => ErrorCode::TopicInUse,
+            Error::PartitionCount { .. }
+            | Error::FewerPartitions { .. }
+            | Error::ShardNumber { .. } => ErrorCode::BadRequest,
+            Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
+            Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
+            Error::TopicFull { .. } => ErrorCode::TopicFull,
+            Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
+            Error::UnknownModule(_) => ErrorCode::UnknownModule,
+            Error::ModuleRejected(_) => ErrorCode::ModuleRejected,
+            Error::DeploymentRejected(_) | Error::FilterUnusable { .. } => {
+                ErrorCode::DeploymentRejected
+            }
+            Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
+            Error::Member(_) => ErrorCode::NotMember,
+            Error::Forbidden { .. } => ErrorCode::Forbidden,
+            Error::ConfirmationRequired { .. } => ErrorCode::ConfirmationRequired,
+            Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
+            Error::GroupInUse(_) => ErrorCode::GroupInUse,
+            Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
+            Error::AmbiguousOffset { .. }
+            | Error::BadExpression(_)
+            | Error::InvalidParameter(_)
+            | Error::TokenRejected(_)
+            | Error::Secret(_)
+            | Error::Backup(_)
+            | Error::NoCluster
+            | Error::QueueRejected(_)
+            | Error::ReplayRejected(_)
+            | Error::ScheduleRejected(_)
+            | Error::ResetRejected { .. }
+            | Error::MoveRejected { .. }
+            | Error::LettersRejected(_) => ErrorCode::BadRequest,
+            Error::LettersFull => ErrorCode::Overloaded,
+            Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
+            Error::RouterRejected { .. } => ErrorCode::RouterRejected,
+            Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,
+            Error::FilterNotReady { .. } => ErrorCode::FilterNotReady,
+            Error::Rejected(rejection) => rejection_code(rejection),
+            Error::DiskFull => ErrorCode::DiskFull,
+            Error::CorruptRange(_)
+            | Error::Corrupt(_)
+            | Error::Unreadable { .. }
+            | Error::Quarantined(_) => ErrorCode::Corrupt,
+            Error::Unknown | Error::NoStore => ErrorCode::Unknown,
+            Error::ShuttingDown => ErrorCode::ShuttingDown,
+            Error::Log(_)
+            | Error::UnreadableState { .. }
+            | Error::Wasm(_)
+            | Error::Io { .. }
+            | Error::Panicked(_) => {
+                tracing::warn!(%error, "request failed with an internal error");
+                ErrorCode::Internal
+            }
+        };
+        let index = match &error {
+            Error::RouterRejected { index, .. } => Some(*index),
+            Error::OtherShard { shard, .. } => Some(shard.0.into()),
+            _ => None,
+        };
+        Self {
+            retryable: error.is_retryable(),
+            no_side_effects: error.has_no_side_effects(),
+            ..Self::new(code, error.to_string()).at_record(index)
+        }
+    }
+}
+
+fn rejection_code(rejection: &Rejection) -> ErrorCode {
+    match rejection {
+        Rejection::NoSuchPartition(_) => ErrorCode::UnknownPartition,
+        Rejection::Moving(_) => ErrorCode::NotOwner,
+        Rejection::Full { .. } => ErrorCode::TopicFull,
+        Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {
+            ErrorCode::EndMoved
+        }
+        Rejection::EndMoved { .. } | Rejection::StaleRevision(_) => ErrorCode::Overloaded,
+        Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
+        Rejection::DiskFull => ErrorCode::DiskFull,
+        Rejection::Invalid { .. } => ErrorCode::BadRequest,
+        Rejection::TooManyKeys(_) => ErrorCode::Overloaded,
+        Rejection::DuplicateKeys { .. }
+        | Rejection::Duplicate(_)
+        | Rejection::ExpiredDuplicate { .. } => ErrorCode::Duplicate,
+        Rejection::SequenceGap { .. } => ErrorCode::SequenceGap,
+        Rejection::Fenced { .. } => ErrorCode::Fenced,
+        Rejection::UnknownProducer(_) => ErrorCode::UnknownProducer,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::limits;
+
+    use super::*;
+
+    #[test]
+    fn batch_errors_map_to_code_and_record_index() {
+        for (error, code, index) in [
+            (logmill_model::Error::Batch { what: "x" }, 20, None),
+            (logmill_model::Error::Checksum { expected: 1, actual: 2 }, 21, None),
+            (logmill_model::Error::BatchTooLarge { bytes: 9, max: 8 }, 22, None),
+            (
+                logmill_model::Error::RecordTooLarge {
+                    index: 3,
+                    bytes: 9,
+                    max: limits::RECORD_BYTES_MAX,
+                },
+                23,
+                Some(3),
+            ),
+            (logmill_model::Error::TooManyHeaders { index: 2, headers: 993 }, 20, Some(2)),
+            (logmill_model::Error::ReservedHeader { index: 4, name: "dlq-x".into() }, 24, Some(4)),
+            (logmill_model::Error::EmptyIdempotencyKey { index: 5 }, 2, Some(5)),
+            (logmill_model::Error::TopicName("_x".into()), 10, None),
+        ] {
+            let fault = Fault::from(Error::Invalid(error.clone()));
+            assert_eq!((fault.code.number(), fault.index), (code, index), "{error}");
+            assert!(fault.no_side_effects);
+            assert_eq!(fault.text, error.to_string());
+        }
+    }
+
+    #[test]
+    fn fault_preserves_retry_and_side_effect_hints() {
+        for error in [Error::Unknown, Error::ShuttingDown] {
+            let hints = (error.is_retryable(), error.has_no_side_effects());
+            let fault = Fault::from(error);
+            assert_eq!((fault.retryable, fault.no_side_effects), hints);
+        }
+    }
+}

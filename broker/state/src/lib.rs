@@ -1,0 +1,28 @@
+//! The durable state of one shard: the sequencer that orders commits, the views that fold internal
+//! topics, their recovery, and the delivery core that decides the outcome of records.
+//!
+//! Start with [`database::Database`], which the features of the engine share. **This crate runs no
+//! module, and knows no network and no clock but [`clock`].**
+
+#![forbid(unsafe_code)]
+
+pub mod clock;
+pub mod commit;
+pub mod corrupt;
+pub mod database;
+pub mod delivery;
+mod error;
+pub mod limits;
+pub mod maintenance;
+pub mod module_objects;
+pub mod recovery;
+pub mod schedule_ids;
+pub mod secrets_key;
+pub mod seed;
+pub mod testing;
+pub mod upgrade;
+pub mod views;
+
+pub use corrupt::CorruptRange;
+pub use error::{Error, MemberError};
+pub use secrets_key::SecretsKeyError;

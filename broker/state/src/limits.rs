@@ -1,0 +1,84 @@
+//! Limits of the sequencer, the views and the delivery core.
+
+use std::time::Duration;
+
+use logmill_model::limits::COMMIT_BYTES_MAX;
+
+/// In-flight commit bytes, across all proposers except lanes.
+pub const PROPOSALS_BYTES_MAX: usize = 48 << 20;
+
+/// In-flight commit bytes, across all lanes.
+pub const MODULES_BYTES_MAX: usize = 16 << 20;
+
+/// Attempts at a catalog change that conflicts with concurrent changes.
+pub const CATALOG_TRIES_MAX: usize = 16;
+
+/// Bytes of records that a lane may park under `order = key`. The records stay in the log; this limits how
+/// much has to be read again.
+pub const PARKED_BYTES_MAX: u64 = 64 << 20;
+
+/// Parked records of deleted lanes that one commit deletes.
+pub(crate) const ORPHANS_MAX: usize = 1000;
+
+/// Bytes of completed HTTP requests that a deployment keeps for traces and replays.
+pub(crate) const SENT_REQUESTS_BYTES: u64 = 64 << 20;
+
+/// The size of the audit log of a shard: about half a million changes.
+pub(crate) const AUDIT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 20 };
+
+/// Concurrent disk reads for subscriptions. Each holds a few MB until it is sent.
+pub(crate) const READS_MAX: usize = 8;
+
+/// Bytes that recovery reads of an internal topic at once.
+pub(crate) const RECOVERY_READ_BYTES: usize = 1 << 20;
+
+/// Partitions whose start retention moves in one commit.
+pub(crate) const STARTS_MAX: usize = 4096;
+
+/// The longest time between two checks of the age of a topic's records, in milliseconds.
+pub(crate) const AGE_CHECK_MS_MAX: u64 = 60_000;
+
+/// Blocks of 4096 dead letters that have redriven or purged ones: about 1150 bytes each.
+pub(crate) const DEAD_LETTER_BLOCKS_MAX: usize = 56 << 10;
+
+/// Attempts at a dead-letter change that conflicts with concurrent changes.
+pub const DEAD_LETTERS_TRIES_MAX: usize = 16;
+
+/// Expired records of an internal topic that one commit deletes.
+pub(crate) const EXPIRED_MAX: usize = 1024;
+
+/// Delayed records that may wait, with the idempotency keys of those that were delivered: about 100 bytes each.
+pub const SCHEDULES_MAX: usize = 1 << 20;
+
+/// How long the idempotency key of a delayed record is kept after its delivery, in milliseconds.
+pub(crate) const SCHEDULE_KEY_MS: u64 = 600_000;
+
+/// How much the log grows from one snapshot of the internal topics to the next, in bytes.
+pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
+
+/// How often the engine checks whether a snapshot is due.
+pub(crate) const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);
+
+/// Bytes of the state of producers.
+pub(crate) const PRODUCERS_BYTES_MAX: usize = 64 << 20;
+
+/// Idempotency keys that are kept for dedupe windows, of all topics together: about 100 bytes each.
+pub(crate) const KEYS_MAX: usize = 2 << 20;
+
+/// Duplicate records of a batch that are reported again when the batch is sent again.
+pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
+
+/// Records of `_producers` that a checkpoint writes in one commit: they fit one batch.
+pub(crate) const CHECKPOINT_RECORDS_MAX: usize = 1024;
+
+/// How much the log grows from one checkpoint of the producers to the next, in bytes.
+pub(crate) const CHECKPOINT_LOG_BYTES: usize = 64 << 20;
+
+/// Minimum log growth per byte of checkpoint.
+pub(crate) const CHECKPOINT_PART: usize = 8;
+
+/// Maximum number of records of groups in one commit.
+pub(crate) const GROUP_RECORDS_MAX: usize = 1000;
+
+const _: () = assert!(COMMIT_BYTES_MAX < PROPOSALS_BYTES_MAX);
+const _: () = assert!(COMMIT_BYTES_MAX * 2 <= MODULES_BYTES_MAX);

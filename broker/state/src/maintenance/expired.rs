@@ -1,0 +1,57 @@
+//! Deletes internal records that have expired. Each view finds its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_model::{Append, Commit, CommitClass, Offset, PartitionId, RecordBatch};
+use tokio::sync::watch;
+
+use crate::Error;
+use crate::database::Database;
+use crate::limits::EXPIRED_MAX;
+
+/// Deletes expired records until the engine stops.
+pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receiver<bool>) {
+    loop {
+        let wait = match pass(&db).await {
+            Ok(deleted) if deleted >= EXPIRED_MAX => Duration::ZERO,
+            Ok(_) => interval,
+            Err(Error::ShuttingDown | Error::Unknown) => return,
+            Err(error) => {
+                tracing::warn!(%error, "failed to delete expired internal records; will retry");
+                interval
+            }
+        };
+        tokio::select! {
+            () = tokio::time::sleep(wait) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+/// Deletes some expired records and returns how many. They never change again, so the commit needs no
+/// precondition.
+pub async fn pass(db: &Database) -> Result<usize, Error> {
+    if db.quarantine.everything().is_some() {
+        // It is unknown which topics were deleted.
+        return Ok(0);
+    }
+    let catalog = db.views.catalog();
+    let start_of = |partition: PartitionId| {
+        let topic = catalog.topic_name(partition.topic)?;
+        if catalog.topic(topic).is_none() {
+            // It is in another shard.
+            return Some(Offset::ZERO);
+        }
+        let exists = partition.index < catalog.topic(topic)?.partitions;
+        exists.then(|| db.log.start_offset(partition))
+    };
+    let mut deleted = 0;
+    for (partition, records) in db.views.expired(&start_of) {
+        let append = Append::new(partition, RecordBatch::from_records(&records)?);
+        let class = CommitClass::Housekeeping;
+        db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
+        deleted += records.len();
+    }
+    Ok(deleted)
+}

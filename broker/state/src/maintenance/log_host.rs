@@ -1,0 +1,58 @@
+//! Provides commits, times and policies to the log's maintenance tasks.
+
+use logmill_log::{LogHost, NotCommitted, TaskFuture};
+use logmill_model::internal::SegmentsRecord;
+use logmill_model::{CommitClass, Csn, Offset, Outcome, PartitionId, Timestamp};
+use tokio::sync::watch;
+
+use crate::Error;
+use crate::database::{CatalogChange, Database};
+
+impl LogHost for Database {
+    fn commit(&self, segments: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>> {
+        let class = CommitClass::Housekeeping;
+        let change = CatalogChange { segments, class, ..CatalogChange::default() };
+        Box::pin(async move {
+            let commit = change.into_commit(Offset::ZERO).map_err(rejected)?;
+            self.commit(commit).await.map(drop).map_err(|error| match error {
+                Error::Unknown | Error::ShuttingDown => NotCommitted::Unknown,
+                error => rejected(error),
+            })
+        })
+    }
+
+    fn checkpoint(&self) -> TaskFuture<'_, Result<(), NotCommitted>> {
+        Box::pin(async {
+            match self.sequencer.checkpoint().await {
+                Ok(Outcome::Committed(_)) => Ok(()),
+                Ok(Outcome::Rejected(rejection)) => Err(rejected(rejection)),
+                Ok(Outcome::Unknown) | Err(_) => Err(NotCommitted::Unknown),
+            }
+        })
+    }
+
+    fn checkpointed_csn(&self) -> Csn {
+        self.views.checkpointed_csn()
+    }
+
+    fn confirmed_now(&self) -> Timestamp {
+        self.clock.confirmed_now()
+    }
+
+    fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool> {
+        let catalog = self.views.catalog();
+        Box::new(move |partition| catalog.is_compacted(partition.topic))
+    }
+
+    fn state_since(&self) -> Timestamp {
+        Self::state_since(self)
+    }
+
+    fn policies(&self) -> watch::Receiver<()> {
+        self.policies.subscribe()
+    }
+}
+
+fn rejected(why: impl ToString) -> NotCommitted {
+    NotCommitted::Rejected(why.to_string())
+}

@@ -1,0 +1,342 @@
+//! Retention: moves the start of each partition to the first record that its topic's policy keeps.
+//!
+//! A pass checks every topic with a limit and commits the new starts as records of `_segments`. The views
+//! trim the log when these are durable. Claims that are older than their deployment's window expire the same
+//! way. A start is never computed again: a restart or a new policy continues from the committed one.
+//! **Retention removes whole batches, and never a record that is younger than the time limit or within the
+//! size limit.**
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_log::Log;
+use logmill_model::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
+use logmill_model::{
+    Append, Commit, CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Rejection,
+    Timestamp, TopicId, TopicPolicy, World,
+};
+use tokio::sync::watch;
+
+use crate::Error;
+use crate::database::Database;
+use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
+use crate::views::catalog::Catalog;
+
+/// How many times the age of a topic's records is checked within its retention time, at most. A check may
+/// read from disk for each partition.
+const AGE_CHECKS: u64 = 20;
+
+/// Limits checks of decisions to once a minute, since each takes one read per source.
+const DECISIONS_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
+
+/// Applies the policies until the engine stops.
+pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receiver<bool>) {
+    let mut retention = Retention::default();
+    let mut policies = db.policies.subscribe();
+    loop {
+        policies.mark_unchanged();
+        db.clock.save_boot_time();
+        let wait = match retention.pass(&db).await {
+            Ok(Pass::Complete) => interval,
+            Ok(Pass::Partial) => Duration::ZERO,
+            Err(Error::ShuttingDown | Error::Unknown) => return,
+            Err(error) => {
+                tracing::warn!(%error, "retention failed; will retry");
+                interval
+            }
+        };
+        tokio::select! {
+            () = tokio::time::sleep(wait) => {}
+            // An error cannot happen: `services` keeps the sender alive.
+            _ = policies.changed() => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+/// How much of its work a pass has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pass {
+    /// Every partition starts where its policy requires.
+    Complete,
+    /// There are more starts to move than fit one commit.
+    Partial,
+}
+
+/// State that is kept between passes. A restart may lose it.
+#[derive(Debug, Default)]
+pub struct Retention {
+    /// When the age of a topic's records was last checked, and for which retention time. The key is the first
+    /// partition that the check covers.
+    last_checked: HashMap<PartitionId, (Timestamp, u64)>,
+}
+
+impl Retention {
+    /// Moves the start of each partition that has expired records.
+    pub async fn pass(&mut self, db: &Arc<Database>) -> Result<Pass, Error> {
+        let catalog = db.views.catalog();
+        let now = db.clock.confirmed_now();
+        let rules = self.rules(db, &catalog, now);
+        if rules.is_empty() {
+            return Ok(Pass::Complete);
+        }
+        let starts = starts(&*db.log, &rules).await;
+        if starts.is_empty() {
+            return Ok(Pass::Complete);
+        }
+        let committed = db.commit(trim_commit(&starts)?).await;
+        if committed.is_err() || starts.len() == STARTS_MAX {
+            // Some expired records remain: check all ages again in the next pass.
+            self.last_checked.clear();
+        }
+        match committed {
+            Ok(_) if starts.len() == STARTS_MAX => Ok(Pass::Partial),
+            // A topic was deleted in the meantime.
+            Ok(_) | Err(Error::Rejected(Rejection::NoSuchPartition(_))) => Ok(Pass::Complete),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The rules to check in this pass.
+    fn rules(&mut self, db: &Database, catalog: &Catalog, now: Timestamp) -> Vec<RetentionRule> {
+        let mut rules: Vec<RetentionRule> =
+            catalog.topics().map(|(_, topic)| self.topic_rule(topic, now)).collect();
+        for (name, deployment) in catalog.deployments() {
+            let Some(version) = catalog.active_version(name) else { continue };
+            let window_ms = version.settings.idempotency_window_ms;
+            rules.extend(self.claims_rule(deployment, window_ms, now));
+            let on = version.settings.on.iter().filter_map(|topic| catalog.topic(topic));
+            rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), now));
+            rules.extend(self.requests_rule(db, deployment, now));
+        }
+        rules.push(RetentionRule {
+            topic: TopicId::AUDIT,
+            partitions: 0..1,
+            cutoff: None,
+            bytes: Some(AUDIT_BYTES),
+            sources: None,
+            before: None,
+        });
+        let existing: HashSet<PartitionId> = rules.iter().map(RetentionRule::first).collect();
+        self.last_checked.retain(|first, _| existing.contains(first));
+        rules
+            .retain(|rule| rule.cutoff.is_some() || rule.bytes.is_some() || rule.sources.is_some());
+        rules
+    }
+
+    fn topic_rule(&mut self, topic: &TopicRecord, now: Timestamp) -> RetentionRule {
+        let cutoff =
+            self.cutoff(PartitionId::new(topic.id, 0), topic.policy.retention_time_ms, now);
+        RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
+    }
+
+    /// Decisions are kept as long as the records that they are about.
+    fn decisions_rule<'a>(
+        &mut self,
+        deployment: &DeploymentRecord,
+        on: impl Iterator<Item = &'a TopicRecord>,
+        now: Timestamp,
+    ) -> Option<RetentionRule> {
+        let decisions = PartitionId::decisions_of(deployment.id)?;
+        if !deployment.world.has_lanes() {
+            return None;
+        }
+        let is_due = self.cutoff(decisions, Some(DECISIONS_CHECK_MS), now).is_some();
+        let sources: Vec<PartitionId> = on.flat_map(|topic| topic.partition_ids()).collect();
+        Some(RetentionRule {
+            topic: decisions.topic,
+            partitions: decisions.index..decisions.index.saturating_add(1),
+            cutoff: None,
+            bytes: None,
+            sources: is_due.then_some(sources),
+            before: None,
+        })
+    }
+
+    fn claims_rule(
+        &mut self,
+        deployment: &DeploymentRecord,
+        window_ms: u64,
+        now: Timestamp,
+    ) -> Option<RetentionRule> {
+        let claims = PartitionId::claims_of(deployment.id)?;
+        let is_consumer = deployment.world == World::Consumer;
+        is_consumer.then(|| RetentionRule {
+            topic: claims.topic,
+            partitions: claims.index..claims.index.saturating_add(1),
+            cutoff: self.cutoff(claims, Some(window_ms), now),
+            bytes: None,
+            sources: None,
+            before: None,
+        })
+    }
+
+    /// HTTP requests are kept until they complete, and recent ones for traces and replays.
+    fn requests_rule(
+        &mut self,
+        db: &Database,
+        deployment: &DeploymentRecord,
+        now: Timestamp,
+    ) -> Option<RetentionRule> {
+        let (lane, cursor) = db.views.requests_lane(deployment.id)?;
+        self.cutoff(lane.source, Some(DECISIONS_CHECK_MS), now)?;
+        Some(RetentionRule {
+            topic: lane.source.topic,
+            partitions: lane.source.index..lane.source.index.saturating_add(1),
+            cutoff: Some(db.state_since()),
+            bytes: Some(SENT_REQUESTS_BYTES),
+            sources: None,
+            before: Some(cursor.low_watermark()),
+        })
+    }
+
+    /// The time before which records have expired; `None` if it is too early for another check.
+    fn cutoff(
+        &mut self,
+        first: PartitionId,
+        keep_ms: Option<u64>,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let due_ms = |keep_ms: u64| (keep_ms / AGE_CHECKS).min(AGE_CHECK_MS_MAX);
+        let keep_ms = keep_ms.filter(|keep_ms| {
+            self.last_checked.get(&first).is_none_or(|(last, kept_ms)| {
+                kept_ms != keep_ms || *last > now || last.ms_until(now) >= due_ms(*keep_ms)
+            })
+        })?;
+        self.last_checked.insert(first, (now, keep_ms));
+        Some(now.minus_ms(keep_ms))
+    }
+}
+
+/// The records to retain in a range of a topic's partitions.
+#[derive(Debug)]
+struct RetentionRule {
+    topic: TopicId,
+    partitions: Range<u32>,
+    /// Records that were appended at this time or later.
+    cutoff: Option<Timestamp>,
+    /// At least this many bytes of each partition.
+    bytes: Option<u64>,
+    /// Records at least as new as the oldest record of these partitions.
+    sources: Option<Vec<PartitionId>>,
+    /// Records from this offset on, regardless of the other limits.
+    before: Option<Offset>,
+}
+
+/// The partitions to trim and their new starts, at most as many as fit one commit.
+async fn starts(log: &dyn Log, rules: &[RetentionRule]) -> Vec<(PartitionId, Offset)> {
+    let mut starts = Vec::new();
+    for rule in rules {
+        for index in rule.partitions.clone() {
+            let partition = PartitionId::new(rule.topic, index);
+            if let Some(start) = rule.start(log, partition).await {
+                starts.push((partition, start));
+            }
+            if starts.len() == STARTS_MAX {
+                return starts;
+            }
+        }
+    }
+    starts
+}
+
+/// The number of records that the topic's current policy keeps and `policy` would remove now.
+pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy) -> u64 {
+    let log = &*db.log;
+    let now = db.clock.now();
+    let current = RetentionRule::new(topic, &topic.policy, now);
+    let proposed = RetentionRule::new(topic, policy, now);
+    let mut records = 0;
+    for partition in topic.partition_ids() {
+        let Some(end) = proposed.start(log, partition).await else { continue };
+        let start =
+            current.start(log, partition).await.unwrap_or_else(|| log.start_offset(partition));
+        records += end.0.saturating_sub(start.0);
+    }
+    records
+}
+
+impl RetentionRule {
+    fn new(topic: &TopicRecord, policy: &TopicPolicy, now: Timestamp) -> Self {
+        Self {
+            topic: topic.id,
+            partitions: 0..topic.partitions,
+            cutoff: policy.retention_time_ms.map(|ms| now.minus_ms(ms)),
+            bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
+            sources: None,
+            before: None,
+        }
+    }
+
+    fn first(&self) -> PartitionId {
+        PartitionId::new(self.topic, self.partitions.start)
+    }
+
+    /// The partition's new start, if it must move.
+    async fn start(&self, log: &dyn Log, partition: PartitionId) -> Option<Offset> {
+        let current = log.start_offset(partition);
+        let by_age = match self.cutoff {
+            Some(cutoff) => match log.retained_since(partition, cutoff).await {
+                Ok(offset) => Some(offset),
+                Err(error) => {
+                    tracing::warn!(%partition, %error, "failed to check the age of records");
+                    None
+                }
+            },
+            None => None,
+        };
+        let by_size = match self.bytes {
+            Some(bytes) if log.partition_bytes(partition) > bytes => {
+                log.retained_from(partition, bytes).await.inspect_err(report(partition)).ok()
+            }
+            _ => None,
+        };
+        let by_sources = match &self.sources {
+            Some(sources) => start_from_sources(log, partition, sources).await,
+            None => None,
+        };
+        let start = by_age.max(by_size).max(by_sources)?;
+        Some(self.before.map_or(start, |before| start.min(before))).filter(|start| *start > current)
+    }
+}
+
+/// The first offset at least as new as the oldest record of these partitions; `None` if they cannot be read.
+async fn start_from_sources(
+    log: &dyn Log,
+    partition: PartitionId,
+    sources: &[PartitionId],
+) -> Option<Offset> {
+    let mut oldest = None::<Timestamp>;
+    for source in sources {
+        let ends = log.ends(*source);
+        if ends.is_empty() {
+            continue;
+        }
+        let batches = log.read(*source, ends.start, 1).await.inspect_err(report(partition)).ok()?;
+        let appended = batches.first()?.envelope.append_ts;
+        oldest = Some(oldest.map_or(appended, |oldest| oldest.min(appended)));
+    }
+    match oldest {
+        Some(oldest) => log.offset_at(partition, oldest).await.inspect_err(report(partition)).ok(),
+        None => Some(log.end_offset(partition)),
+    }
+}
+
+/// Logs why a partition keeps its start for now.
+fn report(partition: PartitionId) -> impl Fn(&logmill_log::Error) {
+    move |error| tracing::warn!(%partition, %error, "failed to apply retention")
+}
+
+fn trim_commit(starts: &[(PartitionId, Offset)]) -> Result<Commit, Error> {
+    let record = |(id, offset): &(PartitionId, Offset)| {
+        SegmentsRecord::Start(*id, Some(StartRecord { offset: *offset })).encode()
+    };
+    let records: Vec<Record> = starts.iter().map(record).collect();
+    let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?);
+    Ok(Commit { appends: vec![append], class: CommitClass::Housekeeping, ..Commit::default() })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,357 @@
+//! Tests retention with simulated power failures and a mock clock.
+
+use logmill_log::StoredBatch;
+use logmill_log::faulty::FaultyStorage;
+use logmill_model::internal::{CatalogRecord, VersionRecord};
+use logmill_model::{
+    Backoff, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Idempotency,
+    ModuleDigest, ModuleLimits, Order, PolicyChange, Record, StartPosition, TopicPolicy, Unrouted,
+};
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::clock::Clock;
+use crate::testing::{Disk as _, MockClock, wait};
+
+const TOPIC: TopicId = TopicId(16);
+const PARTITION: PartitionId = PartitionId::new(TOPIC, 0);
+/// How far a partition may exceed its size limit: retention removes parts of a file, not single batches.
+const SLACK_BYTES: u64 = 128 << 10;
+
+struct Bench {
+    db: Arc<Database>,
+}
+
+impl Bench {
+    fn open(storage: &FaultyStorage, mock_clock: &MockClock) -> Self {
+        let (opened, recovered_state) = storage.open_log().unwrap();
+        let clock = Clock::new(Box::new(mock_clock.clone()));
+        let crate::database::Started { db, .. } =
+            Database::start(opened, recovered_state, clock, Duration::MAX, None);
+        Self { db }
+    }
+
+    async fn append(&self, partition: PartitionId, records: &[Record]) {
+        let append = Append::new(partition, RecordBatch::from_records(records).unwrap());
+        let commit = Commit { appends: vec![append], ..Commit::default() };
+        self.db.commit(commit).await.unwrap();
+    }
+
+    async fn set(&self, policy: TopicPolicy) {
+        let created_ts = Timestamp(0);
+        let topic = TopicRecord {
+            id: TOPIC,
+            partitions: 1,
+            created_ts,
+            policy,
+            moving: None,
+            identity: None,
+            webhook: None,
+        };
+        let record = CatalogRecord::Topic("t".parse().unwrap(), Some(topic));
+        self.append(PartitionId::CATALOG, &[record.encode()]).await;
+    }
+
+    /// Appends a batch of one record of about this size.
+    async fn produce(&self, bytes: usize) {
+        let record = Record { value: Some(vec![b'x'; bytes].into()), ..Record::default() };
+        self.append(PARTITION, &[record]).await;
+    }
+
+    async fn pass(&self) {
+        assert_eq!(Retention::default().pass(&self.db).await.unwrap(), Pass::Complete);
+    }
+
+    fn ends(&self) -> (Offset, Offset) {
+        (self.db.log.start_offset(PARTITION), self.db.log.end_offset(PARTITION))
+    }
+
+    /// Reads all retained batches.
+    fn read(&self) -> Vec<StoredBatch> {
+        let (mut next, end) = self.ends();
+        let mut batches = Vec::new();
+        while next < end {
+            let read = wait(self.db.log.read(PARTITION, next, 1 << 20)).unwrap();
+            next = read.last().expect("there is something before the end").envelope.end_offset();
+            batches.extend(read);
+        }
+        batches
+    }
+
+    /// Stops its threads and ignores errors of the log: no process survives a power cut.
+    async fn abandon(self) {
+        let _ = self.db.sequencer.close().await;
+    }
+
+    async fn close(self) {
+        self.db.sequencer.close().await.unwrap();
+    }
+}
+
+fn run(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Produce(usize),
+    Pass(u64),
+    Alter(Option<u64>, Option<u64>),
+    Retain,
+    Restart,
+    PowerCut(u64),
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let limit = |max: u64| proptest::option::of(1..max);
+    let step = prop_oneof![
+        8 => (1..20_000_usize).prop_map(Step::Produce),
+        4 => (0..50_000_u64).prop_map(Step::Pass),
+        2 => (limit(200_000), limit(400_000)).prop_map(|(ms, bytes)| Step::Alter(ms, bytes)),
+        3 => Just(Step::Retain),
+        1 => Just(Step::Restart),
+        1 => any::<u64>().prop_map(Step::PowerCut),
+    ];
+    vec(step, 1..60)
+}
+
+/// The time and size of each produced batch.
+#[derive(Default)]
+struct Model {
+    batches: Vec<(Timestamp, u64)>,
+    start: usize,
+    policy: TopicPolicy,
+}
+
+impl Model {
+    fn bytes_from(&self, batch: usize) -> u64 {
+        self.batches[batch..].iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Checks that the policy allows the partition's start after a pass, and records it.
+    fn retained(&mut self, start: usize, now: Timestamp) {
+        let TopicPolicy { retention_time_ms, retention_bytes, .. } = self.policy;
+        let cutoff = retention_time_ms.map_or(Timestamp::ZERO, |ms| now.minus_ms(ms));
+        let young = self.batches.partition_point(|(at, _)| *at < cutoff);
+        assert!(start >= young, "records older than the limit are removed");
+        if start > young.max(self.start) {
+            let limit = retention_bytes.expect("only a size limit removes young records");
+            assert!(self.bytes_from(start) >= limit, "records within the size limit are kept");
+        }
+        if let Some(limit) = retention_bytes {
+            let bytes = self.bytes_from(start);
+            assert!(
+                bytes <= limit + SLACK_BYTES,
+                "{bytes} bytes are left, with a limit of {limit}"
+            );
+        }
+        self.start = start;
+    }
+}
+
+async fn play(steps: Vec<Step>) {
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
+    let mut model = Model::default();
+    let mut bench = Bench::open(&storage, &mock_clock);
+    bench.set(model.policy).await;
+    for step in steps {
+        match step {
+            Step::Produce(bytes) => {
+                bench.produce(bytes).await;
+                let stored = bench.read().pop().unwrap();
+                model.batches.push((stored.envelope.append_ts, stored.bytes() as u64));
+            }
+            Step::Pass(ms) => mock_clock.advance(ms),
+            Step::Alter(retention_time_ms, retention_bytes) => {
+                model.policy =
+                    TopicPolicy { retention_time_ms, retention_bytes, ..TopicPolicy::default() };
+                bench.set(model.policy).await;
+            }
+            Step::Retain => {
+                bench.pass().await;
+                model.retained(bench.ends().0.0 as usize, mock_clock.now());
+            }
+            Step::Restart => {
+                bench.close().await;
+                storage.restart();
+                bench = Bench::open(&storage, &mock_clock);
+            }
+            Step::PowerCut(seed) => {
+                // Everything was acknowledged, so nothing may disappear or come back.
+                storage.power_cut(seed);
+                bench.abandon().await;
+                bench = Bench::open(&storage, &mock_clock);
+            }
+        }
+        let end = model.batches.len();
+        assert_eq!(bench.ends(), (Offset(model.start as u64), Offset(end as u64)));
+        assert_eq!(bench.read().len(), end - model.start);
+    }
+    bench.close().await;
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn retention_removes_exactly_the_records_beyond_the_limits(steps in steps()) {
+        run(play(steps));
+    }
+}
+
+#[tokio::test]
+async fn offsets_continue_after_everything_has_expired_and_the_broker_restarts() {
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&storage, &mock_clock);
+    bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
+    for _ in 0..5 {
+        bench.produce(10).await;
+    }
+    mock_clock.advance(1001);
+    bench.pass().await;
+    assert_eq!(bench.ends(), (Offset(5), Offset(5)));
+    bench.close().await;
+    storage.restart();
+    let bench = Bench::open(&storage, &mock_clock);
+    assert_eq!((bench.ends(), bench.read()), ((Offset(5), Offset(5)), vec![]));
+    bench.produce(10).await;
+    assert_eq!(bench.read()[0].envelope.base_offset, Offset(5));
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn a_record_exactly_as_old_as_the_limit_is_kept() {
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&storage, &mock_clock);
+    bench.set(TopicPolicy { retention_time_ms: Some(1000), ..TopicPolicy::default() }).await;
+    bench.produce(10).await;
+    mock_clock.advance(1000);
+    bench.pass().await;
+    assert_eq!(bench.ends(), (Offset(0), Offset(1)));
+    mock_clock.advance(1);
+    bench.pass().await;
+    assert_eq!(bench.ends(), (Offset(1), Offset(1)));
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn size_limit_removes_nothing_with_on_full_reject_or_once_lifted() {
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&storage, &mock_clock);
+    let limit = TopicPolicy { retention_bytes: Some(1), ..TopicPolicy::default() };
+    bench.set(TopicPolicy { on_full: OnFull::Reject, ..limit }).await;
+    bench.produce(10).await;
+    bench.pass().await;
+    assert_eq!(bench.ends(), (Offset(0), Offset(1)));
+    let unlimited = limit.changed(&PolicyChange {
+        retention_bytes: Some(logmill_model::RetentionLimit::Unlimited),
+        ..PolicyChange::default()
+    });
+    bench.set(unlimited.unwrap()).await;
+    for _ in 0..3 {
+        bench.produce(10).await;
+    }
+    bench.pass().await;
+    assert_eq!(bench.ends(), (Offset(0), Offset(4)));
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn ages_are_checked_periodically_and_at_once_when_the_limit_changes() {
+    let storage = FaultyStorage::new();
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&storage, &mock_clock);
+    let keep = |ms| TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() };
+    bench.set(keep(100_000)).await;
+    bench.produce(10).await;
+    mock_clock.advance(99_999);
+    let mut retention = Retention::default();
+    retention.pass(&bench.db).await.unwrap();
+    mock_clock.advance(4999);
+    retention.pass(&bench.db).await.unwrap();
+    assert_eq!(bench.ends().0, Offset(0), "a twentieth of the limit has not passed");
+    mock_clock.advance(1);
+    retention.pass(&bench.db).await.unwrap();
+    assert_eq!(bench.ends().0, Offset(1));
+    bench.produce(10).await;
+    mock_clock.advance(50);
+    bench.set(keep(10)).await;
+    retention.pass(&bench.db).await.unwrap();
+    assert_eq!(bench.ends().0, Offset(2));
+    bench.close().await;
+}
+
+/// The catalog records of a consumer with this idempotency window.
+fn consumer(window_ms: u64) -> [Record; 2] {
+    let name: DeploymentName = "c".parse().unwrap();
+    let topic = "t".parse().unwrap();
+    let settings = DeploymentSettings {
+        world: World::Consumer,
+        on: vec![topic],
+        out: Vec::new(),
+        config: Vec::new(),
+        from: StartPosition::Latest,
+        max_attempts: 5,
+        backoff: Backoff::default(),
+        dlq: "c.dlq".parse().unwrap(),
+        order: Order::default(),
+        max_parked: DeploymentSettings::MAX_PARKED,
+        idempotency: Idempotency::Key,
+        idempotency_window_ms: window_ms,
+        unrouted: Unrouted::Keep,
+        http: Default::default(),
+        built_in: None,
+    };
+    let digest = ModuleDigest([7; 32]);
+    let created_ts = Timestamp(0);
+    let deployment = DeploymentRecord {
+        id: DeploymentId(3),
+        world: World::Consumer,
+        active_version: 1,
+        state: DesiredState::Running,
+        limits: ModuleLimits::default(),
+        records_before: 0,
+        lease_key: None,
+        secret: None,
+        upgrade: None,
+        declared: Default::default(),
+    };
+    let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
+    [
+        CatalogRecord::Deployment(name.clone(), Some(deployment)).encode(),
+        CatalogRecord::Version(name, 1, Some(version)).encode(),
+    ]
+}
+
+#[test]
+fn claims_older_than_their_window_are_removed_permanently() {
+    run(async {
+        let storage = FaultyStorage::new();
+        let mock_clock = MockClock::new();
+        let claims = PartitionId::claims_of(DeploymentId(3)).unwrap();
+        let bench = Bench::open(&storage, &mock_clock);
+        bench.append(PartitionId::CATALOG, &consumer(10_000)).await;
+        for _ in 0..10 {
+            bench.append(claims, &[Record::default(), Record::default()]).await;
+            mock_clock.advance(1_000);
+        }
+        let start = |bench: &Bench| bench.db.log.start_offset(claims);
+        bench.pass().await;
+        assert_eq!(start(&bench), Offset(0), "the oldest claim is exactly as old as the window");
+        mock_clock.advance(3_000);
+        bench.pass().await;
+        assert_eq!(start(&bench), Offset(6));
+        bench.append(PartitionId::CATALOG, &consumer(5_000)).await;
+        bench.pass().await;
+        assert_eq!(start(&bench), Offset(16), "a shorter window applies at once");
+        bench.close().await;
+        let bench = Bench::open(&storage, &mock_clock);
+        assert_eq!((start(&bench), bench.db.log.end_offset(claims)), (Offset(16), Offset(20)));
+        bench.close().await;
+    });
+}

@@ -1,0 +1,174 @@
+//! Recovers the engine's state from the log: reads the internal topics, and the producers and idempotency
+//! keys that the sequencer needs from users' topics.
+
+pub mod expected;
+
+use std::collections::HashMap;
+
+use logmill_log::{Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
+
+use crate::Error;
+use crate::commit::{CommitValidator, Keys, fingerprints};
+use crate::views::catalog::Catalog;
+use crate::views::producers::Producers;
+use crate::views::quarantine::Quarantine;
+use crate::views::recovery::PartitionReader;
+use crate::views::snapshot::{self, Snapshot};
+use crate::views::table::DurableViews;
+use expected::expected_state_with;
+
+/// The recovered state.
+pub struct RecoveredState {
+    pub(crate) validator: CommitValidator,
+    pub views: DurableViews,
+    /// The components that are halted because internal records are lost.
+    pub quarantine: Quarantine,
+    /// Partitions in the log whose topic was deleted.
+    pub deleted: Vec<PartitionId>,
+    /// How many bytes of internal topics were read from the log.
+    pub read_bytes: u64,
+}
+
+/// Opens the log and recovers all state from it.
+///
+/// # Errors
+/// [`Error::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::UnreadableState`].
+pub async fn recover(
+    store: &dyn LogStore,
+    on_fatal: OnFatal,
+) -> Result<(OpenLog, RecoveredState), Error> {
+    let objects = store.objects();
+    let snapshot = snapshot::load(&*objects).await;
+    let known = expected_state_with(&*objects, snapshot.as_ref()).await;
+    let opened = store.open(known, on_fatal).await?;
+    let state = recover_state(&*opened.log, &opened.recovered, snapshot).await?;
+    Ok((opened, state))
+}
+
+async fn recover_state(
+    log: &dyn Log,
+    recovered: &Recovered,
+    snapshot: Option<Snapshot>,
+) -> Result<RecoveredState, Error> {
+    PartitionId::INTERNAL.iter().for_each(|partition| log.ensure_partition(*partition));
+    let partitions = match snapshot {
+        Some(snapshot) if snapshot.matches_log(log, recovered.cluster).await => snapshot.partitions,
+        _ => Vec::new(),
+    };
+    let (views, start) = DurableViews::recover(log, &partitions).await?;
+    let catalog = views.catalog.snapshot();
+    catalog.partitions().for_each(|partition| log.ensure_partition(partition));
+    for (partition, start) in start.starts {
+        // If all records of a partition have expired, its start may be the only evidence of its end.
+        log.trim(partition, start);
+    }
+    let quarantine = views.quarantine(&start.losses);
+    if let Some(why) = quarantine.everything() {
+        tracing::error!(why, "all deployments are halted and the catalog is read-only");
+    }
+    let existing = PartitionId::INTERNAL.iter().copied().chain(catalog.partitions());
+    let ends: HashMap<_, _> =
+        existing.map(|partition| (partition, log.end_offset(partition))).collect();
+    let deleted = match quarantine.everything() {
+        None => log
+            .partitions()
+            .into_iter()
+            .map(|(partition, _)| partition)
+            .filter(|partition| !ends.contains_key(partition))
+            .collect(),
+        // The record that created its topic may be lost.
+        Some(_) => Vec::new(),
+    };
+    let are_producers_lost = start.losses.contains_key(&PartitionId::PRODUCERS);
+    let mut producers = views.producers.update(Producers::take);
+    recover_producers(log, &mut producers, are_producers_lost).await?;
+    producers.keep_partitions(|partition| ends.contains_key(&partition));
+    let sequenced = Catalog::clone(&catalog);
+    let mut validator = CommitValidator::recovered(
+        sequenced,
+        ends,
+        start.revisions,
+        producers,
+        recovered.last_csn,
+        recovered.last_time,
+    );
+    recover_keys(log, &catalog, recovered.last_time, validator.keys()).await?;
+    let read_bytes = start.read_bytes;
+    Ok(RecoveredState { validator, views, quarantine, deleted, read_bytes })
+}
+
+/// Adds the producers' batches after the last checkpoint. If some may be lost, forgets all producers: they
+/// register again, and no new batch is mistaken for a duplicate.
+async fn recover_producers(
+    log: &dyn Log,
+    producers: &mut Producers,
+    is_lost: bool,
+) -> Result<(), Error> {
+    if log.end_offset(PartitionId::PRODUCERS) == Offset::ZERO {
+        return Ok(());
+    }
+    let mut next = producers.checkpoint();
+    let mut is_complete = true;
+    while next < log.durable_csn() {
+        let page = log.envelopes_after(next).await?;
+        page.envelopes
+            .iter()
+            .for_each(|(partition, envelope)| producers.recover(*partition, envelope));
+        is_complete &= page.is_whole;
+        next = page.up_to;
+    }
+    if !is_complete || is_lost {
+        tracing::warn!("producer state may be lost; all producers must re-register");
+        producers.forget_all();
+    }
+    Ok(())
+}
+
+/// Recovers the idempotency keys within their topics' dedupe windows. Startup waits for it, since
+/// duplicates cannot be detected before.
+async fn recover_keys(
+    log: &dyn Log,
+    catalog: &Catalog,
+    now: Timestamp,
+    known: &mut Keys,
+) -> Result<(), Error> {
+    for (_, topic) in catalog.topics() {
+        let Some(window_ms) = topic.policy.dedupe_window_ms else { continue };
+        let mut keys: Vec<(Timestamp, PartitionId, u128, Offset)> = Vec::new();
+        for partition in topic.partition_ids() {
+            let from = log.offset_at(partition, now.minus_ms(window_ms)).await?;
+            let mut reader = PartitionReader::new(log, partition, from);
+            while let Some(batches) = reader.next().await? {
+                keys.extend(batches.iter().flat_map(|stored| keys_of(stored, window_ms, now)));
+            }
+        }
+        keys.sort_unstable_by_key(|(time, ..)| *time);
+        for (time, partition, key, offset) in keys {
+            known.insert(partition, time, [(key, offset)]);
+        }
+    }
+    Ok(())
+}
+
+/// The idempotency keys of a batch that are within the window, with their records. Those of a batch that
+/// cannot be read are unknown.
+fn keys_of(
+    stored: &StoredBatch,
+    window_ms: u64,
+    now: Timestamp,
+) -> Vec<(Timestamp, PartitionId, u128, Offset)> {
+    let time = stored.envelope.append_ts;
+    let base = stored.envelope.base_offset;
+    let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
+    if time.ms_until(now) >= window_ms {
+        return Vec::new();
+    }
+    let keys = fingerprints::from_batch(records).keys.into_iter();
+    keys.map(|(delta, key)| (time, stored.partition, key, RecordBatch::offset_at(base, delta)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,41 @@
+//! The ids of delayed records.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use logmill_model::{CronName, Epoch, ScheduleId, ShardId};
+
+use crate::commit::fingerprints;
+
+mod locks;
+
+pub use locks::{Lock, Locks};
+
+/// Allocates IDs for delayed records, and locks them.
+pub struct ScheduleIds {
+    shard: ShardId,
+    epoch: Epoch,
+    last: AtomicU64,
+    pub locks: Arc<Locks>,
+}
+
+impl ScheduleIds {
+    pub fn new(shard: ShardId, epoch: Epoch) -> Self {
+        Self { shard, epoch, last: AtomicU64::new(0), locks: Arc::default() }
+    }
+
+    pub fn next(&self) -> ScheduleId {
+        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        ScheduleId::new(self.shard, self.epoch, number)
+    }
+
+    /// The id of a record with an idempotency key.
+    pub fn for_key(&self, fingerprint: u128) -> ScheduleId {
+        ScheduleId::from_key(self.shard, fingerprint)
+    }
+
+    /// The id that locks a cron entry.
+    pub fn for_cron(&self, name: &CronName) -> ScheduleId {
+        self.for_key(fingerprints::from_key(format!("cron/{name}").as_bytes()))
+    }
+}

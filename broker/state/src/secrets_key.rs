@@ -1,0 +1,203 @@
+//! Encrypts the secrets that internal topics hold, so that neither the log nor its backups reveal them.
+//!
+//! | at | bytes | a sealed secret, version 1 |
+//! |---:|---:|---|
+//! | 0 | 1 | version, 1 |
+//! | 1 | 12 | random nonce |
+//! | 13 | | the secret, encrypted with ChaCha20-Poly1305, and its tag of 16 bytes |
+//!
+//! The secret's purpose is authenticated too: what was sealed for one topic cannot be used for another.
+
+use std::fmt;
+use std::sync::Arc;
+
+use logmill_model::{SealedSecret, Secret};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use sha2::{Digest as _, Sha256};
+
+const VERSION: u8 = 1;
+/// Bytes of a key's id, which is a hash.
+const ID_BYTES: usize = 8;
+const ID_DOMAIN: &[u8] = b"logmill secrets key";
+
+/// Why a secret cannot be stored or read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SecretsKeyError {
+    /// The broker has no key.
+    #[error(
+        "cannot store secret: this broker has no secrets key; start all brokers of the cluster with the same `--secrets-key FILE`"
+    )]
+    Missing,
+    /// It was sealed with another key.
+    #[error(
+        "cannot decrypt secret: it was encrypted with secrets key {sealed}, and this broker has {own}; start it with the `--secrets-key FILE` that belongs to this log, or set the secret again"
+    )]
+    Other {
+        /// The id of the key that opens it.
+        sealed: String,
+        /// The id of the broker's key.
+        own: String,
+    },
+    /// The secret was modified, or sealed for another purpose.
+    #[error("cannot decrypt secret: it is corrupt or was stored for another purpose; set it again")]
+    Damaged,
+    /// The system's random number generator failed.
+    #[error("cannot store secret: the system random number generator failed; try again")]
+    NoRandom,
+}
+
+/// Encrypts and decrypts secrets.
+pub struct SecretsKey {
+    id: String,
+    key: LessSafeKey,
+}
+
+impl SecretsKey {
+    /// Bytes of a key.
+    pub const BYTES: usize = 32;
+
+    /// The key with these bytes.
+    ///
+    /// # Panics
+    /// Never: each value of this length is a key.
+    #[must_use]
+    pub fn new(bytes: &[u8; Self::BYTES]) -> Self {
+        let hash = Sha256::new().chain_update(ID_DOMAIN).chain_update(bytes).finalize();
+        let id = hex::encode(&hash[..ID_BYTES]);
+        let key = UnboundKey::new(&CHACHA20_POLY1305, bytes).expect("the length is that of a key");
+        Self { id, key: LessSafeKey::new(key) }
+    }
+
+    /// A short hash that identifies the key.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Encrypts a secret for one purpose, such as `webhook/orders`.
+    ///
+    /// # Errors
+    /// [`SecretsKeyError::NoRandom`].
+    pub fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, SecretsKeyError> {
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new().fill(&mut nonce).map_err(|_| SecretsKeyError::NoRandom)?;
+        let mut text = secret.expose().to_vec();
+        let aad = Aad::from(purpose);
+        let unique = Nonce::assume_unique_for_key(nonce);
+        let sealed = self.key.seal_in_place_append_tag(unique, aad, &mut text);
+        sealed.map_err(|_| SecretsKeyError::Damaged)?;
+        let sealed = [&[VERSION][..], &nonce, &text].concat().into();
+        Ok(SealedSecret { key_id: self.id.clone(), sealed })
+    }
+
+    /// Decrypts a secret that was sealed for this purpose.
+    ///
+    /// # Errors
+    /// [`SecretsKeyError::Other`], [`SecretsKeyError::Damaged`].
+    pub fn open(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
+        if secret.key_id != self.id {
+            let sealed = secret.key_id.clone();
+            let own = self.id.clone();
+            return Err(SecretsKeyError::Other { sealed, own });
+        }
+        let Some((&[VERSION], rest)) = secret.sealed.split_first_chunk() else {
+            return Err(SecretsKeyError::Damaged);
+        };
+        let Some((nonce, text)) = rest.split_first_chunk::<NONCE_LEN>() else {
+            return Err(SecretsKeyError::Damaged);
+        };
+        let mut text = text.to_vec();
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let opened = self.key.open_in_place(nonce, Aad::from(purpose), &mut text);
+        Ok(Secret::new(opened.map_err(|_| SecretsKeyError::Damaged)?.to_vec()))
+    }
+}
+
+impl fmt::Debug for SecretsKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SecretsKey({})", self.id)
+    }
+}
+
+/// Encrypts and decrypts secrets, if the broker has a key.
+#[derive(Clone)]
+pub struct Secrets(pub Option<Arc<SecretsKey>>);
+
+impl Secrets {
+    /// Encrypts a secret for storage in the log. `purpose` names the resource it belongs to.
+    ///
+    /// # Errors
+    /// If there is no key, or it does not fit.
+    pub fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, SecretsKeyError> {
+        self.key()?.seal(purpose, secret)
+    }
+
+    /// Decrypts a secret from the log.
+    ///
+    /// # Errors
+    /// If there is no key, or it does not fit.
+    pub fn unseal(&self, purpose: &str, secret: &SealedSecret) -> Result<Secret, SecretsKeyError> {
+        self.key()?.open(purpose, secret)
+    }
+
+    /// The key.
+    ///
+    /// # Errors
+    /// [`SecretsKeyError::Missing`].
+    pub fn key(&self) -> Result<&SecretsKey, SecretsKeyError> {
+        self.0.as_deref().ok_or(SecretsKeyError::Missing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sealed_secret_is_opened_only_with_its_key_and_for_its_purpose() {
+        let key = SecretsKey::new(&[7; 32]);
+        let other = SecretsKey::new(&[8; 32]);
+        let secret = Secret::new("whsec");
+        let sealed = key.seal("webhook/orders", &secret).unwrap();
+        assert_eq!(key.open("webhook/orders", &sealed).unwrap(), secret);
+        assert_eq!(key.open("webhook/bills", &sealed), Err(SecretsKeyError::Damaged));
+        let error = other.open("webhook/orders", &sealed).unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains(key.id()) && text.contains(other.id()), "{text}");
+        assert!(text.contains("--secrets-key"), "{text}");
+    }
+
+    #[test]
+    fn each_changed_byte_of_a_sealed_secret_is_detected() {
+        let key = SecretsKey::new(&[7; 32]);
+        let sealed = key.seal("p", &Secret::new("secret")).unwrap();
+        for at in 0..sealed.sealed.len() {
+            let mut bytes = sealed.sealed.to_vec();
+            bytes[at] ^= 1;
+            let key_id = sealed.key_id.clone();
+            let cut = sealed.sealed.slice(..at);
+            for sealed in [bytes.into(), cut] {
+                let changed = SealedSecret { key_id: key_id.clone(), sealed };
+                assert_eq!(key.open("p", &changed), Err(SecretsKeyError::Damaged), "{at}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_same_secret_is_never_sealed_to_the_same_bytes() {
+        let key = SecretsKey::new(&[7; 32]);
+        let seal = || key.seal("p", &Secret::new("secret")).unwrap().sealed;
+        let one = seal();
+        let two = seal();
+        assert_ne!(one, two);
+        assert!(!one.windows(6).any(|window| window == b"secret"));
+    }
+
+    #[test]
+    fn a_key_is_identified_by_its_hash_and_not_printed() {
+        let key = SecretsKey::new(&[7; 32]);
+        assert_eq!(format!("{key:?}"), format!("SecretsKey({})", key.id()));
+        assert!(key.id().len() == 16 && !key.id().contains("0707"));
+    }
+}

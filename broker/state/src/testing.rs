@@ -1,0 +1,99 @@
+//! Test support for this crate and the engine: a mock clock, and logs to recover from.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use logmill_log::faulty::FaultyStorage;
+use logmill_log::{JournalStore, LogStore, MemoryStore, OpenLog, Settings};
+use logmill_model::Timestamp;
+use tokio::runtime::Builder;
+
+use crate::Error;
+use crate::clock::{BootId, TimeSource};
+use crate::recovery::{RecoveredState, recover};
+
+/// Waits for a future that needs no other task, with or without a runtime around it.
+pub fn wait<T: Send>(future: impl Future<Output = T> + Send) -> T {
+    let run = || Builder::new_current_thread().build().expect("a runtime").block_on(future);
+    std::thread::scope(|scope| scope.spawn(run).join().expect("the future does not panic"))
+}
+
+/// Where a test keeps its log: in memory, or on a disk that fails.
+pub trait Disk {
+    fn store(&self) -> Box<dyn LogStore>;
+
+    /// Opens the log and recovers all state from it.
+    fn open_log(&self) -> Result<(OpenLog, RecoveredState), Error> {
+        wait(recover(&*self.store(), Arc::new(|_| {})))
+    }
+}
+
+impl Disk for MemoryStore {
+    fn store(&self) -> Box<dyn LogStore> {
+        Box::new(self.clone())
+    }
+}
+
+impl Disk for FaultyStorage {
+    /// Without checkpoints, so that each sync belongs to a commit. If the storage stopped at a checkpoint, a
+    /// lane would retry its reads forever.
+    fn store(&self) -> Box<dyn LogStore> {
+        let checkpoint_after = Duration::from_secs(3600);
+        let settings =
+            Settings { journal_file_bytes: 64 << 10, checkpoint_after, ..Settings::default() };
+        Box::new(JournalStore::new(Arc::new(self.clone()), settings))
+    }
+}
+
+/// A time source that tests advance manually.
+#[derive(Clone, Default)]
+pub struct MockClock(Arc<MockClockInner>);
+
+#[derive(Default)]
+struct MockClockInner {
+    passed_ms: AtomicU64,
+    /// How far the wall clock is ahead of the correct time.
+    ahead_ms: AtomicU64,
+    boot: AtomicU64,
+}
+
+impl MockClock {
+    /// More than the largest accepted jump, so that no time is before 1970.
+    pub const BEGIN: Timestamp = Timestamp(1_000_000_000);
+
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    pub fn advance(&self, ms: u64) {
+        self.0.passed_ms.fetch_add(ms, Relaxed);
+    }
+
+    pub fn now(&self) -> Timestamp {
+        Self::BEGIN.plus_ms(self.0.passed_ms.load(Relaxed))
+    }
+
+    pub fn set_ahead(&self, ms: u64) {
+        self.0.ahead_ms.store(ms, Relaxed);
+    }
+
+    pub fn reboot(&self) {
+        self.0.boot.fetch_add(1, Relaxed);
+    }
+}
+
+impl TimeSource for MockClock {
+    fn wall(&self) -> Timestamp {
+        self.now().plus_ms(self.0.ahead_ms.load(Relaxed))
+    }
+
+    fn since_boot_ms(&self) -> u64 {
+        self.now().0
+    }
+
+    fn boot_id(&self) -> Option<BootId> {
+        Some(u128::from(self.0.boot.load(Relaxed)).to_le_bytes())
+    }
+}

@@ -1,0 +1,201 @@
+//! The durable state for readers: a [view](view::View) of each internal topic, and watchable
+//! partition end offsets.
+//!
+//! Internal records are decoded once, before their commit is proposed. The sequencer applies those
+//! that its validator needs. The views apply them once the commit is durable: on the log's writer
+//! thread, in commit order, and before the proposer gets the outcome.
+
+pub mod batches;
+pub mod catalog;
+pub mod cursors;
+pub mod dead_letters;
+pub mod groups;
+pub mod keyed_state;
+pub mod producers;
+pub mod quarantine;
+pub mod recovery;
+pub mod replays;
+pub mod schedules;
+mod segments;
+pub mod snapshot;
+pub mod table;
+pub mod tokens;
+pub mod view;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use logmill_log::Log;
+use logmill_model::internal::{CursorsRecord, RecordPosition};
+use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Rejection, Timestamp};
+use parking_lot::{RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+
+use crate::Error;
+use catalog::CatalogCopy;
+use cursors::LaneCursor;
+use dead_letters::DeadLetterIndex;
+use groups::Groups;
+use replays::Replays;
+use schedules::Schedules;
+use table::{DurableViews, InternalAppend};
+use tokens::Tokens;
+use view::{LogChange, ViewCopy};
+
+/// The views of all internal topics, and the log.
+pub struct Views {
+    log: Arc<dyn Log>,
+    views: DurableViews,
+    /// The time of the newest entry.
+    time: AtomicU64,
+    /// The ends of watched partitions. Locked only for a lookup or an insert.
+    ends: RwLock<HashMap<PartitionId, watch::Sender<Offset>>>,
+}
+
+impl Views {
+    /// The views as of the log's newest entry, which has this time.
+    pub fn new(log: Arc<dyn Log>, views: DurableViews, time: Timestamp) -> Self {
+        Self { log, views, time: AtomicU64::new(time.0), ends: RwLock::default() }
+    }
+
+    /// The log of all partitions.
+    pub fn log(&self) -> &Arc<dyn Log> {
+        &self.log
+    }
+
+    /// Applies a durable commit: its internal records, and the new ends of its partitions.
+    pub fn apply(
+        &self,
+        internal: Vec<InternalAppend>,
+        ends: &[(PartitionId, Offset)],
+        time: Timestamp,
+    ) {
+        self.time.store(time.0, Ordering::Release);
+        for append in internal {
+            self.views.fold(append).into_iter().for_each(|change| self.change_log(change));
+        }
+        let waiting = self.ends.read();
+        for (partition, end) in ends {
+            if let Some(sender) = waiting.get(partition) {
+                sender.send_replace(*end);
+            }
+        }
+    }
+
+    fn change_log(&self, change: LogChange) {
+        match change {
+            LogChange::Created(_) => {}
+            LogChange::Deleted(partitions) => {
+                let mut waiting = self.ends.write();
+                for partition in partitions {
+                    self.log.forget(partition);
+                    // Dropping the sender wakes its receivers.
+                    waiting.remove(&partition);
+                }
+            }
+            LogChange::StartsAt(partition, start) => self.log.trim(partition, start),
+            LogChange::TimeCorrected(csn, time) => self.log.correct_time(csn, time),
+        }
+    }
+
+    /// The catalog as of the newest durable commit.
+    pub fn catalog(&self) -> Arc<CatalogCopy> {
+        self.views.catalog.snapshot()
+    }
+
+    /// Converts a rejection to an error that names the topic.
+    pub fn to_error(&self, rejection: Rejection) -> Error {
+        let Rejection::Full { partition, bytes, max } = rejection else { return rejection.into() };
+        match self.catalog().topic_name(partition.topic).cloned() {
+            Some(topic) => Error::TopicFull { topic, partition: partition.index, bytes, max },
+            None => Rejection::NoSuchPartition(partition).into(),
+        }
+    }
+
+    /// The newest entry whose information about producers is also in `_producers`. The files of
+    /// later entries are still needed: they prove what producers have sent.
+    pub(crate) fn checkpointed_csn(&self) -> Csn {
+        if self.log.end_offset(PartitionId::PRODUCERS) == Offset::ZERO {
+            return self.log.durable_csn();
+        }
+        self.views.producers.read().checkpoint()
+    }
+
+    /// The time of the newest durable entry.
+    pub fn time(&self) -> Timestamp {
+        Timestamp(self.time.load(Ordering::Acquire))
+    }
+
+    /// The cursor of a lane.
+    pub fn cursor(&self, lane: LaneId) -> Option<LaneCursor> {
+        self.views.cursors.read().by_lane.get(&lane).cloned()
+    }
+
+    /// Up to `max` tombstones for the parked records and leases of deleted lanes, each with the
+    /// redriven dead letters that it covers.
+    pub(crate) fn orphans(&self, max: usize) -> Vec<(CursorsRecord, Vec<RecordPosition>)> {
+        self.views.cursors.read().orphans().take(max).collect()
+    }
+
+    /// The newest records of each topic in the snapshot, and the offset up to which they are
+    /// complete.
+    pub fn newest(&self) -> Vec<(PartitionId, Offset, Vec<Record>)> {
+        self.views.newest()
+    }
+
+    /// Records that delete obsolete keys, by topic.
+    pub fn expired(
+        &self,
+        start_of: &dyn Fn(PartitionId) -> Option<Offset>,
+    ) -> Vec<(PartitionId, Vec<Record>)> {
+        self.views.expired(start_of)
+    }
+
+    /// The status of dead letters.
+    pub fn dead_letters(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<DeadLetterIndex>>> {
+        self.views.dead_letters.read()
+    }
+
+    /// The replays.
+    pub fn replays(&self) -> Arc<ViewCopy<Replays>> {
+        self.views.replays.snapshot()
+    }
+
+    /// The offsets that groups have committed.
+    pub fn groups(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Groups>>> {
+        self.views.groups.read()
+    }
+
+    /// The delayed records and cron entries.
+    pub fn schedules(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Schedules>>> {
+        self.views.schedules.read()
+    }
+
+    /// The tokens.
+    pub fn tokens(&self) -> Arc<ViewCopy<Tokens>> {
+        self.views.tokens.snapshot()
+    }
+
+    /// The lanes of a deployment that have a cursor.
+    pub fn lanes_of(&self, deployment: DeploymentId) -> Vec<(LaneId, LaneCursor)> {
+        let mut lanes = self.views.cursors.read().lanes_of(deployment);
+        lanes.retain(|(lane, _)| !lane.source.topic.is_internal());
+        lanes
+    }
+
+    /// The lane that sends the HTTP requests of a deployment, if it has one.
+    pub fn requests_lane(&self, deployment: DeploymentId) -> Option<(LaneId, LaneCursor)> {
+        let lane = LaneId { deployment, source: PartitionId::requests_of(deployment)? };
+        Some((lane, self.cursor(lane)?))
+    }
+
+    /// Watches the durable end of a partition; the channel closes when the partition is deleted.
+    pub fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
+        let mut waiting = self.ends.write();
+        waiting
+            .entry(partition)
+            .or_insert_with(|| watch::channel(self.log.end_offset(partition)).0)
+            .subscribe()
+    }
+}

@@ -1,0 +1,305 @@
+//! The topics and deployments that exist: the view of `_catalog`.
+//!
+//! The sequencer's copy includes commits that are not durable yet; the copy for readers does not.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use logmill_model::internal::{
+    CatalogRecord, DeploymentRecord, Moving, PlacedName, PlacementRecord, TopicRecord,
+    VersionRecord,
+};
+use logmill_model::{
+    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, LaneId, ModuleDigest,
+    PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
+};
+
+use super::view::{AppendPoint, LogChange, View, ViewCopy};
+
+use crate::{CorruptRange, Error};
+
+/// The catalog as of an end of `_catalog`. Changes are conditional on that end.
+pub type CatalogCopy = ViewCopy<Catalog>;
+
+/// Topics and deployments as of some commit.
+#[derive(Debug, Clone, Default)]
+pub struct Catalog {
+    topics: BTreeMap<TopicName, Arc<TopicRecord>>,
+    names: HashMap<TopicId, TopicName>,
+    /// Topics that reject records, with the size of a partition at which they do, in bytes.
+    full_at_bytes: HashMap<TopicId, u64>,
+    /// Topics with a dedupe window, in ms.
+    dedupe_windows_ms: HashMap<TopicId, u64>,
+    /// Topics that accept only copied records, or none.
+    sealed: HashSet<TopicId>,
+    deployments: BTreeMap<DeploymentName, Arc<DeploymentRecord>>,
+    versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
+    /// The placement of names in other shards.
+    places: BTreeMap<PlacedName, PlacementRecord>,
+}
+
+/// A topic that groups read.
+#[derive(Debug, Clone, Copy)]
+pub struct GroupTopic {
+    pub id: TopicId,
+    pub partitions: u32,
+    pub shard: Option<ShardId>,
+}
+
+impl Catalog {
+    /// Applies one record.
+    pub fn apply(&mut self, record: &CatalogRecord) -> Option<LogChange> {
+        match record {
+            CatalogRecord::Topic(name, Some(topic)) => {
+                self.names.insert(topic.id, name.clone());
+                match topic.policy.full_at_bytes() {
+                    Some(bytes) => self.full_at_bytes.insert(topic.id, bytes),
+                    None => self.full_at_bytes.remove(&topic.id),
+                };
+                match topic.policy.dedupe_window_ms {
+                    Some(window) => self.dedupe_windows_ms.insert(topic.id, window),
+                    None => self.dedupe_windows_ms.remove(&topic.id),
+                };
+                match topic.moving {
+                    Some(Moving::Sealed(_) | Moving::From(_)) => self.sealed.insert(topic.id),
+                    Some(Moving::To(_)) | None => self.sealed.remove(&topic.id),
+                };
+                let old = self.topics.insert(name.clone(), Arc::new(topic.clone()));
+                match old {
+                    Some(old) if old.id == topic.id => {
+                        let added = old.partitions..topic.partitions;
+                        let added = added.map(|index| PartitionId::new(topic.id, index));
+                        Some(LogChange::Created(added.collect()))
+                            .filter(|_| old.partitions < topic.partitions)
+                    }
+                    _ => Some(LogChange::Created(topic.partition_ids().collect())),
+                }
+            }
+            CatalogRecord::Topic(name, None) => {
+                let topic = self.topics.remove(name)?;
+                self.names.remove(&topic.id);
+                self.full_at_bytes.remove(&topic.id);
+                self.dedupe_windows_ms.remove(&topic.id);
+                self.sealed.remove(&topic.id);
+                Some(LogChange::Deleted(topic.partition_ids().collect()))
+            }
+            CatalogRecord::Deployment(name, deployment) => {
+                let old = match deployment {
+                    Some(deployment) => {
+                        self.deployments.insert(name.clone(), Arc::new(deployment.clone()))
+                    }
+                    None => self.deployments.remove(name),
+                };
+                match (old, deployment) {
+                    (Some(old), Some(new)) if old.id == new.id => None,
+                    (_, Some(new)) => Some(LogChange::Created(new.partition_ids().collect())),
+                    (Some(old), None) => Some(LogChange::Deleted(old.partition_ids().collect())),
+                    (None, None) => None,
+                }
+            }
+            CatalogRecord::Version(name, number, version) => {
+                let key = (name.clone(), *number);
+                match version {
+                    Some(version) => self.versions.insert(key, Arc::new(version.clone())),
+                    None => self.versions.remove(&key),
+                };
+                None
+            }
+            CatalogRecord::Place(name, place) => {
+                let old = match place {
+                    Some(place) => self.places.insert(name.clone(), *place),
+                    None => self.places.remove(name),
+                };
+                if let PlacedName::Topic(name) = name {
+                    old.map(|old| self.names.remove(&old.id));
+                    place.map(|place| self.names.insert(place.id, name.clone()));
+                }
+                None
+            }
+        }
+    }
+
+    /// The newest record of each key.
+    pub fn records(&self) -> impl Iterator<Item = CatalogRecord> {
+        let topics = self
+            .topics
+            .iter()
+            .map(|(name, topic)| CatalogRecord::Topic(name.clone(), Some((**topic).clone())));
+        let deployments = self.deployments.iter().map(|(name, deployment)| {
+            CatalogRecord::Deployment(name.clone(), Some((**deployment).clone()))
+        });
+        let versions = self.versions.iter().map(|((name, number), version)| {
+            CatalogRecord::Version(name.clone(), *number, Some((**version).clone()))
+        });
+        let places = self.places.iter();
+        let places = places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(*place)));
+        topics.chain(deployments).chain(versions).chain(places)
+    }
+
+    /// The placement of a topic or deployment in another shard.
+    pub fn place(&self, name: &PlacedName) -> Option<&PlacementRecord> {
+        self.places.get(name)
+    }
+
+    pub fn places(&self) -> &BTreeMap<PlacedName, PlacementRecord> {
+        &self.places
+    }
+
+    /// Whether this shard has a topic or deployment of this name.
+    pub fn has(&self, name: &PlacedName) -> bool {
+        match name {
+            PlacedName::Topic(name) => self.topics.contains_key(name),
+            PlacedName::Deployment(name) => self.deployments.contains_key(name),
+        }
+    }
+
+    /// A topic's ID and partition count for groups, and its shard if it is remote.
+    pub fn group_topic(&self, name: &TopicName) -> Option<GroupTopic> {
+        if let Some(topic) = self.topic(name) {
+            return Some(GroupTopic { id: topic.id, partitions: topic.partitions, shard: None });
+        }
+        let place = self.place(&PlacedName::Topic(name.clone()))?;
+        Some(GroupTopic { id: place.id, partitions: place.partitions, shard: Some(place.shard) })
+    }
+
+    pub fn topic(&self, name: &TopicName) -> Option<&Arc<TopicRecord>> {
+        self.topics.get(name)
+    }
+
+    pub fn topics(&self) -> impl Iterator<Item = (&TopicName, &Arc<TopicRecord>)> {
+        self.topics.iter()
+    }
+
+    /// All partitions except those of internal topics that always exist.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        let topic_partitions = self.topics.values().flat_map(|topic| topic.partition_ids());
+        topic_partitions
+            .chain(self.deployments.values().flat_map(|deployment| deployment.partition_ids()))
+    }
+
+    pub fn topic_name(&self, id: TopicId) -> Option<&TopicName> {
+        self.names.get(&id)
+    }
+
+    /// The name of a topic, or its ID if the name is unknown.
+    pub fn display_topic(&self, id: TopicId) -> String {
+        self.topic_name(id).map_or_else(|| id.to_string(), ToString::to_string)
+    }
+
+    /// Converts a read error to one that names the topic.
+    pub(crate) fn read_error(&self, error: logmill_log::Error) -> Error {
+        let name = |topic| self.display_topic(topic);
+        CorruptRange::from_log_error(error, name).map_or_else(Error::from, Error::CorruptRange)
+    }
+
+    /// The size at which a partition of the topic rejects records, in bytes; `None` if it never does.
+    pub fn full_at_bytes(&self, id: TopicId) -> Option<u64> {
+        self.full_at_bytes.get(&id).copied()
+    }
+
+    /// Whether a topic accepts no records from clients and modules.
+    pub(crate) fn is_sealed(&self, id: TopicId) -> bool {
+        self.sealed.contains(&id)
+    }
+
+    /// How long the topic stores only one record per idempotency key, in ms; `None` if it ignores
+    /// keys.
+    pub fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
+        self.dedupe_windows_ms.get(&id).copied()
+    }
+
+    /// Whether only the last value of each key of a topic is kept.
+    pub(crate) fn is_compacted(&self, id: TopicId) -> bool {
+        if id.is_internal() {
+            return id.is_compacted();
+        }
+        let topic = self.topic_name(id).and_then(|name| self.topic(name));
+        topic.is_some_and(|topic| topic.policy.compact)
+    }
+
+    pub fn deployment(&self, name: &DeploymentName) -> Option<&Arc<DeploymentRecord>> {
+        self.deployments.get(name)
+    }
+
+    /// The deployment with this name, for a request about it.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`].
+    pub fn existing(&self, name: &DeploymentName) -> Result<&Arc<DeploymentRecord>, Error> {
+        self.deployment(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))
+    }
+
+    pub fn deployments(&self) -> impl Iterator<Item = (&DeploymentName, &Arc<DeploymentRecord>)> {
+        self.deployments.iter()
+    }
+
+    pub fn version(&self, name: &DeploymentName, number: u32) -> Option<&Arc<VersionRecord>> {
+        self.versions.get(&(name.clone(), number))
+    }
+
+    /// The numbers of a deployment's versions, in ascending order.
+    pub fn version_numbers(&self, name: &DeploymentName) -> Vec<u32> {
+        let range = (name.clone(), 0)..=(name.clone(), u32::MAX);
+        self.versions.range(range).map(|((_, number), _)| *number).collect()
+    }
+
+    /// The modules that versions use.
+    pub fn modules(&self) -> HashSet<ModuleDigest> {
+        let versions = self.versions.values().filter(|version| version.settings.world.has_module());
+        versions.map(|version| version.digest).collect()
+    }
+
+    /// The version of a deployment that is active.
+    pub fn active_version(&self, name: &DeploymentName) -> Option<&Arc<VersionRecord>> {
+        self.version(name, self.deployment(name)?.active_version)
+    }
+
+    /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
+    /// to it.
+    pub fn users_of(&self, topic: &TopicName) -> Vec<&DeploymentName> {
+        self.deployments
+            .keys()
+            .filter(|name| {
+                self.active_version(name).is_some_and(|version| {
+                    let settings = &version.settings;
+                    settings.on.contains(topic)
+                        || settings.outputs().any(|output| output == topic)
+                        || (settings.world.has_lanes() && settings.dlq == *topic)
+                })
+            })
+            .collect()
+    }
+
+    /// The lanes of a deployment on those of these topics that exist.
+    pub fn lanes(&self, deployment: DeploymentId, on: &[TopicName]) -> Vec<LaneId> {
+        on.iter()
+            .filter_map(|name| self.topic(name))
+            .flat_map(|topic| topic.partition_ids())
+            .map(|source| LaneId { deployment, source })
+            .collect()
+    }
+}
+
+impl View for Catalog {
+    const IS_IN_SNAPSHOT: bool = true;
+
+    type Record = CatalogRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<CatalogRecord, logmill_model::Error> {
+        CatalogRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: CatalogRecord) -> Option<LogChange> {
+        self.apply(&record)
+    }
+
+    fn newest(&self) -> Vec<Record> {
+        self.records().map(|record| record.encode()).collect()
+    }
+
+    fn explain(lost: &CorruptRange) -> String {
+        format!(
+            "corrupt: {lost}: {CATALOG_LOSS}; restore the data directory from a backup, or restore the original file; `logmill inspect repair --accept-loss` {CATALOG_REPAIR_EFFECT}"
+        )
+    }
+}

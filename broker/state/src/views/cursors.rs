@@ -1,0 +1,408 @@
+//! The cursors and parked records of all lanes: the view of `_cursors`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_model::internal::{
+    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
+};
+use logmill_model::{
+    Counts, DeploymentId, DeploymentName, Error, LaneId, Offset, Order, PartitionId, Precondition,
+    Record, RecordRef, Revision, RevisionKey, TopicId, Waiting,
+};
+
+use super::catalog::Catalog;
+use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+use crate::CorruptRange;
+use crate::corrupt::ADVICE;
+
+/// The parked records of a lane. Shared, so that reading a lane's position does not copy them.
+pub type ParkedRecords = Arc<BTreeMap<Offset, ParkedRecord>>;
+
+/// The leases of a queue's lane, by id. Shared as well.
+pub type Leases = Arc<BTreeMap<u64, Lease>>;
+
+/// The position of a lane.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LaneCursor {
+    pub record: CursorRecord,
+    /// The records before `record.next` without an outcome, except leased ones.
+    pub parked_records: ParkedRecords,
+    pub leases: Leases,
+}
+
+impl LaneCursor {
+    pub fn new(generation: u32, next: Offset) -> Self {
+        let failed = None;
+        let counts = Counts::default();
+        let record = CursorRecord { generation, revision: 1, next, failed, counts, reset_ts: None };
+        Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
+    }
+
+    /// The position of a lane whose cursor records are all lost.
+    fn unknown(parked_records: ParkedRecords, leases: Leases) -> Self {
+        let failed = None;
+        let counts = Counts::default();
+        let record = CursorRecord {
+            generation: 0,
+            revision: 0,
+            next: Offset::ZERO,
+            failed,
+            counts,
+            reset_ts: None,
+        };
+        Self { record, parked_records, leases }
+    }
+
+    /// Whether the position is lost, so that an operator must set it.
+    pub fn is_unknown(&self) -> bool {
+        self.record.generation == 0
+    }
+
+    /// The first offset of the source that is still needed. Redriven records are not read from the
+    /// source.
+    pub fn low_watermark(&self) -> Offset {
+        let mut in_source =
+            self.parked_records.iter().filter(|(_, parked_record)| parked_record.place.is_none());
+        let parked = in_source.next().map(|(offset, _)| *offset);
+        let leased = self
+            .leased()
+            .filter(|leased| leased.record.place.is_none())
+            .map(|leased| leased.offset);
+        leased.chain(parked).min().unwrap_or(self.record.next)
+    }
+
+    /// The leased records.
+    pub fn leased(&self) -> impl Iterator<Item = &LeasedRecord> + '_ {
+        self.leases.values().flat_map(|lease| &lease.0)
+    }
+
+    /// The redriven dead letters that have no outcome yet.
+    pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
+        let leased = self.leased().map(|leased| &leased.record);
+        self.parked_records
+            .values()
+            .chain(leased)
+            .filter_map(|record| record.place.as_deref().copied())
+    }
+
+    /// Number of records that await a retry, or are blocked by one that does.
+    pub fn parked(&self) -> u64 {
+        self.parked_records.len() as u64 + u64::from(self.record.failed.is_some())
+    }
+
+    /// The first record without an outcome, if it has failed.
+    pub fn first_failed(&self) -> Option<(Offset, &FailedAttempts)> {
+        match self.parked_records.first_key_value() {
+            Some((offset, parked_record)) => Some((*offset, parked_record.failed.as_deref()?)),
+            None => Some((self.record.next, self.record.failed.as_ref()?)),
+        }
+    }
+
+    /// Number of records without an outcome. `untouched` is their number from the next offset on.
+    pub fn lag(&self, untouched: u64) -> u64 {
+        untouched + (self.parked_records.len() + self.leased().count()) as u64
+    }
+
+    /// The state of a record that has no outcome, because the deployment has not fetched it yet or
+    /// has parked it.
+    pub fn waiting(&self, deployment: &DeploymentName, offset: Offset) -> Option<Waiting> {
+        let leased = self.leased().find(|leased| leased.offset == offset);
+        let open_record = self.parked_records.get(&offset).or_else(|| Some(&leased?.record));
+        if open_record.is_none() && offset < self.record.next {
+            return None;
+        }
+        let failed = open_record.and_then(|open_record| open_record.failed.as_ref());
+        let deployment = deployment.clone();
+        let attempts = failed.map_or(0, |failed| failed.attempts);
+        let retry_at = leased.map(|leased| leased.until).or_else(|| Some(failed?.retry_at));
+        Some(Waiting { deployment, attempts, retry_at })
+    }
+}
+
+/// Requires that a lane's cursor is still this one, or that the lane has none.
+pub fn revision_precondition(lane: LaneId, cursor: Option<&CursorRecord>) -> Precondition {
+    Precondition::Revision { key: CursorsRecord::key_of(lane), revision: revision_of(cursor) }
+}
+
+fn revision_of(cursor: Option<&CursorRecord>) -> Revision {
+    cursor.map_or((0, 0), |cursor| (cursor.generation, cursor.revision))
+}
+
+/// The cursors of all lanes.
+#[derive(Debug, Clone, Default)]
+pub struct Cursors {
+    pub by_lane: BTreeMap<LaneId, LaneCursor>,
+    /// Parked and leased records of lanes without a cursor. During recovery, the cursor may still
+    /// follow; afterwards, the lane was deleted.
+    orphans: BTreeMap<LaneId, OpenRecords>,
+}
+
+/// The records of a lane before its cursor that have no outcome.
+type OpenRecords = (ParkedRecords, Leases);
+
+impl Cursors {
+    /// Applies one record. Compaction keeps the newest record of each key, so a lane's parked
+    /// records may come before its cursor.
+    pub fn apply(&mut self, record: &CursorsRecord) {
+        match record {
+            CursorsRecord::Cursor(lane, None) => {
+                if let Some(ended) = self.by_lane.remove(lane) {
+                    self.orphans.insert(*lane, (ended.parked_records, ended.leases));
+                    self.drop_empty(*lane);
+                }
+            }
+            CursorsRecord::Cursor(lane, Some(cursor)) => match self.by_lane.get_mut(lane) {
+                Some(at) => at.record = cursor.clone(),
+                None => {
+                    let (parked_records, leases) = self.orphans.remove(lane).unwrap_or_default();
+                    let record = cursor.clone();
+                    self.by_lane.insert(*lane, LaneCursor { record, parked_records, leases });
+                }
+            },
+            CursorsRecord::Parked(lane, offset, parked_record) => {
+                let parked_records = match self.by_lane.get_mut(lane) {
+                    Some(at) => &mut at.parked_records,
+                    None => &mut self.orphans.entry(*lane).or_default().0,
+                };
+                let parked_records = Arc::make_mut(parked_records);
+                match parked_record {
+                    Some(parked_record) => parked_records.insert(*offset, parked_record.clone()),
+                    None => parked_records.remove(offset),
+                };
+                self.drop_empty(*lane);
+            }
+            CursorsRecord::Leased(lane, id, lease) => {
+                let leases = match self.by_lane.get_mut(lane) {
+                    Some(at) => &mut at.leases,
+                    None => &mut self.orphans.entry(*lane).or_default().1,
+                };
+                let leases = Arc::make_mut(leases);
+                match lease {
+                    Some(lease) => leases.insert(*id, lease.clone()),
+                    None => leases.remove(id),
+                };
+                self.drop_empty(*lane);
+            }
+        }
+    }
+
+    fn drop_empty(&mut self, lane: LaneId) {
+        let is_empty = |(parked, leases): &OpenRecords| parked.is_empty() && leases.is_empty();
+        if self.orphans.get(&lane).is_some_and(is_empty) {
+            self.orphans.remove(&lane);
+        }
+    }
+
+    /// Ensures that each lane in the catalog has a position, even if it is unknown.
+    pub(crate) fn expect_lanes(&mut self, catalog: &Catalog) {
+        for (lane, _) in lanes_in(catalog) {
+            if !self.by_lane.contains_key(&lane) {
+                let (parked_records, leases) = self.orphans.remove(&lane).unwrap_or_default();
+                self.by_lane.insert(lane, LaneCursor::unknown(parked_records, leases));
+            }
+        }
+    }
+
+    /// The tombstone for each parked record and lease of deleted lanes, with the redriven dead
+    /// letters that it covers.
+    pub(crate) fn orphans(
+        &self,
+    ) -> impl Iterator<Item = (CursorsRecord, Vec<RecordPosition>)> + '_ {
+        let place = |record: &ParkedRecord| record.place.as_deref().copied();
+        self.orphans.iter().flat_map(move |(lane, (parked_records, leases))| {
+            let parked = parked_records.iter().map(move |(at, record)| {
+                (CursorsRecord::Parked(*lane, *at, None), place(record).into_iter().collect())
+            });
+            let leased = leases.iter().map(move |(id, lease)| {
+                let places = lease.0.iter().filter_map(|leased| place(&leased.record)).collect();
+                (CursorsRecord::Leased(*lane, *id, None), places)
+            });
+            parked.chain(leased)
+        })
+    }
+
+    /// The lanes of a deployment that have a cursor.
+    pub fn lanes_of(&self, deployment: DeploymentId) -> Vec<(LaneId, LaneCursor)> {
+        let first = LaneId { deployment, source: PartitionId::new(TopicId(0), 0) };
+        let lanes = self.by_lane.range(first..);
+        let lanes = lanes.take_while(|(lane, _)| lane.deployment == deployment);
+        lanes.map(|(lane, cursor)| (*lane, cursor.clone())).collect()
+    }
+
+    /// The newest record of each key: the content of `_cursors` after compaction.
+    pub fn records(&self) -> impl Iterator<Item = CursorsRecord> + '_ {
+        let lanes = self.by_lane.iter().flat_map(|(lane, cursor)| {
+            let known = (!cursor.is_unknown()).then(|| cursor.record.clone());
+            let record = known.map(|record| CursorsRecord::Cursor(*lane, Some(record)));
+            record.into_iter().chain(records_of(*lane, &cursor.parked_records, &cursor.leases))
+        });
+        let orphans = self.orphans.iter();
+        let orphans =
+            orphans.flat_map(|(lane, (parked, leases))| records_of(*lane, parked, leases));
+        lanes.chain(orphans)
+    }
+}
+
+impl View for Cursors {
+    const IS_IN_SNAPSHOT: bool = true;
+
+    type Record = CursorsRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<CursorsRecord, Error> {
+        CursorsRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: CursorsRecord) -> Option<LogChange> {
+        self.apply(&record);
+        None
+    }
+
+    fn revision(record: &CursorsRecord) -> Option<(RevisionKey, Option<Revision>)> {
+        let revision = match record {
+            CursorsRecord::Cursor(_, cursor) => Some(revision_of(cursor.as_ref())),
+            CursorsRecord::Parked(..) | CursorsRecord::Leased(..) => None,
+        };
+        Some((CursorsRecord::key_of(record.lane()), revision))
+    }
+
+    fn newest(&self) -> Vec<Record> {
+        self.records().map(|record| record.encode()).collect()
+    }
+
+    /// Halts lanes whose newest record may be lost, lanes ordered by key whose parked records may
+    /// be lost, and lanes whose position is lost.
+    fn halted(&self, losses: Option<&TopicLosses>, catalog: &Catalog) -> Halted {
+        let Some(losses) = losses else { return Halted::Nothing };
+        let mut halted = losses.stale.clone();
+        for (lane, order) in lanes_in(catalog) {
+            let key = CursorsRecord::key_of(lane);
+            let is_unknown = self.by_lane.get(&lane).is_none_or(LaneCursor::is_unknown);
+            if is_unknown || (order != Order::Partition && losses.skipped.contains(&key)) {
+                halted.insert(key);
+            }
+        }
+        Halted::Owners(halted)
+    }
+
+    fn explain(lost: &CorruptRange) -> String {
+        format!(
+            "corrupt: {lost}; {ADVICE}; the lane then resumes from its last known cursor and reprocesses later records"
+        )
+    }
+}
+
+/// The lanes of all consumers, with their order.
+fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
+    catalog.deployments().flat_map(|(name, deployment)| {
+        let version = catalog.active_version(name);
+        let version = version.filter(|version| version.settings.world.has_lanes());
+        version.into_iter().flat_map(|version| {
+            let lanes = catalog.lanes(deployment.id, &version.settings.on);
+            lanes.into_iter().map(|lane| (lane, version.settings.order))
+        })
+    })
+}
+
+fn records_of<'a>(
+    lane: LaneId,
+    parked_records: &'a ParkedRecords,
+    leases: &'a Leases,
+) -> impl Iterator<Item = CursorsRecord> + 'a {
+    let parked_records = parked_records.iter().map(move |(at, parked_record)| {
+        CursorsRecord::Parked(lane, *at, Some(parked_record.clone()))
+    });
+    let leases = leases.iter();
+    let leases =
+        leases.map(move |(id, lease)| CursorsRecord::Leased(lane, *id, Some(lease.clone())));
+    parked_records.chain(leases)
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Timestamp;
+
+    use super::*;
+
+    const LANE: LaneId =
+        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), 0) };
+
+    fn parked_record(offset: u64) -> CursorsRecord {
+        CursorsRecord::Parked(
+            LANE,
+            Offset(offset),
+            Some(ParkedRecord { key: 1, bytes: 2, failed: None, crashes: 0, place: None }),
+        )
+    }
+
+    fn folded(records: &[CursorsRecord]) -> Cursors {
+        let mut cursors = Cursors::default();
+        records.iter().for_each(|record| cursors.apply(record));
+        cursors
+    }
+
+    fn with_parked_records() -> Vec<CursorsRecord> {
+        let cursor = LaneCursor::new(1, Offset(10)).record;
+        vec![
+            CursorsRecord::Cursor(LANE, Some(cursor)),
+            parked_record(3),
+            parked_record(5),
+            parked_record(8),
+        ]
+    }
+
+    #[test]
+    fn a_lane_needs_its_source_from_the_first_parked_record_on() {
+        let cursors = folded(&with_parked_records());
+        let lane = &cursors.by_lane[&LANE];
+        assert_eq!((lane.low_watermark(), lane.lag(2)), (Offset(3), 5));
+        assert_eq!(LaneCursor::new(1, Offset(10)).low_watermark(), Offset(10));
+    }
+
+    #[test]
+    fn the_newest_records_restore_the_same_cursors() {
+        let mut records = with_parked_records();
+        records.push(CursorsRecord::Parked(LANE, Offset(5), None));
+        let cursors = folded(&records);
+        let mut newest: Vec<_> = cursors.records().collect();
+        assert_eq!(newest.len(), 3);
+        assert_eq!(folded(&newest).by_lane, cursors.by_lane);
+        // A cursor is written more often than parked records, so they may come before it.
+        newest.reverse();
+        let reversed = folded(&newest);
+        assert_eq!((reversed.by_lane, reversed.orphans.len()), (cursors.by_lane, 0));
+    }
+
+    #[test]
+    fn the_parked_records_of_a_deleted_lane_can_be_deleted() {
+        let ended = [CursorsRecord::Cursor(LANE, None)];
+        let all: Vec<_> = with_parked_records().into_iter().chain(ended).collect();
+        let ended = folded(&all);
+        assert_eq!((ended.by_lane.len(), ended.orphans().count()), (0, 3));
+        let newest: Vec<_> = ended.records().collect();
+        assert_eq!(folded(&newest).orphans().count(), 3, "they are not forgotten");
+        let cleared = ended.orphans().map(|(record, _)| record);
+        let cleared: Vec<_> = all.into_iter().chain(cleared).collect();
+        assert_eq!(folded(&cleared).orphans().count(), 0);
+        // A new lane with the same ID has no parked records of the old one.
+        let again: Vec<_> =
+            cleared.into_iter().chain(with_parked_records().into_iter().take(1)).collect();
+        assert!(folded(&again).by_lane[&LANE].parked_records.is_empty());
+    }
+
+    #[test]
+    fn failed_attempts_in_a_cursor_count_until_their_record_has_an_outcome() {
+        let at = Timestamp(1);
+        let failed =
+            FailedAttempts { attempts: 2, first_failed_ts: at, last_failed_ts: at, retry_at: at };
+        let mut before = LaneCursor::new(1, Offset(10)).record;
+        before.failed = Some(failed.clone());
+        let before = CursorsRecord::Cursor(LANE, Some(before));
+        let lane = folded(std::slice::from_ref(&before)).by_lane[&LANE].clone();
+        assert_eq!((lane.low_watermark(), lane.parked(), lane.lag(2)), (Offset(10), 1, 2));
+        assert_eq!(lane.first_failed(), Some((Offset(10), &failed)));
+        let after = CursorsRecord::Cursor(LANE, Some(LaneCursor::new(1, Offset(11)).record));
+        let lane = folded(&[before, after]).by_lane[&LANE].clone();
+        assert_eq!((lane.low_watermark(), lane.parked()), (Offset(11), 0), "it has its outcome");
+    }
+}

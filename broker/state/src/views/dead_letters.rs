@@ -1,0 +1,278 @@
+//! The status of dead letters: the view of `_letters`.
+//!
+//! A dead letter is open unless it is marked as redriven or purged. One record has the marks of
+//! 4096 offsets, with two bits each.
+
+use std::collections::BTreeMap;
+
+use logmill_model::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
+use logmill_model::{
+    Append, DeadLetterStatus, Offset, PartitionId, Precondition, Record, RecordRef,
+};
+
+use super::batches::batches;
+use super::view::{AppendPoint, LogChange, View, ViewCopy};
+use crate::Error;
+use crate::limits::{DEAD_LETTER_BLOCKS_MAX, EXPIRED_MAX};
+
+/// The marks of all dead letters.
+#[derive(Debug, Clone, Default)]
+pub struct DeadLetterIndex {
+    blocks: BTreeMap<(PartitionId, u64), Block>,
+}
+
+#[derive(Debug, Clone)]
+struct Block {
+    marks: DeadLetterMarks,
+    marked: u64,
+}
+
+/// A change of marks, for a commit.
+#[derive(Debug)]
+pub struct Marking {
+    pub appends: Vec<Append>,
+    /// Requires that no mark has changed since.
+    pub precondition: Precondition,
+}
+
+impl DeadLetterIndex {
+    /// Applies one record.
+    pub fn apply(&mut self, record: &DeadLettersRecord) {
+        let key = (record.partition, record.block);
+        match &record.marks {
+            Some(marks) => {
+                let marked = marks.marked(0..DeadLetterMarks::BLOCK_OFFSETS);
+                self.blocks.insert(key, Block { marks: marks.clone(), marked })
+            }
+            None => self.blocks.remove(&key),
+        };
+    }
+
+    /// The status of a dead letter.
+    pub fn status(&self, position: RecordPosition) -> DeadLetterStatus {
+        let block = self.blocks.get(&key_of(position));
+        block.map_or(DeadLetterStatus::Open, |block| block.marks.status(position.offset))
+    }
+
+    /// Number of dead letters of a partition, in `from..to`, that are not open.
+    pub fn marked(&self, partition: PartitionId, from: Offset, to: Offset) -> u64 {
+        let first = DeadLetterMarks::block_of(from);
+        let blocks = self.blocks.range((partition, first)..=(partition, u64::MAX));
+        let blocks =
+            blocks.take_while(|((_, number), _)| *number * DeadLetterMarks::BLOCK_OFFSETS < to.0);
+        let marked = blocks.map(|((_, number), block)| {
+            let base = number * DeadLetterMarks::BLOCK_OFFSETS;
+            let inside =
+                from.0.saturating_sub(base)..(to.0 - base).min(DeadLetterMarks::BLOCK_OFFSETS);
+            let is_whole = inside == (0..DeadLetterMarks::BLOCK_OFFSETS);
+            if is_whole { block.marked } else { block.marks.marked(inside) }
+        });
+        marked.sum()
+    }
+}
+
+impl ViewCopy<DeadLetterIndex> {
+    /// Returns the change that marks these dead letters.
+    pub fn mark(
+        &self,
+        dead_letters: impl IntoIterator<Item = RecordPosition>,
+        status: DeadLetterStatus,
+    ) -> Result<Marking, Error> {
+        let mut changed = BTreeMap::<(PartitionId, u64), DeadLetterMarks>::new();
+        for position in dead_letters {
+            let key = key_of(position);
+            let known =
+                || self.blocks.get(&key).map(|block| block.marks.clone()).unwrap_or_default();
+            changed.entry(key).or_insert_with(known).set(position.offset, status);
+        }
+        let new = changed.keys().filter(|key| !self.blocks.contains_key(*key)).count();
+        if self.blocks.len() + new > DEAD_LETTER_BLOCKS_MAX {
+            return Err(Error::LettersFull);
+        }
+        let record = |((partition, block), marks)| {
+            DeadLettersRecord { partition, block, marks: Some(marks) }.encode()
+        };
+        let records: Vec<Record> = changed.into_iter().map(record).collect();
+        let batches = batches(records)?.into_iter();
+        let appends = batches.map(|batch| Append::new(PartitionId::DEAD_LETTERS, batch)).collect();
+        let precondition =
+            Precondition::EndOffset { partition: PartitionId::DEAD_LETTERS, end: self.end() };
+        Ok(Marking { appends, precondition })
+    }
+
+    /// Returns the change that reopens those of these dead letters that were redriven, because
+    /// their lane no longer handles them. `None` if there are none.
+    pub fn reopen(
+        &self,
+        dead_letters: impl IntoIterator<Item = RecordPosition>,
+    ) -> Result<Option<Marking>, Error> {
+        let is_redriven =
+            |position: &RecordPosition| self.status(*position) == DeadLetterStatus::Redriven;
+        let redriven: Vec<RecordPosition> = dead_letters.into_iter().filter(is_redriven).collect();
+        let marking = || self.mark(redriven.iter().copied(), DeadLetterStatus::Open);
+        (!redriven.is_empty()).then(marking).transpose()
+    }
+}
+
+impl DeadLetterIndex {
+    /// Records that delete at most `max` blocks whose dead letters no longer exist. `start_of`
+    /// returns None for a deleted partition.
+    pub(crate) fn stale(
+        &self,
+        start_of: impl Fn(PartitionId) -> Option<Offset>,
+        max: usize,
+    ) -> Vec<DeadLettersRecord> {
+        let is_stale = |(partition, block): &(PartitionId, u64)| {
+            start_of(*partition).is_none_or(|start| *block < DeadLetterMarks::block_of(start))
+        };
+        let stale = self.blocks.keys().copied().filter(is_stale).take(max);
+        stale
+            .map(|(partition, block)| DeadLettersRecord { partition, block, marks: None })
+            .collect()
+    }
+}
+
+impl View for DeadLetterIndex {
+    type Record = DeadLettersRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<DeadLettersRecord, logmill_model::Error> {
+        DeadLettersRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: DeadLettersRecord) -> Option<LogChange> {
+        self.apply(&record);
+        None
+    }
+
+    fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
+        self.stale(start_of, EXPIRED_MAX).iter().map(DeadLettersRecord::encode).collect()
+    }
+}
+
+fn key_of(position: RecordPosition) -> (PartitionId, u64) {
+    (position.partition, DeadLetterMarks::block_of(position.offset))
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::TopicId;
+
+    use super::*;
+
+    const DEAD: PartitionId = PartitionId::new(TopicId(20), 0);
+
+    fn position(offset: u64) -> RecordPosition {
+        RecordPosition { partition: DEAD, offset: Offset(offset) }
+    }
+
+    /// Marks these dead letters, as a commit would.
+    fn marked(
+        dead_letters: &mut ViewCopy<DeadLetterIndex>,
+        offsets: &[u64],
+        status: DeadLetterStatus,
+    ) {
+        let marking = dead_letters.mark(offsets.iter().map(|at| position(*at)), status).unwrap();
+        apply_marking(dead_letters, marking);
+    }
+
+    fn apply_marking(dead_letters: &mut ViewCopy<DeadLetterIndex>, marking: Marking) {
+        for append in marking.appends {
+            for record in &append.batch.plain().unwrap() {
+                dead_letters
+                    .view_mut()
+                    .apply(&DeadLettersRecord::decode(record.key, record.value).unwrap());
+            }
+        }
+    }
+
+    #[test]
+    fn a_dead_letter_is_open_until_it_is_marked() {
+        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
+        marked(&mut dead_letters, &[3, 4095, 4096, 9000], DeadLetterStatus::Redriven);
+        marked(&mut dead_letters, &[4, 9000], DeadLetterStatus::Purged);
+        for (offset, status) in [
+            (2, DeadLetterStatus::Open),
+            (3, DeadLetterStatus::Redriven),
+            (4, DeadLetterStatus::Purged),
+            (4095, DeadLetterStatus::Redriven),
+            (4096, DeadLetterStatus::Redriven),
+            (9000, DeadLetterStatus::Purged),
+            (90_000, DeadLetterStatus::Open),
+        ] {
+            assert_eq!(dead_letters.status(position(offset)), status, "{offset}");
+        }
+        for (from, to, count) in
+            [(0, 10_000, 5), (4, 10_000, 4), (4, 4096, 2), (4, 4097, 3), (9000, 9001, 1), (5, 5, 0)]
+        {
+            assert_eq!(dead_letters.marked(DEAD, Offset(from), Offset(to)), count, "{from} {to}");
+        }
+        let other = PartitionId::new(TopicId(20), 1);
+        assert_eq!(dead_letters.marked(other, Offset(0), Offset(10_000)), 0);
+    }
+
+    #[test]
+    fn only_redriven_dead_letters_are_reopened() {
+        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
+        marked(&mut dead_letters, &[1, 3, 5000], DeadLetterStatus::Redriven);
+        marked(&mut dead_letters, &[2], DeadLetterStatus::Purged);
+        assert!(dead_letters.reopen([position(2), position(4)]).unwrap().is_none());
+        let reopened = dead_letters.reopen([2, 3, 4, 5000].map(position)).unwrap().unwrap();
+        apply_marking(&mut dead_letters, reopened);
+        let status = [1, 2, 3, 4, 5000].map(|at| dead_letters.status(position(at)));
+        let [open, purged] = [DeadLetterStatus::Open, DeadLetterStatus::Purged];
+        assert_eq!(status, [DeadLetterStatus::Redriven, purged, open, open, open]);
+    }
+
+    #[test]
+    fn the_marks_of_a_million_dead_letters_take_256_kib() {
+        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
+        for block in 0..256 {
+            let all: Vec<u64> = (block * 4096..(block + 1) * 4096).collect();
+            marked(&mut dead_letters, &all, DeadLetterStatus::Redriven);
+        }
+        assert_eq!(dead_letters.marked(DEAD, Offset(0), Offset(1 << 20)), 1 << 20);
+        let bytes: usize = dead_letters.blocks.values().map(|block| block.marks.bytes()).sum();
+        assert_eq!((dead_letters.blocks.len(), bytes), (256, 256 << 10));
+    }
+
+    #[test]
+    fn marks_beyond_the_memory_limit_are_rejected() {
+        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
+        for block in 0..DEAD_LETTER_BLOCKS_MAX as u64 {
+            let marks = Some(DeadLetterMarks::default());
+            dead_letters.view_mut().apply(&DeadLettersRecord { partition: DEAD, block, marks });
+        }
+        let beyond = position(DEAD_LETTER_BLOCKS_MAX as u64 * DeadLetterMarks::BLOCK_OFFSETS);
+        let rejected = dead_letters.mark([position(1), beyond], DeadLetterStatus::Purged);
+        assert!(matches!(rejected, Err(Error::LettersFull)), "{rejected:?}");
+        marked(&mut dead_letters, &[1], DeadLetterStatus::Purged);
+    }
+
+    #[test]
+    fn blocks_without_dead_letters_are_deleted() {
+        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
+        marked(&mut dead_letters, &[1, 5000, 9000], DeadLetterStatus::Purged);
+        let blocks = |stale: Vec<DeadLettersRecord>| -> Vec<u64> {
+            assert!(stale.iter().all(|record| record.marks.is_none()));
+            stale.iter().map(|record| record.block).collect()
+        };
+        for (start, stale) in [
+            (Some(0), &[][..]),
+            (Some(4095), &[]),
+            (Some(4096), &[0]),
+            (Some(10_000), &[0, 1]),
+            (None, &[0, 1, 2]),
+        ] {
+            assert_eq!(blocks(dead_letters.stale(|_| start.map(Offset), 10)), stale, "{start:?}");
+        }
+        let deleted = dead_letters.stale(|_| None, 2);
+        assert_eq!(deleted.len(), 2);
+        deleted.iter().for_each(|record| dead_letters.view_mut().apply(record));
+        assert_eq!(blocks(dead_letters.stale(|_| None, 10)), [2]);
+        dead_letters
+            .stale(|_| None, 10)
+            .iter()
+            .for_each(|record| dead_letters.view_mut().apply(record));
+        assert_eq!(dead_letters.blocks.len(), 0);
+    }
+}

@@ -1,0 +1,364 @@
+//! The registered producers, and the last batches of each in each partition.
+//!
+//! They determine whether a batch is its producer's next one, a duplicate, or out of order. Only
+//! the times of entries count, so a table that is rebuilt decides the same. Pure, and bounded in
+//! bytes: the producers that were idle for longest are evicted first.
+
+mod checkpoint;
+mod recovery;
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use logmill_model::internal::{ProducerRecord, ProducersRecord};
+use logmill_model::limits::{KAFKA_EPOCHS, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS};
+use logmill_model::{
+    Csn, Envelope, Error, PartitionId, ProducerIdentity, ProducerName, ProducerStamp, RecordRef,
+    Rejection, SequencedBatch, Timestamp, TopicId,
+};
+
+use super::catalog::Catalog;
+use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+use crate::limits::{KEPT_DUPLICATES_MAX, PRODUCERS_BYTES_MAX};
+pub use checkpoint::Chunk;
+use checkpoint::Pending;
+
+/// Upper estimates of the memory for a producer, for one of its partitions, and for a batch there,
+/// in bytes.
+const PRODUCER_BYTES: usize = 256;
+const SEQUENCES_BYTES: usize = 192;
+const BATCH_BYTES: usize = size_of::<SequencedBatch>();
+/// A full table frees one `EVICTED_PART`th of its memory at once.
+const EVICTED_PART: usize = 16;
+
+/// The state of all producers.
+#[derive(Debug, Clone)]
+pub struct Producers {
+    by_id: HashMap<u64, Producer>,
+    by_name: HashMap<ProducerName, u64>,
+    bytes: usize,
+    bytes_max: usize,
+    /// The keys that have changed since the last checkpoint was started.
+    changed: BTreeSet<Key>,
+    /// The checkpoint that is being written.
+    pending: Option<Pending>,
+    /// The entry up to which the last checkpoint is complete.
+    checkpoint: Csn,
+}
+
+/// The key of a record in `_producers`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Producer(u64),
+    Sequences(u64, PartitionId),
+}
+
+#[derive(Debug, Clone)]
+struct Producer {
+    epoch: u32,
+    name: Option<ProducerName>,
+    registered: Timestamp,
+    /// When it last sent a batch, or registered.
+    last_time: Timestamp,
+    partitions: HashMap<PartitionId, Sequences>,
+}
+
+/// The last batches (at least one) of a producer's epoch in a partition, in order. The epoch is at
+/// least the registered one: Kafka clients bump it themselves, separately for each partition.
+#[derive(Debug, Clone, Default)]
+struct Sequences {
+    epoch: u32,
+    batches: VecDeque<SequencedBatch>,
+}
+
+/// How a batch relates to the earlier ones of its producer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SequenceCheck<'a> {
+    Next,
+    /// It is a duplicate of this batch.
+    Known(&'a SequencedBatch),
+}
+
+impl Default for Producers {
+    fn default() -> Self {
+        Self {
+            by_id: HashMap::new(),
+            by_name: HashMap::new(),
+            bytes: 0,
+            bytes_max: PRODUCERS_BYTES_MAX,
+            changed: BTreeSet::new(),
+            pending: None,
+            checkpoint: Csn::ZERO,
+        }
+    }
+}
+
+impl Producers {
+    /// Moves the table to the sequencer, which changes it from then on. The durable copy keeps only
+    /// the checkpoint.
+    pub fn take(&mut self) -> Self {
+        let checkpoint = self.checkpoint;
+        std::mem::replace(self, Self { checkpoint, ..Self::default() })
+    }
+
+    /// Registers a producer. A name that is already registered keeps its ID and gets the next
+    /// epoch. The caller writes the record.
+    pub fn register(
+        &mut self,
+        name: Option<ProducerName>,
+        new_id: u64,
+        time: Timestamp,
+    ) -> ProducerIdentity {
+        self.expire(time);
+        let known = name.as_ref().and_then(|name| self.by_name.get(name).copied());
+        let id = known.unwrap_or(new_id);
+        let epoch = self.by_id.get(&id).map_or(0, |producer| producer.epoch).saturating_add(1);
+        self.remove(id);
+        self.insert(id, Producer::new(epoch, name, time));
+        self.evict(id);
+        ProducerIdentity { id, epoch }
+    }
+
+    pub(crate) fn is_registered(&self, id: u64, time: Timestamp) -> bool {
+        self.by_id.get(&id).is_some_and(|producer| !producer.is_expired(time))
+    }
+
+    /// The topics that the holder of a name has written to.
+    pub fn topics(&self, name: &ProducerName) -> BTreeSet<TopicId> {
+        let producer = self.by_name.get(name).and_then(|id| self.by_id.get(id));
+        let partitions = producer.into_iter().flat_map(|producer| producer.partitions.keys());
+        partitions.map(|partition| partition.topic).collect()
+    }
+
+    /// Checks a batch of `count` records against the earlier ones. Changes nothing.
+    pub(crate) fn check_sequence(
+        &self,
+        stamp: ProducerStamp,
+        count: u32,
+        partition: PartitionId,
+        time: Timestamp,
+    ) -> Result<SequenceCheck<'_>, Rejection> {
+        let ProducerStamp { id, epoch, first_sequence } = stamp;
+        let known = self.by_id.get(&id).filter(|producer| !producer.is_expired(time));
+        let producer = known.ok_or(Rejection::UnknownProducer(id))?;
+        let sequences = producer.partitions.get(&partition);
+        let current = sequences.map_or(producer.epoch, |sequences| sequences.epoch);
+        if epoch < current {
+            return Err(Rejection::Fenced { producer: id, epoch, current });
+        }
+        let is_kafka = epoch >= KAFKA_EPOCHS;
+        let gap = |last| {
+            Err(Rejection::SequenceGap { producer: id, partition, sequence: first_sequence, last })
+        };
+        if epoch > current {
+            return match sequences {
+                _ if first_sequence == 0 => Ok(SequenceCheck::Next),
+                // Kafka's clients keep counting when their topic was created again.
+                None if is_kafka => Ok(SequenceCheck::Next),
+                // They restart at 0 after a rejection, but resend in-flight batches in any order.
+                Some(_) if is_kafka => gap(None),
+                _ => Err(Rejection::UnknownProducer(id)),
+            };
+        }
+        let next = sequences.map_or(0, Sequences::next);
+        if is_next(first_sequence, next) {
+            return Ok(SequenceCheck::Next);
+        }
+        let known = sequences.and_then(|sequences| sequences.find(first_sequence, count));
+        let is_forgotten = known.is_some_and(|batch| batch.duplicates.len() > KEPT_DUPLICATES_MAX);
+        if let Some(known) = known.filter(|_| !is_forgotten) {
+            return Ok(SequenceCheck::Known(known));
+        }
+        // For a forgotten Kafka producer, the broker accepts any batch as the first. An earlier
+        // batch that arrives later was therefore not stored.
+        let was_stored = !is_kafka && first_sequence < sequences.map_or(0, Sequences::oldest);
+        if is_forgotten || was_stored {
+            return Err(Rejection::ExpiredDuplicate {
+                producer: id,
+                partition,
+                sequence: first_sequence,
+            });
+        }
+        gap(next.checked_sub(1))
+    }
+
+    /// Registers the producer of a copied batch. Returns its record if it is new to this shard.
+    pub(crate) fn adopt(
+        &mut self,
+        stamp: ProducerStamp,
+        time: Timestamp,
+    ) -> Option<ProducersRecord> {
+        let ProducerStamp { id, epoch, .. } = stamp;
+        if self.by_id.contains_key(&id) {
+            return None;
+        }
+        self.insert(id, Producer::new(epoch, None, time));
+        let record = ProducerRecord { epoch, name: None, registered_ts: time };
+        Some(ProducersRecord::Producer(id, Some(record)))
+    }
+
+    /// Adds a sequenced batch that was [`SequenceCheck::Next`].
+    pub fn append(&mut self, partition: PartitionId, stamp: ProducerStamp, batch: SequencedBatch) {
+        let Some(producer) = self.by_id.get_mut(&stamp.id) else { return };
+        producer.last_time = batch.append_ts.max(producer.last_time);
+        let before = producer.partitions.get(&partition).map_or(0, Sequences::bytes);
+        let sequences = producer.partitions.entry(partition).or_default();
+        if sequences.epoch != stamp.epoch {
+            *sequences = Sequences { epoch: stamp.epoch, batches: VecDeque::new() };
+        }
+        sequences.push(batch);
+        self.bytes = self.bytes + sequences.bytes() - before;
+        self.changed.insert(Key::Sequences(stamp.id, partition));
+        self.evict(stamp.id);
+    }
+
+    /// Removes the partitions of a deleted topic.
+    pub(crate) fn forget_topic(&mut self, topic: TopicId) {
+        self.keep_partitions(|partition| partition.topic != topic);
+    }
+
+    /// Removes all producers, because their state may be outdated.
+    pub(crate) fn forget_all(&mut self) {
+        let ids: Vec<u64> = self.by_id.keys().copied().collect();
+        ids.into_iter().for_each(|id| self.forget(id));
+    }
+
+    /// Producers that sent something after `now` count as having sent it now.
+    pub fn correct_time(&mut self, now: Timestamp) {
+        self.by_id
+            .values_mut()
+            .for_each(|producer| producer.last_time = now.min(producer.last_time));
+    }
+
+    /// Removes producers that were idle for too long.
+    fn expire(&mut self, time: Timestamp) {
+        let expired = self.by_id.iter().filter(|(_, producer)| producer.is_expired(time));
+        let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        expired.into_iter().for_each(|id| self.forget(id));
+    }
+
+    /// Frees memory if the table is full, by removing the producers that were idle for longest,
+    /// except `except`.
+    fn evict(&mut self, except: u64) {
+        if self.bytes <= self.bytes_max {
+            return;
+        }
+        let mut idle: Vec<(Timestamp, u64)> =
+            self.by_id.iter().map(|(id, producer)| (producer.last_time, *id)).collect();
+        idle.sort_unstable();
+        for (_, id) in idle {
+            if self.bytes <= self.bytes_max - self.bytes_max / EVICTED_PART {
+                return;
+            }
+            if id != except {
+                self.forget(id);
+            }
+        }
+    }
+
+    /// Removes a producer permanently: the next checkpoint deletes its records.
+    fn forget(&mut self, id: u64) {
+        self.remove(id);
+        self.changed.insert(Key::Producer(id));
+    }
+
+    fn insert(&mut self, id: u64, producer: Producer) {
+        self.bytes += producer.bytes();
+        if let Some(name) = &producer.name {
+            self.by_name.insert(name.clone(), id);
+        }
+        self.by_id.insert(id, producer);
+    }
+
+    fn remove(&mut self, id: u64) {
+        let Some(producer) = self.by_id.remove(&id) else { return };
+        self.bytes -= producer.bytes();
+        // The name may belong to a newer producer.
+        if let Some(name) = producer.name.filter(|name| self.by_name.get(name) == Some(&id)) {
+            self.by_name.remove(&name);
+        }
+        let partitions = producer.partitions.into_keys();
+        self.changed.extend(partitions.map(|partition| Key::Sequences(id, partition)));
+    }
+}
+
+impl View for Producers {
+    type Record = ProducersRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<ProducersRecord, Error> {
+        ProducersRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: ProducersRecord) -> Option<LogChange> {
+        self.restore(record);
+        None
+    }
+
+    /// A loss halts nothing: producers register again.
+    fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
+        Halted::Nothing
+    }
+}
+
+impl Producer {
+    fn new(epoch: u32, name: Option<ProducerName>, registered: Timestamp) -> Self {
+        let partitions = HashMap::new();
+        Self { epoch, name, registered, last_time: registered, partitions }
+    }
+
+    fn is_expired(&self, time: Timestamp) -> bool {
+        self.last_time.ms_until(time) > PRODUCER_IDLE_MS
+    }
+
+    fn bytes(&self) -> usize {
+        let name = self.name.as_ref().map_or(0, |name| 2 * name.as_str().len());
+        let partitions = self.partitions.values().map(Sequences::bytes);
+        PRODUCER_BYTES + name + partitions.sum::<usize>()
+    }
+}
+
+/// Whether a sequence is the next one. Kafka sequences have 31 bits and wrap around to 0.
+fn is_next(first: u64, next: u64) -> bool {
+    const KAFKA_SEQUENCES: u64 = 1 << 31;
+    first == next || next.checked_sub(KAFKA_SEQUENCES) == Some(first)
+}
+
+impl Sequences {
+    fn next(&self) -> u64 {
+        self.batches.back().map_or(0, SequencedBatch::end)
+    }
+
+    fn oldest(&self) -> u64 {
+        self.batches.front().map_or(0, |batch| batch.first)
+    }
+
+    fn find(&self, first: u64, count: u32) -> Option<&SequencedBatch> {
+        self.batches.iter().find(|batch| batch.first == first && batch.count == count)
+    }
+
+    fn push(&mut self, batch: SequencedBatch) {
+        if self.batches.len() == PRODUCER_BATCHES_MAX {
+            self.batches.pop_front();
+        }
+        self.batches.push_back(batch);
+    }
+
+    fn bytes(&self) -> usize {
+        let duplicates = self.batches.iter().map(|batch| size_of_val(&batch.duplicates[..]));
+        SEQUENCES_BYTES + self.batches.capacity() * BATCH_BYTES + duplicates.sum::<usize>()
+    }
+}
+
+/// The batch that an envelope describes.
+pub fn sequenced(stamp: ProducerStamp, envelope: &Envelope) -> SequencedBatch {
+    SequencedBatch {
+        first: stamp.first_sequence,
+        count: envelope.last_delta.saturating_add(1),
+        base_offset: envelope.base_offset,
+        append_ts: envelope.append_ts,
+        csn: envelope.csn,
+        duplicates: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Tracks the components that are halted because internal records are lost.
+//!
+//! No record may be handled twice or skipped silently. So everything that depends on lost records
+//! is halted until an operator accepts the loss; [`View::halted`] determines what that is.
+//! Producing to known topics continues.
+
+use logmill_model::internal::CursorsRecord;
+use logmill_model::{DeploymentName, LaneId, RevisionKey, TopicId, TopicName};
+
+use super::view::{Halted, TopicLosses, View};
+use crate::Error;
+
+/// The halted components, and why.
+#[derive(Debug, Default)]
+pub struct Quarantine {
+    halted: Vec<(TopicId, Halted, String)>,
+    has_losses: bool,
+}
+
+impl Quarantine {
+    /// Adds the components that a view halts.
+    pub(super) fn add<V: View>(
+        &mut self,
+        topic: TopicId,
+        halted: Halted,
+        losses: Option<&TopicLosses>,
+    ) {
+        let Some(losses) = losses else { return };
+        self.has_losses = true;
+        if halted != Halted::Nothing {
+            self.halted.push((topic, halted, V::explain(&losses.first)));
+        }
+    }
+
+    /// Whether internal records are lost. Then no snapshot may be written, so that the next start
+    /// finds the loss again.
+    pub(crate) fn has_losses(&self) -> bool {
+        self.has_losses
+    }
+
+    /// Why dependents of a topic are halted: all of them, or those of one owner.
+    fn why(&self, topic: TopicId, owner: Option<&RevisionKey>) -> Option<&str> {
+        let (_, halted, why) = self.halted.iter().find(|(id, ..)| *id == topic)?;
+        let is_halted = match halted {
+            Halted::Nothing => false,
+            Halted::Owners(owners) => owner.is_some_and(|owner| owners.contains(owner)),
+            Halted::Everything => true,
+        };
+        is_halted.then_some(why)
+    }
+
+    /// Why no deployment may run, and the catalog may not change.
+    pub fn everything(&self) -> Option<&str> {
+        self.why(TopicId::CATALOG, None)
+    }
+
+    /// Why no dead letter may be redriven, edited or purged: that may have happened already.
+    pub fn dead_letters(&self) -> Option<&str> {
+        self.why(TopicId::DEAD_LETTERS, None)
+    }
+
+    /// Why no token of `_tokens` is accepted: it may have been revoked.
+    pub fn tokens(&self) -> Option<&str> {
+        self.why(TopicId::TOKENS, None)
+    }
+
+    /// Why groups may neither read nor commit offsets: later ones may be lost.
+    pub fn groups(&self) -> Option<&str> {
+        self.why(TopicId::GROUPS, None)
+    }
+
+    /// Why no delayed record is delivered: that may have happened already.
+    pub fn schedules(&self) -> Option<&str> {
+        self.why(TopicId::SCHEDULES, None)
+    }
+
+    /// Why a lane may not run.
+    pub fn lane(&self, lane: LaneId) -> Option<&str> {
+        self.why(TopicId::CURSORS, Some(&CursorsRecord::key_of(lane)))
+    }
+
+    /// The error for a topic that is not in the catalog.
+    pub(crate) fn no_topic(&self, name: &TopicName) -> Error {
+        self.existence_unknown("topic", name).unwrap_or_else(|| Error::UnknownTopic(name.clone()))
+    }
+
+    /// The error for a deployment that is not in the catalog.
+    pub fn no_deployment(&self, name: &DeploymentName) -> Error {
+        self.existence_unknown("deployment", name)
+            .unwrap_or_else(|| Error::UnknownDeployment(name.clone()))
+    }
+
+    fn existence_unknown(&self, kind: &str, name: &dyn std::fmt::Display) -> Option<Error> {
+        self.everything()?;
+        Some(Error::Quarantined(format!(
+            "cannot determine whether {kind} {name} exists: the catalog is corrupt; run `logmill status` for details"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use logmill_model::{DeploymentId, Offset, PartitionId};
+
+    use super::super::catalog::Catalog;
+    use super::super::cursors::Cursors;
+    use super::super::dead_letters::DeadLetterIndex;
+    use super::super::segments::Segments;
+    use super::*;
+    use crate::CorruptRange;
+
+    fn lane(index: u32) -> LaneId {
+        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), index) }
+    }
+
+    /// The quarantine after a loss in one topic. The newest record of lane 0 is before the loss.
+    fn after_loss<V: View + Default>(topic: TopicId) -> Quarantine {
+        let from = Offset(3);
+        let to = Offset(5);
+        let first = CorruptRange {
+            topic: topic.to_string(),
+            partition: 0,
+            from,
+            to,
+            path: "journal/a.journal".to_owned(),
+            position: 4096,
+        };
+        let stale = BTreeSet::from([CursorsRecord::key_of(lane(0))]);
+        let losses = TopicLosses { first, ranges: vec![from..to], stale, skipped: BTreeSet::new() };
+        let halted = V::default().halted(Some(&losses), &Catalog::default());
+        let mut quarantine = Quarantine::default();
+        quarantine.add::<V>(topic, halted, Some(&losses));
+        quarantine
+    }
+
+    #[test]
+    fn only_lanes_whose_newest_cursor_may_be_lost_are_halted() {
+        let quarantine = after_loss::<Cursors>(TopicId::CURSORS);
+        assert!(quarantine.lane(lane(0)).unwrap().starts_with("corrupt: _cursors/0 is"));
+        assert_eq!((quarantine.lane(lane(1)), quarantine.everything()), (None, None));
+        assert!(quarantine.has_losses());
+        assert!(!Quarantine::default().has_losses());
+    }
+
+    #[test]
+    fn a_loss_in_the_catalog_halts_all_deployments() {
+        let quarantine = after_loss::<Catalog>(TopicId::CATALOG);
+        let why = quarantine.everything().unwrap();
+        let expected = ["journal/a.journal", "may be missing completely", "repair"];
+        assert!(expected.iter().all(|part| why.contains(part)), "{why}");
+        let topic = "t".parse().unwrap();
+        let deployment = "d".parse().unwrap();
+        for error in [quarantine.no_topic(&topic), quarantine.no_deployment(&deployment)] {
+            let text = error.to_string();
+            assert!(text.ends_with("run `logmill status` for details"), "{text}");
+        }
+        let quarantine = after_loss::<Segments>(TopicId::SEGMENTS);
+        assert_eq!((quarantine.everything(), quarantine.dead_letters()), (None, None));
+        assert!(matches!(quarantine.no_topic(&topic), Error::UnknownTopic(_)));
+        assert!(matches!(quarantine.no_deployment(&deployment), Error::UnknownDeployment(_)));
+    }
+
+    #[test]
+    fn a_loss_in_the_marks_of_dead_letters_halts_them_alone() {
+        let quarantine = after_loss::<DeadLetterIndex>(TopicId::DEAD_LETTERS);
+        assert!(quarantine.dead_letters().unwrap().contains("repair"));
+        assert_eq!(quarantine.everything(), None);
+    }
+}

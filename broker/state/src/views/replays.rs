@@ -1,0 +1,249 @@
+//! The view of `_replays`: replays, their progress and their differences.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_model::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
+use logmill_model::{
+    DeploymentId, Error, Offset, PartitionId, Precondition, RecordRef, ReplayDifference, ReplayId,
+    ReplayMode, Revision, RevisionKey, ShardId,
+};
+
+use super::catalog::Catalog;
+use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+
+/// All retained replays.
+#[derive(Debug, Clone, Default)]
+pub struct Replays {
+    /// Shared, so that a commit copies at most the replay that it changes.
+    by_id: BTreeMap<ReplayId, Arc<Replay>>,
+}
+
+/// A replay.
+#[derive(Debug, Clone, Default)]
+pub struct Replay {
+    /// `None` while its record is yet to come: compaction may leave others before it.
+    record: Option<Arc<ReplayRecord>>,
+    progress: BTreeMap<PartitionId, Arc<ReplayProgressRecord>>,
+    differences: BTreeMap<(PartitionId, Offset), Arc<ReplayDifference>>,
+}
+
+impl Replay {
+    /// The replay's progress on a partition; `None` before its first commit there.
+    pub fn progress(&self, partition: PartitionId) -> Option<&Arc<ReplayProgressRecord>> {
+        self.progress.get(&partition)
+    }
+
+    /// The first records whose outcome differs, by partition and offset.
+    pub fn differences(&self) -> impl ExactSizeIterator<Item = &Arc<ReplayDifference>> {
+        self.differences.values()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.record.is_none() && self.progress.is_empty() && self.differences.is_empty()
+    }
+}
+
+impl Replays {
+    /// The id of the next replay in this shard. The newest one is never forgotten.
+    pub fn next_id(&self, shard: ShardId) -> ReplayId {
+        let last = self.by_id.last_key_value();
+        last.map_or_else(|| ReplayId::first_in(shard), |(last, _)| ReplayId(last.0 + 1))
+    }
+
+    pub fn get(&self, id: ReplayId) -> Option<(&Arc<ReplayRecord>, &Replay)> {
+        let replay = self.by_id.get(&id)?;
+        Some((replay.record.as_ref()?, replay))
+    }
+
+    /// All replays, oldest first.
+    pub fn all(&self) -> impl Iterator<Item = (ReplayId, &Arc<ReplayRecord>, &Replay)> {
+        self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.record.as_ref()?, &**replay)))
+    }
+
+    /// A live replay of a deployment that has yet to handle some records of this range.
+    pub fn live_in(
+        &self,
+        deployment: DeploymentId,
+        ReplayRange { source, from, to }: ReplayRange,
+    ) -> Option<ReplayId> {
+        let overlaps =
+            |range: &ReplayRange| range.source == source && range.from.max(from) < range.to.min(to);
+        let mut live = self.all().filter(|(_, record, _)| {
+            record.deployment == deployment
+                && record.mode == ReplayMode::Live
+                && !record.state.has_ended()
+                && record.ranges.iter().any(overlaps)
+        });
+        live.next().map(|(id, ..)| id)
+    }
+
+    /// Tombstones for all finished replays except the newest `kept`.
+    pub fn forget(&self, kept: usize) -> Vec<ReplaysRecord> {
+        let ended = self.all().filter(|(_, record, _)| record.state.has_ended());
+        let ended: Vec<_> = ended.collect();
+        let old = &ended[..ended.len().saturating_sub(kept)];
+        old.iter().flat_map(|(id, _, replay)| replay.deletions(*id)).collect()
+    }
+}
+
+impl Replay {
+    fn deletions(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
+        let progress = self
+            .progress
+            .keys()
+            .map(move |partition| ReplaysRecord::Progress(id, *partition, None));
+        let differences = self.differences.keys();
+        let differences =
+            differences.map(move |(at, offset)| ReplaysRecord::Difference(id, *at, *offset, None));
+        progress.chain(differences).chain([ReplaysRecord::Replay(id, None)])
+    }
+}
+
+/// Requires that a partition's progress has not changed since `progress`.
+pub fn revision_precondition(
+    id: ReplayId,
+    partition: PartitionId,
+    progress: Option<&ReplayProgressRecord>,
+) -> Precondition {
+    let key = ReplaysRecord::revision_key(id, partition);
+    Precondition::Revision { key, revision: revision_of(progress) }
+}
+
+fn revision_of(progress: Option<&ReplayProgressRecord>) -> Revision {
+    progress.map_or((0, 0), |progress| (1, progress.revision))
+}
+
+impl View for Replays {
+    type Record = ReplaysRecord;
+
+    fn decode(record: RecordRef<'_>) -> Result<ReplaysRecord, Error> {
+        ReplaysRecord::decode(record.key, record.value)
+    }
+
+    fn fold(&mut self, _: AppendPoint, record: ReplaysRecord) -> Option<LogChange> {
+        let (ReplaysRecord::Replay(id, _)
+        | ReplaysRecord::Progress(id, ..)
+        | ReplaysRecord::Difference(id, ..)) = record;
+        let replay = Arc::make_mut(self.by_id.entry(id).or_default());
+        match record {
+            ReplaysRecord::Replay(_, record) => {
+                replay.record = record.map(|record| Arc::new(*record))
+            }
+            ReplaysRecord::Progress(_, at, Some(progress)) => {
+                replay.progress.insert(at, Arc::new(progress));
+            }
+            ReplaysRecord::Progress(_, at, None) => drop(replay.progress.remove(&at)),
+            ReplaysRecord::Difference(_, at, offset, Some(difference)) => {
+                replay.differences.insert((at, offset), Arc::new(*difference));
+            }
+            ReplaysRecord::Difference(_, at, offset, None) => {
+                replay.differences.remove(&(at, offset));
+            }
+        }
+        if replay.is_empty() {
+            self.by_id.remove(&id);
+        }
+        None
+    }
+
+    fn revision(record: &ReplaysRecord) -> Option<(RevisionKey, Option<Revision>)> {
+        let ReplaysRecord::Progress(id, partition, progress) = record else { return None };
+        let key = ReplaysRecord::revision_key(*id, *partition);
+        Some((key, Some(revision_of(progress.as_ref()))))
+    }
+
+    /// A loss here halts nothing: a replay continues from its last known progress, and a live one
+    /// still leaves out what is done.
+    fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
+        Halted::Nothing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::internal::{ReplayedVersion, VersionRecord};
+    use logmill_model::{
+        Backoff, DeploymentSettings, Idempotency, ModuleDigest, ModuleLimits, Order,
+        ReplayBaseline, ReplayState, StartPosition, Timestamp, TopicId, Unrouted, World,
+    };
+
+    use super::*;
+
+    const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
+
+    fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
+        let name: logmill_model::DeploymentName = "m".parse().unwrap();
+        let settings = DeploymentSettings {
+            world: World::Consumer,
+            on: Vec::new(),
+            out: Vec::new(),
+            config: Vec::new(),
+            from: StartPosition::Latest,
+            max_attempts: 5,
+            backoff: Backoff::default(),
+            order: Order::default(),
+            max_parked: 1,
+            dlq: name.dead_letter_topic(),
+            idempotency: Idempotency::None,
+            idempotency_window_ms: 1,
+            unrouted: Unrouted::Keep,
+            http: Default::default(),
+            built_in: None,
+        };
+        let digest = ModuleDigest([0; 32]);
+        let created_ts = Timestamp(0);
+        let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
+        let limits = ModuleLimits::default();
+        ReplayRecord {
+            deployment: DeploymentId(3),
+            name,
+            mode,
+            compare: ReplayBaseline::Recorded,
+            rate: None,
+            again: false,
+            failed: false,
+            version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
+            baseline: None,
+            ranges: vec![ReplayRange { source: SOURCE, from: Offset(10), to: Offset(20) }],
+            created_ts,
+            state,
+            reason: None,
+            ended_ts: None,
+        }
+    }
+
+    fn fold(replays: &mut Replays, record: ReplaysRecord) {
+        replays.fold(AppendPoint { offset: Offset(0), time: Timestamp(0) }, record);
+    }
+
+    fn with(replays: &mut Replays, id: u64, state: ReplayState, mode: ReplayMode) {
+        let record = Some(Box::new(replay(state, mode)));
+        fold(replays, ReplaysRecord::Replay(ReplayId(id), record));
+    }
+
+    #[test]
+    fn only_the_oldest_finished_replays_are_deleted_and_ids_never_repeat() {
+        let mut replays = Replays::default();
+        assert_eq!(replays.next_id(ShardId(0)), ReplayId(1));
+        with(&mut replays, 1, ReplayState::Running, ReplayMode::DryRun);
+        (2..=5).for_each(|id| with(&mut replays, id, ReplayState::Done, ReplayMode::DryRun));
+        replays.forget(2).into_iter().for_each(|record| fold(&mut replays, record));
+        let left: Vec<u64> = replays.all().map(|(id, ..)| id.0).collect();
+        assert_eq!((left, replays.next_id(ShardId(0))), (vec![1, 4, 5], ReplayId(6)));
+    }
+
+    #[test]
+    fn live_replays_of_the_same_records_exclude_each_other_until_they_end() {
+        let mut replays = Replays::default();
+        with(&mut replays, 1, ReplayState::Running, ReplayMode::DryRun);
+        with(&mut replays, 2, ReplayState::Paused, ReplayMode::Live);
+        let live = |replays: &Replays, from, to| {
+            let range = ReplayRange { source: SOURCE, from: Offset(from), to: Offset(to) };
+            replays.live_in(DeploymentId(3), range)
+        };
+        assert_eq!((live(&replays, 19, 30), live(&replays, 20, 30)), (Some(ReplayId(2)), None));
+        with(&mut replays, 2, ReplayState::Canceled, ReplayMode::Live);
+        assert_eq!(live(&replays, 10, 20), None);
+    }
+}

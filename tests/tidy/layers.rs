@@ -1,0 +1,78 @@
+//! Checks the structure inside the engine and the state crate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::repository::Repository;
+
+/// The top-level modules that each one imports.
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+/// Reports the top-level modules in `source` that import one another.
+pub(crate) fn cycles(repository: &Repository, source: &str) -> Vec<String> {
+    let files = repository.files.iter().filter(|file| file.is_rust() && !file.is_test());
+    let files: BTreeMap<&str, &str> =
+        files.filter_map(|file| Some((file.path.strip_prefix(source)?, &*file.text))).collect();
+    let exports: BTreeMap<_, _> =
+        paths(files["lib.rs"]).filter_map(|path| Some((*path.last()?, path[0]))).collect();
+    let mut imports = Imports::new();
+    for (path, text) in files.iter().filter(|(path, _)| **path != "lib.rs") {
+        let module = path.split(['/', '.']).next().unwrap();
+        let production = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+        let used = paths(production).map(|path| *exports.get(path[0]).unwrap_or(&path[0]));
+        let others = used.filter(|used| *used != module).map(str::to_owned);
+        imports.entry(module.to_owned()).or_default().extend(others);
+    }
+    in_cycles(imports).iter().map(|(module, used)| format!("{source}{module}: {used:?}")).collect()
+}
+
+/// The segments of each path that starts with `crate::`, outside of comments.
+fn paths(text: &str) -> impl Iterator<Item = Vec<&str>> {
+    let is_code = |start: &usize| !text[..*start].rsplit('\n').next().unwrap().contains("//");
+    let starts = text.match_indices("crate::").map(|(start, _)| start).filter(is_code);
+    starts.flat_map(|start| {
+        let rest = &text[start + "crate::".len()..];
+        let (prefix, rest) =
+            rest.split_at(rest.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).unwrap());
+        let group = rest.strip_prefix('{').map_or("", |group| group.split('}').next().unwrap());
+        group.split(',').filter_map(move |item| {
+            let segments = prefix.split("::").chain(item.trim().split("::"));
+            let segments: Vec<_> = segments.filter(|segment| !segment.is_empty()).collect();
+            (!segments.is_empty()).then_some(segments)
+        })
+    })
+}
+
+/// Removes modules without imports or importers, until only cycles are left.
+fn in_cycles(mut imports: Imports) -> Imports {
+    for _ in 0..imports.len() {
+        let before = imports.clone();
+        imports.retain(|module, used| {
+            used.retain(|used| before.contains_key(used));
+            !used.is_empty() && before.values().any(|used| used.contains(module))
+        });
+    }
+    imports
+}
+
+/// Features belong on their own handles.
+pub(crate) fn engine_methods(repository: &Repository) -> Vec<String> {
+    let files = repository.files.iter().filter(|file| file.path.starts_with("broker/engine/src/"));
+    files
+        .filter(|file| file.text.contains("impl Engine ") && !file.path.ends_with("/engine.rs"))
+        .map(|file| format!("{}: add methods to a feature's handle, not to Engine", file.path))
+        .collect()
+}
+
+#[test]
+fn paths_are_split_into_segments() {
+    let text = "use crate::a::{B, c::D};\n// crate::e\ncrate::f(); use crate::{G, h};";
+    let expected = [vec!["a", "B"], vec!["a", "c", "D"], vec!["f"], vec!["G"], vec!["h"]];
+    assert_eq!(paths(text).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn only_the_modules_of_a_cycle_are_reported() {
+    let edges = [("a", "b"), ("b", "c"), ("c", "b"), ("d", "e")];
+    let imports = edges.map(|(module, used)| (module.to_owned(), [used.to_owned()].into()));
+    assert!(in_cycles(imports.into()).keys().eq(["b", "c"]));
+}
