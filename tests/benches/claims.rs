@@ -20,10 +20,11 @@ use bytes::Bytes;
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    DeployRequest, DeploymentName, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition,
-    TopicName, TopicPolicy, World,
+    DeploymentName, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition, TopicName,
+    TopicPolicy, World,
 };
 use logmill_tests::guest;
+use logmill_wire::DeployRequest;
 
 const BATCH: u64 = 512;
 const IN_FLIGHT: usize = 64;

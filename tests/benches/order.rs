@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    BatchBuilder, DeployRequest, DeploymentName, Order, Record, StartPosition, TopicPolicy, World,
+    BatchBuilder, DeploymentName, Order, Record, StartPosition, TopicPolicy, World,
 };
 use logmill_tests::guest;
+use logmill_wire::DeployRequest;
 
 const KEYS: u64 = 10_000;
 /// One key in this many fails.

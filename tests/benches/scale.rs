@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
-use logmill_model::{DeployRequest, DeploymentName, RecordBatch, StartPosition, World};
+use logmill_model::{DeploymentName, RecordBatch, StartPosition, World};
 use logmill_tests::guest;
+use logmill_wire::DeployRequest;
 use tokio::task::JoinSet;
 
 /// Batches in flight.

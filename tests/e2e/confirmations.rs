@@ -1,8 +1,8 @@
 //! Destructive side effects are stated, and the broker requires their confirmation.
 
 use logmill_client::{ErrorCode, StartPosition, World};
-use logmill_model::{DeployRequest, DeploymentStatus, LaneState, ResetRequest};
 use logmill_tests::{Broker, Receiver, Reply, guest, sqs};
+use logmill_wire::{DeployRequest, DeploymentStatus, LaneState, ResetRequest};
 use serde_json::json;
 
 use crate::PROGRAM;

@@ -2,9 +2,10 @@
 
 use bytes::Buf as _;
 use logmill_client::{ErrorCode, ProducerOptions, StartPosition, World};
-use logmill_model::{DeployRequest, OutputGrant, ReplayRequest};
+use logmill_model::OutputGrant;
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, Connector, Setup, guest, record, sqs};
+use logmill_wire::{DeployRequest, ReplayRequest};
 use serde_json::json;
 
 use crate::PROGRAM;

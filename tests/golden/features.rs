@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use logmill_engine::clock;
-use logmill_model::{Disposition, World};
+use logmill_model::World;
 use logmill_tests::golden::{
     Credentials, Manifest, SECRET, Store, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, listing, until};
+use logmill_wire::Disposition;
 use serde_json::{Value, json};
 
 use crate::guest;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{ClusterDescription, ShardId};
+use logmill_model::ShardId;
+use logmill_wire::ClusterDescription;
 
 use crate::{Broker, DataDir, ObjectStore, Program, Setup, until};
 

@@ -8,7 +8,8 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use bytes::Bytes;
 use logmill_client::LeasedRecord;
-use logmill_model::{Disposition, QueuePoll, Timestamp};
+use logmill_model::Timestamp;
+use logmill_wire::{Disposition, QueuePoll};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

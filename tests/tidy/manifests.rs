@@ -77,8 +77,8 @@ const EDGES: [(&str, &[&str]); 18] = [
     ),
     ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
-    ("logmill-kafka", &["logmill-model", "logmill-service"]),
-    ("logmill-sqs", &["logmill-model", "logmill-service"]),
+    ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-sqs", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-console", &["logmill-model", "logmill-wire"]),
     (
         "logmill-http",
@@ -99,6 +99,7 @@ const EDGES: [(&str, &[&str]); 18] = [
     (
         "logmill-cli",
         &[
+            "logmill-wire",
             "logmill-model",
             "logmill-log",
             "logmill-cluster",

@@ -74,7 +74,7 @@ impl Mapping {
         }
         let mut record = match self.format {
             LineFormat::Record => {
-                logmill_model::record_from_json(line).map_err(BadLine::NotRecord)?
+                logmill_wire::record_from_json(line).map_err(BadLine::NotRecord)?
             }
             _ if is_json => self.pointed(line, misses)?,
             _ => Record { value: Some(Bytes::copy_from_slice(line)), ..Record::default() },

@@ -3,9 +3,11 @@
 use bytes::Bytes;
 use logmill_client::ConsumedRecord;
 use logmill_model::{
-    BytesJson, CronDescription, CronEntry, CronName, DeadLetter, DeadLetterStatus, DelayedRecord,
-    Header, Offset, Record, RecordJson, RecordSource, ReplayDifference, ReplayOutcome,
-    ReplayOutput, ReplayVerdict, ScheduleId, StateEntry, StateKey, Timestamp, TopicName,
+    CronName, DeadLetter, Header, Offset, Record, RecordSource, ScheduleId, Timestamp, TopicName,
+};
+use logmill_wire::{
+    BytesJson, CronDescription, CronEntry, DeadLetterStatus, DelayedRecord, RecordJson,
+    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, StateEntry, StateKey,
 };
 use serde::Serialize;
 

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use logmill_model::{
-    DeadLetterEdit, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
-};
-use logmill_wire::{Control, Request, Response, Sharded};
+use logmill_model::{Offset, Record, RecordSource, StartPosition, Timestamp, TopicName};
+use logmill_wire::{Control, DeadLetterEdit, Request, Response, Sharded};
 
 use crate::{Event, History};
 

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use askama::Template;
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{BrokerStatus, ClusterDescription};
-use logmill_wire::ops;
+use logmill_wire::{BrokerStatus, ClusterDescription, ops};
 
 use crate::broker::Broker;
 use crate::layout::{Frame, Page, render};

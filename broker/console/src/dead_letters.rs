@@ -10,11 +10,11 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{
-    DeploymentDescription, DeploymentName, DeploymentStatus, ReplayDescription, ReplayId,
-    ReplayRequest, ReplayState, StartPosition, Timestamp, World,
+use logmill_model::{DeploymentName, StartPosition, Timestamp, World};
+use logmill_wire::{
+    DeploymentDescription, DeploymentStatus, ReplayDescription, ReplayId, ReplayRequest,
+    ReplayState, ops,
 };
-use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};

@@ -8,11 +8,11 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{
-    BuiltIn, DeploymentDescription, DeploymentName, DeploymentStatus, LaneState, LogLevel,
-    ModuleLogLine, VersionDescription, World,
+use logmill_model::{BuiltIn, DeploymentName, LogLevel, World};
+use logmill_wire::{
+    DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
+    VersionDescription, ops,
 };
-use logmill_wire::{ErrorCode, ops};
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};

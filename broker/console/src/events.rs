@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::{AuditEntry, Timestamp};
+use logmill_model::Timestamp;
+use logmill_wire::AuditEntry;
 
 const EVENTS_MAX: usize = 500;
 const TEXT_BYTES_MAX: usize = 500;

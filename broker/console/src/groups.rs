@@ -6,8 +6,8 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupDescription, GroupName, GroupReset, StartPosition, World};
-use logmill_wire::ops;
+use logmill_model::{GroupName, StartPosition, World};
+use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
 use crate::broker::Broker;

@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Redirect};
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{AuditQuery, BrokerStatus, Problem, ProblemKind, Timestamp};
-use logmill_wire::ops;
+use logmill_model::Timestamp;
+use logmill_wire::{AuditQuery, BrokerStatus, Problem, ProblemKind, ops};
 
 use crate::broker::Broker;
 use crate::layout::{Frame, Page, render};

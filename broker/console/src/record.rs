@@ -7,8 +7,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Router};
-use logmill_model::{Offset, StartPosition, TopicName, Trace, TracedAttempt, TracedVerdict};
-use logmill_wire::ops;
+use logmill_model::{Offset, StartPosition, TopicName};
+use logmill_wire::{Trace, TracedAttempt, TracedVerdict, ops};
 
 use crate::broker::{Broker, ErrorResponse, ReadRecord};
 use crate::layout::{Frame, Page, render};

@@ -6,12 +6,11 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{
-    DeploymentName, Offset, ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId,
-    ReplayMode, ReplayOutcome, ReplayRequest, ReplayState, StartPosition, TopicName,
-    VersionDescription, World,
+use logmill_model::{DeploymentName, Offset, StartPosition, TopicName, World};
+use logmill_wire::{
+    ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
+    ReplayRequest, ReplayState, VersionDescription, ops,
 };
-use logmill_wire::ops;
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse};
@@ -91,7 +90,7 @@ async fn list(
 
 /// How much of a replay is done, in percent.
 fn progress(replay: &ReplayDescription) -> u64 {
-    let sum = |field: fn(&logmill_model::ReplayPartition) -> u64| {
+    let sum = |field: fn(&logmill_wire::ReplayPartition) -> u64| {
         replay.partitions.iter().map(field).sum::<u64>()
     };
     let all = sum(|range| range.from.distance_to(range.to));

@@ -9,10 +9,10 @@ use axum::http::{Request as HttpRequest, StatusCode};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, DeadLetterEdit, FailureReason, ModuleDigest, Offset, Record, RecordSource,
-    StartPosition, Timestamp, TopicName,
+    DeadLetter, FailureReason, ModuleDigest, Offset, Record, RecordSource, StartPosition,
+    Timestamp, TopicName,
 };
-use logmill_wire::{Request, Response, ops};
+use logmill_wire::{DeadLetterEdit, Request, Response, ops};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 

@@ -8,8 +8,8 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentDescription, Record, RecordSource, TopicDescription, TopicName};
-use logmill_wire::ops;
+use logmill_model::{Record, RecordSource, TopicName};
+use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 use serde::Deserialize;
 
 use crate::broker::Broker;

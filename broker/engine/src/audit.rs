@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use logmill_model::internal::AuditRecord;
-use logmill_model::{
-    Append, AuditEntry, AuditQuery, Commit, CommitClass, Offset, Outcome, PartitionId, RecordBatch,
-};
+use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
 use logmill_state::database::Database;
+use logmill_state::internal::AuditRecord;
+use logmill_state::{Append, Commit, Outcome};
+use logmill_wire::{AuditEntry, AuditQuery};
 
 use crate::Error;
 

@@ -6,10 +6,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use logmill_log::backup::BackupRequest;
-use logmill_model::{BackupProgress, BackupReport};
+use logmill_model::BackupReport;
 use logmill_state::database::Database;
 use logmill_state::module_objects::{self, digest_of};
 use logmill_wasm::CancelFlag;
+use logmill_wire::BackupProgress;
 
 use crate::Error;
 use crate::modules::is_intact;

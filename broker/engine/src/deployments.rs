@@ -15,17 +15,18 @@ pub(crate) mod webhooks;
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord, PlacedName, SegmentsRecord};
 use logmill_model::{
-    CommitClass, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
-    ModuleDigest, ModuleLimits, ShardId, TopicName,
+    CommitClass, DeploymentName, DeploymentSettings, DesiredState, ModuleDigest, ModuleLimits,
+    ShardId, TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
+use logmill_state::internal::{CatalogRecord, DeploymentRecord, PlacedName, SegmentsRecord};
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Module;
+use logmill_wire::{DeployRequest, Deployed};
 
 use crate::backup::Backups;
 use crate::dead_letters::DeadLetters;

@@ -6,18 +6,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
-use logmill_model::internal::UpgradePoint;
 use logmill_model::{
-    BrokerStatus, CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage,
-    Epoch, Outcome, ShardId, Timestamp, TopicName,
+    CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch, ShardId,
+    Timestamp, TopicName,
 };
+use logmill_state::Outcome;
 use logmill_state::database::directory::follow;
 use logmill_state::database::{Database, Started};
+use logmill_state::internal::UpgradePoint;
 use logmill_state::maintenance::snapshots::SnapshotTask;
 use logmill_state::maintenance::{expired, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::upgrade::add_secrets;
+use logmill_wire::BrokerStatus;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;

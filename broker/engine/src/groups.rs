@@ -21,12 +21,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use logmill_model::internal::{CommittedRecord, GroupsRecord};
-use logmill_model::{
-    Append, Commit, CommitClass, GroupAssignment, GroupName, GroupPoll, Offset, Outcome,
-    PartitionId, RecordBatch, TopicPartition,
-};
+use logmill_model::{CommitClass, GroupName, Offset, PartitionId, RecordBatch};
 use logmill_state::database::Database;
+use logmill_state::internal::{CommittedRecord, GroupsRecord};
+use logmill_state::{Append, Commit, Outcome};
+use logmill_wire::{GroupAssignment, GroupPoll, TopicPartition};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;

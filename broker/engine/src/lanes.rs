@@ -25,11 +25,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{CommitClass, LaneId, LostOffsets, Offset};
+use logmill_model::{CommitClass, LaneId, Offset};
 use logmill_state::database::Database;
 use logmill_state::delivery::{Delivery, ExpiryPolicy};
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wasm::Failure;
+use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 

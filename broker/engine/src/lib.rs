@@ -34,6 +34,7 @@ mod trace;
 
 pub use logmill_log::{BrokerAddress, BrokerView, Cluster, Contents};
 pub use logmill_state::corrupt::CorruptRange;
+pub use logmill_state::internal::AuditRecord;
 pub use logmill_state::recovery::expected::expected_state;
 pub use logmill_state::secrets_key::{SecretsKey, SecretsKeyError};
 pub use logmill_state::{Error, MemberError, clock};

@@ -7,11 +7,11 @@
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
-use logmill_model::internal::TokenRecord;
 use logmill_model::{
     BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, Timestamp, TokenName,
     TopicName,
 };
+use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;

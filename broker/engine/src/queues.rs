@@ -14,10 +14,9 @@ mod settle;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{
-    Disposition, LaneId, LeaseId, Offset, Record, SettleOutcome, Timestamp, TopicName,
-};
+use logmill_model::{LaneId, Offset, Record, Timestamp, TopicName};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_wire::{Disposition, LeaseId, SettleOutcome};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};

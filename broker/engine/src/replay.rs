@@ -18,13 +18,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::{DecisionsRecord, ReplayRecord, ReplayedVersion, ReplaysRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Csn, Offset, PartitionId, Record, RecordBatch, ReplayId,
-    ReplayState, Timestamp, TopicName, World,
+    CommitClass, Csn, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicName, World,
 };
 use logmill_state::database::Database;
+use logmill_state::internal::{DecisionsRecord, ReplayRecord, ReplayedVersion, ReplaysRecord};
+use logmill_state::{Append, Commit};
 use logmill_wasm::{CancelFlag, Module};
+use logmill_wire::{ReplayId, ReplayState};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

@@ -15,9 +15,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::internal::ScheduleLocation;
 use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
 use logmill_state::database::Database;
+use logmill_state::internal::ScheduleLocation;
 use tokio::sync::watch;
 
 use crate::Error;

@@ -7,12 +7,13 @@ pub(crate) mod previous;
 use std::collections::BTreeSet;
 
 use logmill_model::{
-    Backoff, BuiltIn, DeployRequest, Deployed, DeploymentName, DeploymentSettings, DesiredState,
-    HttpGrants, Idempotency, LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant,
-    RecordConditions, StartOffset, StartPosition, TopicName, Unrouted, World,
+    Backoff, BuiltIn, DeploymentName, DeploymentSettings, DesiredState, HttpGrants, Idempotency,
+    LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions, StartPosition,
+    TopicName, Unrouted, World,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
+use logmill_wire::{DeployRequest, Deployed, StartOffset};
 
 use crate::egress::access::HttpAccess;
 use crate::egress::url;

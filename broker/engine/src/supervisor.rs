@@ -12,9 +12,9 @@ pub(crate) mod leased;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{DeploymentName, DesiredState, LaneId, TopicName, World};
 use logmill_state::database::Database;
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::cursors::LaneCursor;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
-use logmill_model::{BrokerStatus, Header, Record, RecordBatch, TopicName, TopicPolicy};
+use logmill_model::{Header, Record, RecordBatch, TopicName, TopicPolicy};
 use logmill_state::clock::Clock;
 use logmill_state::maintenance::retention::Retention;
 use logmill_state::testing::MockClock;
+use logmill_wire::BrokerStatus;
 use tempfile::TempDir;
 
 use crate::{Ack, Engine, Options};

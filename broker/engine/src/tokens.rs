@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_model::internal::{AccessKeyRecord, TokenRecord, TokensRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, PartitionId, Precondition, RecordBatch, Right, Rights, Secret,
-    TokenDescription, TokenName,
+    CommitClass, PartitionId, RecordBatch, Right, Rights, Secret, TokenDescription, TokenName,
 };
 use logmill_state::database::Database;
+use logmill_state::internal::{AccessKeyRecord, TokenRecord, TokensRecord};
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::tokens::Tokens as TokensView;
+use logmill_state::{Append, Commit, Precondition};
 use tokio::time::{Duration, sleep};
 
 use crate::limits::TOKENS_MAX;

@@ -9,14 +9,14 @@ pub(crate) mod webhooks;
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CatalogRecord, PlacedName, TopicRecord};
 use logmill_model::{
-    CommitClass, DeploymentName, PolicyChange, ShardId, TopicDescription, TopicName, TopicPolicy,
-    limits,
+    CommitClass, DeploymentName, PolicyChange, ShardId, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
+use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
 use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
+use logmill_wire::TopicDescription;
 
 use crate::Error;
 use crate::supervisor::Supervisor;

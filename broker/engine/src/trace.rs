@@ -7,14 +7,16 @@
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::{AttemptOutcome, DecisionsRecord};
 use logmill_model::{
-    Csn, DecisionQuery, DecisionsPage, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset,
-    PartitionId, Timestamp, TopicId, TopicName, Trace, TracedAttempt, TracedDecision, TracedOutput,
-    TracedSource,
+    Csn, DeploymentId, DeploymentName, HttpOutput, LaneId, Offset, PartitionId, Timestamp, TopicId,
+    TopicName,
 };
 use logmill_state::database::Database;
+use logmill_state::internal::{AttemptOutcome, DecisionsRecord};
 use logmill_state::views::catalog::Catalog;
+use logmill_wire::{
+    DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource,
+};
 
 use crate::Error;
 use crate::limits::{HOPS_MAX, TRACE_BYTES_MAX, TRACE_READ_BYTES};

@@ -166,7 +166,7 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     drop(engine);
     storage.restart();
     let again = open(&storage, &modules).await;
-    assert_eq!(again.topic(&other).unwrap().partitions[0].end, Offset(60));
+    assert_eq!(again.topics().describe(&other).unwrap().partitions[0].end, Offset(60));
     again.shutdown().await.unwrap();
 }
 
@@ -184,7 +184,7 @@ async fn the_space_of_records_removed_by_retention_is_reclaimed() {
     drop(engine);
     storage.restart();
     let again = open(&storage, &modules).await;
-    let partition = again.topic(&topic()).unwrap().partitions[0];
+    let partition = again.topics().describe(&topic()).unwrap().partitions[0];
     assert!(partition.start > Offset(300) && partition.end == Offset(400), "{partition:?}");
     again.shutdown().await.unwrap();
 }

@@ -6,11 +6,11 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Compression, DeployRequest, DuplicateRecord, Header, ModuleDigest, Offset, OutputGrant,
-    ProducerIdentity, ProducerStamp, Record, RecordBatch, StartPosition, TopicName, TopicPolicy,
-    World,
+    Compression, DuplicateRecord, Header, ModuleDigest, Offset, OutputGrant, ProducerIdentity,
+    ProducerStamp, Record, RecordBatch, StartPosition, TopicName, TopicPolicy, World,
 };
 use logmill_state::testing::MockClock;
+use logmill_wire::DeployRequest;
 use tempfile::TempDir;
 
 use crate::harness::{options, topic};

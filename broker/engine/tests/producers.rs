@@ -6,8 +6,9 @@ use std::time::Duration;
 use logmill_engine::{Ack, Engine, Error, Produce};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Offset, OnFull, ProducerIdentity, ProducerStamp, Record, RecordBatch, Rejection, TopicPolicy,
+    Offset, OnFull, ProducerIdentity, ProducerStamp, Record, RecordBatch, TopicPolicy,
 };
+use logmill_state::Rejection;
 use tempfile::TempDir;
 
 use crate::harness::{options, topic};

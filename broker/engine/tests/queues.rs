@@ -4,11 +4,13 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Engine, Options, Polled, Principal};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, BuiltIn, DeployRequest, DeploymentName, Disposition, LaneDescription, LeaseId,
-    ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange, QueuePoll, Record, RecordBatch,
-    RetentionLimit, SettleOutcome, TopicPolicy, World,
+    Backoff, BuiltIn, DeploymentName, ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange,
+    Record, RecordBatch, RetentionLimit, TopicPolicy, World,
 };
 use logmill_state::testing::MockClock;
+use logmill_wire::{
+    DeployRequest, Disposition, LaneDescription, LeaseId, QueuePoll, SettleOutcome,
+};
 use tempfile::TempDir;
 
 use crate::harness::{options, topic};

@@ -9,9 +9,10 @@ use logmill_engine::{
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, Counts, CreateWebhook, DeploymentDescription, DeploymentName, DeploymentStatus,
-    Record, RecordBatch, Secret, StartPosition, TopicName, TopicPolicy,
+    Backoff, Counts, DeploymentName, Record, RecordBatch, Secret, StartPosition, TopicName,
+    TopicPolicy,
 };
+use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use axum::http::Uri;
 use axum::http::header::{AUTHORIZATION, HeaderMap};
-use logmill_model::{Protocol, TopicName};
+use logmill_model::TopicName;
 use logmill_service::{BrokerView, Caller, ErrorCode, Fault, Owner, Peer, Shard};
+use logmill_wire::Protocol;
 
 use super::connections::Connection;
 use super::{Exposure, Failure, Started};

@@ -19,8 +19,9 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use logmill_model::Protocol;
-use logmill_wire::{ErrorCode, Fault};
+use logmill_service::admission::ConnectionPermit;
+use logmill_service::{Peer, Service};
+use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, oneshot, watch};
@@ -33,8 +34,6 @@ use super::guard::Arrival;
 use super::write_timeout::Sending;
 use super::{Endpoint, Failure};
 use crate::limits;
-use logmill_service::admission::ConnectionPermit;
-use logmill_service::{Peer, Service};
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;

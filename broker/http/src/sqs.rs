@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_model::Protocol;
 use logmill_service::{Fault, MemoryPermit, Owner, random_token};
 use logmill_sqs::{Api, Client, Error, Kind, Signature};
+use logmill_wire::Protocol;
 
 use super::body::{receive, receive_signed};
 use super::client::Visitor;

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_model::Protocol;
 use logmill_service::admission::{self, ConnectionPermit, Handshake, Handshakes};
 use logmill_service::{
     BrokerView, Caller, Fault, MemoryBudget, MemoryPermit, Owner, Peer, Service,
 };
+use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, watch};

@@ -7,8 +7,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::forms::{named_enum, parse_by_name, serialize_as_text};
-use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern};
+use crate::{
+    Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum, parse_by_name,
+    serialize_as_text,
+};
 
 named_enum! {
     /// An action that a token allows on its topics.

@@ -6,17 +6,17 @@ use bytes::Bytes;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+pub fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Bytes, D::Error> {
+pub fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Bytes, D::Error> {
     source.deserialize_bytes(BytesVisitor)
 }
 
 /// Bytes in an option or a list, where the attribute of a field has no effect.
 #[derive(Debug, Clone)]
-pub(crate) struct ByteString(pub(crate) Bytes);
+pub struct ByteString(pub Bytes);
 
 impl Serialize for ByteString {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -6,10 +6,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::duration::parse_duration;
-use crate::forms::{named_enum, parse_by_name, serialize_as_text};
 use crate::{
     Error, HttpGrants, Idempotency, RecordConditions, StartPosition, TopicName, WebhookSettings,
-    World,
+    World, named_enum, parse_by_name, serialize_as_text,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.

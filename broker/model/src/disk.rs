@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::forms::named_enum;
+use crate::{Csn, named_enum};
 
 /// The purpose of a commit, which decides when a full disk rejects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -59,6 +59,23 @@ pub struct DiskUsage {
     pub cleanable_bytes: u64,
     /// Space reserved for the cleaner and for commits that free space.
     pub reserved_bytes: u64,
+}
+
+/// A finished backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupReport {
+    /// Its directory, on the broker's machine.
+    pub to: String,
+    /// The newest commit in the backup.
+    pub csn: Csn,
+    /// Number of files.
+    pub files: u64,
+    /// Total size in bytes.
+    pub bytes: u64,
+    /// Bytes that were copied by this backup.
+    pub copied_bytes: u64,
+    /// How long it took, in milliseconds.
+    pub elapsed_ms: u64,
 }
 
 #[cfg(test)]

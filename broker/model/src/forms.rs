@@ -1,6 +1,7 @@
 //! Macros for compact representations: text (the same in JSON, flags and messages) and arrays.
 
 /// Defines an enum whose variants have names.
+#[macro_export]
 macro_rules! named_enum {
     (
         $(#[$doc:meta])*
@@ -32,9 +33,9 @@ macro_rules! named_enum {
         }
     };
 }
-pub(crate) use named_enum;
 
 /// Parses an enum from the names of its variants.
+#[macro_export]
 macro_rules! parse_by_name {
     ($name:ident, $noun:literal, $choices:literal) => {
         impl std::str::FromStr for $name {
@@ -49,9 +50,9 @@ macro_rules! parse_by_name {
         }
     };
 }
-pub(crate) use parse_by_name;
 
 /// Serializes types as their text, which `Display` prints and `FromStr` parses.
+#[macro_export]
 macro_rules! serialize_as_text {
     ($($name:ident),*) => {$(
         impl serde::Serialize for $name {
@@ -68,9 +69,9 @@ macro_rules! serialize_as_text {
         }
     )*};
 }
-pub(crate) use serialize_as_text;
 
 /// Serializes structs as arrays of their fields, since the names would take most of the space.
+#[macro_export]
 macro_rules! serialize_as_array {
     ($($name:ident [$($field:ident),*])*) => {$(
         impl serde::Serialize for $name {
@@ -87,4 +88,3 @@ macro_rules! serialize_as_array {
         }
     )*};
 }
-pub(crate) use serialize_as_array;

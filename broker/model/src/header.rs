@@ -105,12 +105,12 @@ impl Header {
         check_produced(0, self.role, &self.name, &self.value)
     }
 
-    pub(crate) fn from_stored(name: &str, value: Bytes) -> Self {
+    pub fn from_stored(name: &str, value: Bytes) -> Self {
         let (role, name) = HeaderRole::split(name);
         Self { name: name.to_owned(), value, role }
     }
 
-    pub(crate) fn stored_name(&self) -> String {
+    pub fn stored_name(&self) -> String {
         [self.role.prefix(), &self.name].concat()
     }
 

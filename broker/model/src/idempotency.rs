@@ -5,9 +5,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use crate::forms::serialize_as_text;
 use crate::limits::CLAIM_KEY_BYTES_MAX;
-use crate::{Error, Pointer, Record, RecordRef};
+use crate::{Error, Pointer, Record, RecordRef, serialize_as_text};
 
 /// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///

@@ -4,8 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
-use crate::forms::serialize_as_text;
+use crate::{Error, serialize_as_text};
 
 macro_rules! quantity {
     ($(#[$doc:meta])* $name:ident) => {

@@ -1,124 +1,60 @@
-//! The records of the broker's internal topics.
-//!
-//! The record's type determines the form of its key. Its value begins with two bytes, type and
-//! version, followed by a CBOR map (RFC 8949) with the struct's field names. Later versions add
-//! fields and never rename one. A record without a value deletes its key.
-//!
-//! | type | struct | topic | key |
-//! |---:|---|---|---|
-//! | 1 | [`TopicRecord`] | `_catalog` | `topic/NAME` |
-//! | 2 | [`DeploymentRecord`] | `_catalog` | `deployment/NAME` |
-//! | 3 | [`VersionRecord`] | `_catalog` | `version/NAME/NUMBER` |
-//! | 4 | [`CursorRecord`] | `_cursors` | deployment u64, topic u64, partition u32, big-endian |
-//! | 5 | [`StartRecord`] | `_segments` | `start/TOPIC ID/PARTITION` |
-//! | 6 | [`SegmentRecord`] | `_segments` | `segment/FILE` |
-//! | 7 | [`RemovedRecord`] | `_segments` | `removed` |
-//! | 8 | [`AcceptedRecord`] | `_segments` | `accepted/POSITION/FILE` |
-//! | 9 | [`ProducerRecord`] | `_producers` | `producer/ID` |
-//! | 10 | [`SequencesRecord`] | `_producers` | `sequences/ID/TOPIC ID/PARTITION` |
-//! | 11 | [`CheckpointRecord`] | `_producers` | `checkpoint` |
-//! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
-//! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
-//! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
-//! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and the module's key |
-//! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
-//! | 23 | [`DecisionsRecord`] | `_decisions` | none |
-//! | 24 | [`ReplayRecord`] | `_replays` | `replay/ID` |
-//! | 25 | [`ReplayProgressRecord`] | `_replays` | `progress/ID/TOPIC ID/PARTITION` |
-//! | 26 | [`ReplayDifference`](crate::ReplayDifference) | `_replays` | `difference/ID/TOPIC ID/PARTITION/OFFSET` |
-//! | 27 | [`CommittedRecord`] | `_groups` | `offset/TOPIC ID/PARTITION/GROUP` |
-//! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
-//! | 29 | [`PlacementRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
-//! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
-//! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
-//! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
-//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
-//! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
-//! | 44 | [`AuditRecord`] | `_audit` | none |
-//!
-//! Records of `_requests` are those of [`HttpOutput`](crate::HttpOutput), which have no type.
-//!
-//! Records of `_claims` and `_state` are numerous and hold bytes from modules, so they use fields
-//! of fixed length instead of CBOR. Those of `_letters` are bitmaps.
+//! The layouts of the internal records that the log and the cluster read, and the encoding that all
+//! internal records share. `broker/state/src/internal.rs` has the format and the other layouts.
 
-mod audit;
 mod catalog;
-mod claims;
-mod cursor;
-mod dead_letters;
-mod decisions;
-mod groups;
 mod placement;
-mod producers;
-mod replays;
-mod schedules;
 mod segments;
-mod state;
 mod tokens;
 mod topics;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use audit::AuditRecord;
 pub use catalog::{
     CatalogRecord, DeploymentRecord, Moving, TopicRecord, UpgradePoint, VersionRecord,
     WebhookRecord,
 };
-pub use claims::ClaimRecord;
-pub use cursor::{
-    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
-};
-pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
-pub use decisions::{AttemptOutcome, Decision, DecisionRange, DecisionsRecord};
-pub use groups::{CommittedRecord, GroupsRecord};
 pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents};
-pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
-pub use replays::{
-    ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
-};
-pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
     StartRecord, TimeRecord,
 };
-pub use state::StateRecord;
 pub use tokens::{AccessKeyRecord, TokenRecord, TokensRecord};
 
-use crate::{Error, PartitionId, Record, TopicId};
+use crate::{Error, Record};
 
 const VERSION: u8 = 1;
 
 /// The type of a record's value, and its name in errors.
 #[derive(Debug, Clone, Copy)]
-struct Kind(u8, &'static str);
+pub struct Kind(pub u8, pub &'static str);
 
 impl Kind {
     /// A record with this CBOR value; None deletes the key.
-    fn record<T: Serialize>(self, key: impl Into<Bytes>, value: Option<&T>) -> Record {
+    pub fn record<T: Serialize>(self, key: impl Into<Bytes>, value: Option<&T>) -> Record {
         let value = value.map(|value| self.encode(value));
         Record { key: Some(key.into()), value, ..Record::default() }
     }
 
     /// Encodes a CBOR value.
-    fn encode(self, value: &impl Serialize) -> Bytes {
+    pub fn encode(self, value: &impl Serialize) -> Bytes {
         self.value(&minicbor_serde::to_vec(value).expect("these values have a CBOR form"))
     }
 
     /// A value: type, version, and these bytes.
-    fn value(self, body: &[u8]) -> Bytes {
+    pub fn value(self, body: &[u8]) -> Bytes {
         [&[self.0, VERSION][..], body].concat().into()
     }
 
     /// Decodes a CBOR value.
-    fn decode<T: DeserializeOwned>(self, value: Option<&[u8]>) -> Result<Option<T>, Error> {
+    pub fn decode<T: DeserializeOwned>(self, value: Option<&[u8]>) -> Result<Option<T>, Error> {
         let decode = |body| minicbor_serde::from_slice(body).map_err(|error| self.bad(error));
         value.map(|value| decode(self.body(value)?)).transpose()
     }
 
     /// Checks the type and version, and returns the bytes after them.
-    fn body(self, value: &[u8]) -> Result<&[u8], Error> {
+    pub fn body(self, value: &[u8]) -> Result<&[u8], Error> {
         let Some(([kind, version], body)) = value.split_first_chunk::<2>() else {
             return Err(self.bad("shorter than its type and version"));
         };
@@ -131,27 +67,13 @@ impl Kind {
         Ok(body)
     }
 
-    fn bad(self, what: impl ToString) -> Error {
+    pub fn bad(self, what: impl ToString) -> Error {
         Error::Layout { noun: self.1, what: what.to_string() }
     }
 }
 
 /// The parts of a text key such as `topic/NAME`; the last one, of at most `parts_max`, has the rest.
-fn key_parts(key: Option<&[u8]>, parts_max: usize) -> Vec<&str> {
+pub fn key_parts(key: Option<&[u8]>, parts_max: usize) -> Vec<&str> {
     let text = key.and_then(|key| std::str::from_utf8(key).ok()).unwrap_or_default();
     text.splitn(parts_max, '/').collect()
-}
-
-/// Bytes of a partition in a key or value.
-const PARTITION_BYTES: usize = 12;
-
-/// Appends a partition, big-endian.
-fn put_partition(bytes: &mut Vec<u8>, partition: PartitionId) {
-    bytes.put_u64(partition.topic.0);
-    bytes.put_u32(partition.index);
-}
-
-/// Reads a partition from the next [`PARTITION_BYTES`], which must exist.
-fn get_partition(bytes: &mut &[u8]) -> PartitionId {
-    PartitionId::new(TopicId(bytes.get_u64()), bytes.get_u32())
 }

@@ -4,9 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-use crate::forms::{named_enum, parse_by_name};
-use crate::{Header, Offset, Record, Timestamp, TopicName};
+use crate::{
+    Header, ModuleDigest, Offset, Record, Timestamp, TopicName, named_enum, parse_by_name,
+};
 
 named_enum! {
     /// The kind of a deployment. A component may export several of the first three worlds; a
@@ -189,3 +191,18 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+/// A module that was uploaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleDescription {
+    /// Its digest.
+    pub digest: ModuleDigest,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// The worlds that it exports.
+    pub worlds: Vec<World>,
+    /// The interfaces it imports.
+    pub imports: Vec<String>,
+    /// Compile time in milliseconds; 0 if the compiled code was cached.
+    pub compile_ms: u64,
+}

@@ -4,8 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::forms::serialize_as_text;
-use crate::{Error, HttpOutput, TopicId, limits};
+use crate::{Error, HttpOutput, TopicId, limits, serialize_as_text};
 
 fn is_name(text: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&text.len())

@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Backoff, DeploymentName, Order, SealedSecret, Secret, StartPosition, Timestamp, TopicName,
-};
+use crate::{DeploymentName, SealedSecret, Timestamp};
 
 /// The settings of an outgoing webhook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,51 +31,4 @@ pub struct WebhookKey {
     /// When the key expires, once it has been rotated out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Timestamp>,
-}
-
-/// A request to create a webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CreateWebhook {
-    /// Its name, which must be unique among deployments.
-    pub name: DeploymentName,
-    /// The topics whose records it sends.
-    pub on: Vec<TopicName>,
-    /// The destination URL.
-    pub url: String,
-    /// The filter that selects the records; absent sends all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub filter: Option<DeploymentName>,
-    /// An expression that selects the records, before the filter does.
-    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
-    pub expression: Option<String>,
-    /// Whether the URL may resolve to a private, loopback or link-local address.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub allow_private: bool,
-    /// The start position; defaults to the end of each topic.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from: Option<StartPosition>,
-    /// Failed attempts until a record is dead-lettered.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_attempts: Option<u32>,
-    /// How long a failed record waits for its next attempt.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backoff: Option<Backoff>,
-    /// Which records are blocked by a record awaiting retry.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub order: Option<Order>,
-}
-
-/// A webhook with its new secret, which is returned only once.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WebhookSecret {
-    /// The webhook.
-    pub name: DeploymentName,
-    /// Its active version.
-    pub version: u32,
-    /// The secret for verifying signatures, as text: `whsec_…`.
-    pub secret: Secret,
-    /// Until when requests are signed with the previous secret too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous_until: Option<Timestamp>,
 }

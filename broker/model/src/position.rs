@@ -4,8 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::duration::{format_duration, parse_duration};
-use crate::forms::serialize_as_text;
-use crate::{Error, Offset, Timestamp};
+use crate::{Error, Offset, Timestamp, serialize_as_text};
 
 /// Where to start reading a partition.
 ///

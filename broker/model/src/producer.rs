@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::forms::serialize_as_array;
-use crate::{Csn, Offset, PlainBatch, RecordBatch, Timestamp};
+use crate::{Csn, Offset, PlainBatch, RecordBatch, Timestamp, serialize_as_array};
 
 /// A registered producer. A later epoch of the same id fences earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

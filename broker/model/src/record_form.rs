@@ -17,7 +17,7 @@ struct Fields {
     create_ts: Timestamp,
 }
 
-pub(crate) fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result<S::Ok, S::Error> {
+pub fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result<S::Ok, S::Error> {
     let Record { key, value, headers, create_ts } = record.clone();
     let headers = headers
         .into_iter()
@@ -28,7 +28,7 @@ pub(crate) fn serialize<S: Serializer>(record: &Record, serializer: S) -> Result
     Fields { key, value, headers, create_ts }.serialize(serializer)
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Record, D::Error> {
+pub fn deserialize<'de, D: Deserializer<'de>>(source: D) -> Result<Record, D::Error> {
     let Fields { key, value, headers, create_ts } = Fields::deserialize(source)?;
     let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
     let key = key.map(|bytes| bytes.0);

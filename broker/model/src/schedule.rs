@@ -5,8 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::forms::serialize_as_text;
-use crate::{CronName, Epoch, Error, Header, Record, ShardId, Timestamp, TopicName, record_form};
+use crate::{Epoch, Error, Header, ShardId, Timestamp, serialize_as_text};
 
 /// The id of a delayed record. Never reused, except for the same idempotency key.
 ///
@@ -24,7 +23,7 @@ impl ScheduleId {
     /// Set in the id of a record with an idempotency key.
     const KEY: u64 = 1 << 47;
     /// Its length as bytes.
-    pub(crate) const BYTES: usize = 16;
+    pub const BYTES: usize = 16;
 
     /// The id of the `number`th delayed record of an epoch.
     pub fn new(shard: ShardId, epoch: Epoch, number: u64) -> Self {
@@ -57,11 +56,11 @@ impl ScheduleId {
         self.low
     }
 
-    pub(crate) fn to_bytes(self) -> [u8; Self::BYTES] {
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
         (u128::from(self.high) << 64 | u128::from(self.low)).to_be_bytes()
     }
 
-    pub(crate) fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
+    pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let [high, low] = [0, 8]
             .map(|at| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes")));
         Self { high, low }
@@ -145,87 +144,6 @@ impl DeliverAt {
             .map(Some)
             .ok_or(Error::ControlHeader { index: 0, problem })
     }
-}
-
-/// A record to deliver later.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ScheduleRequest {
-    /// The topic that it will be produced to.
-    pub topic: TopicName,
-    /// The partition; None partitions by key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub partition: Option<u32>,
-    /// The record. An `idempotency-key` header deduplicates repeated requests.
-    #[serde(with = "record_form")]
-    pub record: Record,
-    /// When to deliver it.
-    #[serde(flatten)]
-    pub deliver: DeliverAt,
-}
-
-/// A pending delayed record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScheduleDescription {
-    /// Its id.
-    pub id: ScheduleId,
-    /// The topic that it will be produced to.
-    pub topic: TopicName,
-    /// When it is due.
-    pub deliver_ts: Timestamp,
-    /// Whether the request was a duplicate of an earlier one.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub duplicate: bool,
-}
-
-/// A delayed record, as it will be produced.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DelayedRecord {
-    /// Its id, topic and due time.
-    #[serde(flatten)]
-    pub schedule: ScheduleDescription,
-    /// The record.
-    #[serde(with = "record_form")]
-    pub record: Record,
-}
-
-/// The next delayed records.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct SchedulesPage {
-    /// The records that are due first.
-    pub schedules: Vec<ScheduleDescription>,
-    /// The total number of delayed records.
-    pub total: u64,
-}
-
-/// A record that the broker produces on a recurring schedule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CronEntry {
-    /// Its name.
-    pub name: CronName,
-    /// The topic to produce to.
-    pub topic: TopicName,
-    /// The cron expression: optional second, minute, hour, day, month, weekday.
-    pub expression: String,
-    /// The time zone of the expression, as in `Europe/Vienna`.
-    pub timezone: String,
-    /// The record.
-    #[serde(with = "record_form")]
-    pub record: Record,
-}
-
-/// A cron entry and its times.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CronDescription {
-    /// The entry.
-    #[serde(flatten)]
-    pub entry: CronEntry,
-    /// The time of its last record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_ts: Option<Timestamp>,
-    /// Its next run times.
-    pub next: Vec<Timestamp>,
 }
 
 #[cfg(test)]

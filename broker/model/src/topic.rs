@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
-use crate::forms::{named_enum, parse_by_name};
+use crate::{Error, named_enum, parse_by_name};
 
 /// A topic's policy. The default keeps everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -2,8 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
-use crate::forms::named_enum;
-use crate::{Error, Secret};
+use crate::{Error, Secret, named_enum};
 
 named_enum! {
     /// A webhook signature scheme.

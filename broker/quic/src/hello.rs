@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use logmill_model::{Epoch, Protocol, ShardId, limits as model};
+use logmill_model::{Epoch, ShardId, limits as model};
 use logmill_service::{BrokerAddress, BrokerView, Caller, Peer, Service, Shard};
 use logmill_wire::{
-    Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, StreamKind, VERSION,
-    Welcome,
+    Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, Protocol, StreamKind,
+    VERSION, Welcome,
 };
 use quinn::Connection;
 

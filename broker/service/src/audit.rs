@@ -8,9 +8,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use logmill_model::internal::AuditRecord;
-use logmill_model::{AuditEntry, CommitClass, Protocol, Timestamp};
-use logmill_wire::ErrorCode;
+use logmill_engine::AuditRecord;
+use logmill_model::{CommitClass, Timestamp};
+use logmill_wire::{AuditEntry, ErrorCode, Protocol};
 use lru::LruCache;
 use parking_lot::Mutex;
 

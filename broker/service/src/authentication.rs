@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use logmill_engine::{Error, Principal, Token};
-use logmill_model::{Protocol, Right, Rights, Secret, TopicName, WebhookScheme};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_model::{Right, Rights, Secret, TopicName, WebhookScheme};
+use logmill_wire::{ErrorCode, Fault, Protocol};
 use sha2::{Digest as _, Sha256};
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::{Instant, sleep};

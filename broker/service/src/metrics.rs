@@ -7,8 +7,8 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use logmill_engine::Engine;
-use logmill_model::{DeploymentName, Protocol, ShardId};
-use logmill_wire::{ErrorCode, StreamKind};
+use logmill_model::{DeploymentName, ShardId};
+use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
     Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
     histogram,

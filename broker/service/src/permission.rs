@@ -4,11 +4,12 @@
 use std::fmt;
 
 use logmill_engine::{Engine, Error, Principal};
-use logmill_model::Right::{Admin, Consume, Deploy, Produce};
+use logmill_model::Right::{self, Admin, Consume, Deploy, Produce};
 use logmill_model::{
-    CronName, DeploymentName, GroupName, ProducerName, ReplayId, ResourceKind, Right, ScheduleId,
-    TokenName, TopicName,
+    CronName, DeploymentName, GroupName, ProducerName, ResourceKind, ScheduleId, TokenName,
+    TopicName,
 };
+use logmill_wire::ReplayId;
 
 /// The resource that an operation uses, and how.
 #[derive(Debug, Clone)]

@@ -5,22 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use logmill_engine::{BrokerView, Cluster, Engine, Error};
-use logmill_model::{
-    BrokerDescription, ClusterDescription, DiskLevel, Protocol, ShardId, TopicName,
-};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_model::{DiskLevel, ShardId, TopicName};
+use logmill_wire::{BrokerDescription, ClusterDescription, ErrorCode, Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::Admission;
+use crate::admission::{self, Admission};
 use crate::audit::DenialLimiter;
 use crate::authentication::{Peer, TokenHash};
 use crate::batch_validator::BatchValidator;
 use crate::memory::Memory;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
-use crate::{Result, admission, limits};
+use crate::{Result, limits};
 
 /// The state that all clients share.
 pub struct Service {

@@ -1,7 +1,8 @@
 //! Recent `ReceiveMessage` responses by `ReceiveRequestAttemptId`, for clients that retry a receive on a
 //! FIFO queue. After an eviction or a restart, the messages return when their visibility timeout expires.
 
-use logmill_model::{DeploymentName, LeaseId, Timestamp};
+use logmill_model::{DeploymentName, Timestamp};
+use logmill_wire::LeaseId;
 use lru::LruCache;
 
 /// How long SQS remembers an attempt.

@@ -18,7 +18,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use logmill_model::{ClockJump, Timestamp, UnconfirmedClock};
+use logmill_model::Timestamp;
+use logmill_wire::{ClockJump, UnconfirmedClock};
 use parking_lot::{Mutex, MutexGuard};
 
 use boot_time::BootTime;
@@ -286,7 +287,6 @@ impl Guarded {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::MockClock;
 
     const HOUR: u64 = JUMP_MS_MAX;
 

@@ -23,11 +23,12 @@ use std::sync::Arc;
 
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
-    Commit, CommitClass, Committed, Csn, Epoch, Offset, Outcome, PartitionId, ProducerIdentity,
-    ProducerName, Rejection, TopicId,
+    CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, TopicId,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{Commit, Committed, Outcome, Rejection};
 
 pub use handle::CommitHandle;
 pub use keys::Keys;

@@ -11,17 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered, StoredBatch};
-use logmill_model::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Committed, DiskLevel, Envelope, Epoch, Offset, Outcome,
-    PartitionId, Precondition, Record, RecordBatch, Rejection, ShardId, Timestamp,
+    CommitClass, DiskLevel, Envelope, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId,
+    Timestamp,
 };
 use tokio::sync::{Semaphore, watch};
 
-use crate::Error;
 use crate::clock::Clock;
 use crate::commit::Sequencer;
 use crate::database::directory::{Claimed, Directory, NewNames, new_names};
+use crate::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
 use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
@@ -29,6 +28,7 @@ use crate::views::Views;
 use crate::views::catalog::CatalogCopy;
 use crate::views::dead_letters::Marking;
 use crate::views::quarantine::Quarantine;
+use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
 
 /// A shard's log, views and sequencer.
 pub struct Database {

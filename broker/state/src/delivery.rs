@@ -21,9 +21,9 @@ mod skip;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use logmill_model::internal::{CursorRecord, ParkedRecord};
 use logmill_model::{Backoff, DeploymentSettings, Offset, Order, Timestamp};
 
+use crate::internal::{CursorRecord, ParkedRecord};
 use crate::limits::PARKED_BYTES_MAX;
 use crate::views::cursors::LaneCursor;
 use attempt::postponed;

@@ -2,14 +2,13 @@
 
 use std::fmt;
 
-use logmill_model::internal::PlacedName;
 use logmill_model::{
-    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Rejection, Right, ShardId,
-    TopicName,
+    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Right, ShardId, TopicName,
 };
 use logmill_wire::{ErrorCode, Fault};
 
-use crate::CorruptRange;
+use crate::internal::PlacedName;
+use crate::{CorruptRange, Rejection};
 
 /// An error returned by an engine request.
 #[derive(Debug, thiserror::Error)]

@@ -12,6 +12,7 @@ pub mod corrupt;
 pub mod database;
 pub mod delivery;
 mod error;
+pub mod internal;
 pub mod limits;
 pub mod maintenance;
 pub mod module_objects;
@@ -20,9 +21,13 @@ pub mod schedule_ids;
 pub mod secrets_key;
 pub mod seed;
 pub mod testing;
+mod transaction;
 pub mod upgrade;
 pub mod views;
 
 pub use corrupt::CorruptRange;
 pub use error::{Error, MemberError};
 pub use secrets_key::SecretsKeyError;
+pub use transaction::{
+    Append, Commit, Committed, Outcome, Precondition, Rejection, Revision, RevisionKey,
+};

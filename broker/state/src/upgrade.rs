@@ -1,10 +1,10 @@
 //! Upgrades a catalog written by an older broker when the log is opened.
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord, UpgradePoint};
 use logmill_model::{CommitClass, Timestamp};
 
 use crate::Error;
 use crate::database::{CatalogChange, Database};
+use crate::internal::{CatalogRecord, DeploymentRecord, UpgradePoint};
 use crate::seed::new_secret;
 use crate::views::catalog::CatalogCopy;
 

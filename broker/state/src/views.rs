@@ -27,12 +27,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_log::Log;
-use logmill_model::internal::{CursorsRecord, RecordPosition};
-use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Rejection, Timestamp};
+use logmill_model::{Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
-use crate::Error;
+use crate::internal::{CursorsRecord, RecordPosition};
+use crate::{Error, Rejection};
 use catalog::CatalogCopy;
 use cursors::LaneCursor;
 use dead_letters::DeadLetterIndex;

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    Accepts, Ack, Append, AppendBatch, Data, Decoded, Decoder, ErrorCode, Fault, Frame, FrameType,
-    Hello, Limits, Message, Produce, ProduceOpen, ProduceOpened, Progress, Request, Response,
-    StreamKind, SubscribeOpen, SubscribeOpened, Upload, Welcome, limits, ops,
-};
 use bytes::Bytes;
 use logmill_model::{
-    Compression, Csn, DeadLetterEdit, DuplicateRecord, Envelope, Epoch, Header, Offset,
-    ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicPolicy,
+    Compression, Csn, DuplicateRecord, Envelope, Epoch, Header, Offset, ProducerIdentity, Record,
+    RecordBatch, ShardId, StartPosition, Timestamp, TopicPolicy,
+};
+
+use crate::{
+    Accepts, Ack, Append, AppendBatch, Data, DeadLetterEdit, Decoded, Decoder, ErrorCode, Fault,
+    Frame, FrameType, Hello, Limits, Message, Produce, ProduceOpen, ProduceOpened, Progress,
+    Request, Response, StreamKind, SubscribeOpen, SubscribeOpened, Upload, Welcome, limits, ops,
 };
 
 const DOCUMENT: &str = include_str!("../PROTOCOL.md");

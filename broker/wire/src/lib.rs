@@ -26,6 +26,7 @@ pub mod limits;
 mod open;
 mod operation;
 pub mod ops;
+mod types;
 
 pub use cbor::Message;
 pub use code::ErrorCode;
@@ -39,6 +40,7 @@ pub use hello::{BrokerName, Hello, Limits, Welcome};
 pub use open::{ProduceOpen, ProduceOpened, SubscribeOpen, SubscribeOpened, Upload};
 pub use operation::{Control, Effect, Operation, Sharded};
 pub use ops::{Request, Response};
+pub use types::*;
 
 /// The ALPN protocol ID for the TLS handshake.
 pub const ALPN: &[u8] = b"logmill/1";

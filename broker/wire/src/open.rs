@@ -1,10 +1,9 @@
 //! The first exchange of produce, subscribe and upload streams.
 
-use logmill_model::{
-    DeadLetterEdit, Offset, ProducerIdentity, RecordFilter, StartPosition, TopicName,
-    TopicPartition,
-};
+use logmill_model::{Offset, ProducerIdentity, RecordFilter, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
+
+use crate::{DeadLetterEdit, TopicPartition};
 
 /// Opens a produce stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

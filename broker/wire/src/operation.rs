@@ -1,8 +1,6 @@
 //! The traits of operations, and the macros that expand the tables in [`ops`](crate::ops).
 
-use logmill_model::SkippedLane;
-
-use crate::{Request, Response};
+use crate::{Request, Response, SkippedLane};
 
 /// A request with a typed response.
 pub trait Operation: Clone + Send + Sync + 'static {

@@ -2,19 +2,22 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    AuditEntry, AuditQuery, BackupReport, BrokerStatus, ClusterDescription, CreateWebhook,
-    CronDescription, CronEntry, CronName, DeadLettersMarked, DeadLettersPage, DecisionQuery,
-    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, DeploymentName,
-    GroupAssignment, GroupDescription, GroupName, Idempotency, ModuleDescription, ModuleLogLine,
-    MoveStep, MovedLane, MovedOffset, Offset, PolicyChange, ProducerIdentity, ProducerName,
-    QueueReply, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ResetRequest,
-    Rights, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, SettingChange,
-    ShardId, SkippedLane, StateEntry, StateQuery, TokenDescription, TokenName, TopicDescription,
-    TopicName, TopicPartition, TopicPolicy, VersionDescription, WebhookScheme, WebhookSecret,
+    BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription, Offset,
+    PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId,
+    TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Effect, Operation, Sharded, operations, parameters, responses};
+use crate::{
+    AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, CreateWebhook, CronDescription,
+    CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage, DelayedRecord,
+    DeployRequest, Deployed, DeploymentDescription, GroupAssignment, GroupDescription,
+    ModuleLogLine, MoveStep, MovedLane, MovedOffset, QueueReply, ReplayDescription, ReplayId,
+    ReplayMode, ReplayRequest, ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest,
+    SchedulesPage, SettingChange, SkippedLane, StateEntry, StateQuery, TopicDescription,
+    TopicPartition, VersionDescription, WebhookSecret,
+};
 
 operations! {
     /// Creates a topic.
@@ -165,7 +168,7 @@ operations! {
         pub partition: u32,
         /// The record's offset.
         pub offset: Offset,
-    } -> logmill_model::Trace, Read;
+    } -> crate::Trace, Read;
     /// Lists decisions of a deployment, a page at a time.
     "trace.of" TraceOf(pub DecisionQuery) -> DecisionsPage, Read;
     /// Starts a replay.
@@ -211,7 +214,7 @@ operations! {
         pub wait_ms: u64,
     } -> Vec<ModuleLogLine>, Read;
     /// A member's heartbeat. Returns its assignment when that changes, or after `wait_ms`.
-    "group.poll" GroupPoll(pub logmill_model::GroupPoll) -> GroupAssignment, Idempotent;
+    "group.poll" GroupPoll(pub crate::GroupPoll) -> GroupAssignment, Idempotent;
     /// Commits offsets of a group.
     "group.commit" GroupCommit {
         /// The group.
@@ -237,14 +240,14 @@ operations! {
         pub group: GroupName,
     } -> GroupDescription, Read;
     /// Moves the offsets of a group without members.
-    "group.reset" GroupReset(pub logmill_model::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.dry_run => Read;
+    "group.reset" GroupReset(pub crate::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.dry_run => Read;
     /// Deletes a group without members.
     "group.delete" GroupDelete {
         /// The group name.
         pub group: GroupName,
     } -> (), Admin;
     /// Settles a worker's leases, and leases new records to it.
-    "queue.poll" QueuePoll(pub Box<logmill_model::QueuePoll>) -> QueueReply, Idempotent;
+    "queue.poll" QueuePoll(pub Box<crate::QueuePoll>) -> QueueReply, Idempotent;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.
@@ -379,7 +382,7 @@ responses! {
     /// The limits of a deployment's instances.
     Limits(logmill_model::ModuleLimits),
     /// The trace of a record.
-    Trace(logmill_model::Trace),
+    Trace(crate::Trace),
     /// The lanes whose cursors were reset.
     Moved(Vec<MovedLane>),
     /// Some decisions of a deployment.

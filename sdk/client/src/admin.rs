@@ -14,14 +14,14 @@ mod webhooks;
 use std::time::Duration;
 
 use bytes::Bytes;
+use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
-    BackupReport, BrokerStatus, DeadLetterEdit, DeployRequest, Deployed, DeploymentDescription,
-    DeploymentName, ModuleDescription, ModuleLogLine, MovedLane, ProducerIdentity, ProducerName,
-    ResetRequest, SkippedLane, StateEntry, StateQuery, limits::MODULE_BYTES_MAX,
-    limits::RECORD_BYTES_MAX,
+    BackupReport, DeploymentName, ModuleDescription, ProducerIdentity, ProducerName,
 };
 use logmill_wire::{
-    Accepts, Control, Effect, ErrorCode, Fault, Request, Response, Sharded, StreamKind, Upload, ops,
+    Accepts, BrokerStatus, Control, DeadLetterEdit, DeployRequest, Deployed, DeploymentDescription,
+    Effect, ErrorCode, Fault, ModuleLogLine, MovedLane, Request, ResetRequest, Response, Sharded,
+    SkippedLane, StateEntry, StateQuery, StreamKind, Upload, ops,
 };
 use quinn::Connection;
 

@@ -56,34 +56,36 @@ pub use client::Client;
 pub use connection_file::ConnectionFile;
 pub use error::Error;
 pub use fingerprint::Fingerprint;
+pub use logmill_model::{
+    Backoff, BatchBuilder, BuiltIn, Compression, Counts, CronName, Csn, DeadLetter, DeliverAt,
+    DeploymentName, DeploymentSettings, DiskUsage, Envelope, Epoch, FailureReason, Grant,
+    GroupName, Header, HeaderRole, LimitsChange, LogLevel, ModuleDescription, ModuleDigest,
+    ModuleLimits, Offset, OnExpired, OnFull, OutputGrant, PlainBatch, PolicyChange, ProducerName,
+    Quotas, Record, RecordBatch, RecordConditions, RecordSource, ResourceKind, RetentionLimit,
+    Right, Rights, ScheduleId, Secret, ShardId, StartPosition, Timestamp, TokenDescription,
+    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookScheme, World,
+};
+pub use logmill_wire::{
+    AuditEntry, AuditQuery, BrokerStatus, Control, CronDescription, CronEntry, DeadLetterEdit,
+    DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage, DecisionQuery,
+    DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, DeploymentStatus,
+    Disposition, Effect, ErrorCode, GroupDescription, GroupMember, GroupPartition, GroupReset,
+    GroupState, LaneDescription, LaneState, LeaseId, Limits, LostOffsets, ModuleLogLine, MovedLane,
+    MovedOffset, Operation, OutputsChange, PartitionDescription, Protocol, QueuePoll, QueueReply,
+    ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayId,
+    ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
+    ReplayVerdict, ReplayVerdicts, ResetRequest, ScheduleDescription, ScheduleRequest,
+    SchedulesPage, SettingChange, SettleOutcome, Sharded, SkippedDeadLetters, SkippedLane,
+    StartOffset, StateEntry, StateKey, StateQuery, TopicDescription, TopicPartition, Trace,
+    TracedAttempt, TracedDecision, TracedOutput, TracedSource, TracedVerdict, VersionDescription,
+    Waiting, Welcome, ops,
+};
 pub use options::{ConnectOptions, Trust};
 pub use producer::{Ack, DeliveryHandle, Producer, ProducerOptions};
 #[doc(hidden)]
 pub use raw::RawConnection;
 #[doc(hidden)]
 pub use runtime_dir::{is_private_dir, runtime_dir};
+
 pub use subscriber::{ConsumedBatch, ConsumedRecord, SubscribeOptions, Subscriber};
 pub use worker::{LeasedRecord, Worker, WorkerOptions};
-
-pub use logmill_model::{
-    AuditEntry, AuditQuery, Backoff, BatchBuilder, BrokerStatus, BuiltIn, Compression, Counts,
-    CronDescription, CronEntry, CronName, Csn, DeadLetter, DeadLetterEdit, DeadLetterStatus,
-    DeadLetterSummary, DeadLettersMarked, DeadLettersPage, DecisionQuery, DecisionsPage,
-    DelayedRecord, DeliverAt, DeployRequest, Deployed, DeploymentDescription, DeploymentName,
-    DeploymentSettings, DeploymentStatus, DiskUsage, Disposition, Envelope, Epoch, FailureReason,
-    Grant, GroupDescription, GroupMember, GroupName, GroupPartition, GroupReset, GroupState,
-    Header, HeaderRole, LaneDescription, LaneState, LeaseId, LimitsChange, LogLevel, LostOffsets,
-    ModuleDescription, ModuleDigest, ModuleLimits, ModuleLogLine, MovedLane, MovedOffset, Offset,
-    OnExpired, OnFull, OutputGrant, OutputsChange, PartitionDescription, PlainBatch, PolicyChange,
-    ProducerName, Protocol, QueuePoll, QueueReply, Quotas, Record, RecordBatch, RecordConditions,
-    RecordSource, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
-    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
-    ReplayVerdict, ReplayVerdicts, ResetRequest, ResourceKind, RetentionLimit, Right, Rights,
-    ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, SettingChange,
-    SettleOutcome, ShardId, SkippedDeadLetters, SkippedLane, StartOffset, StartPosition,
-    StateEntry, StateKey, StateQuery, Timestamp, TokenDescription, TokenName, TopicDescription,
-    TopicName, TopicPartition, TopicPattern, TopicPolicy, Trace, TracedAttempt, TracedDecision,
-    TracedOutput, TracedSource, TracedVerdict, Unrouted, VersionDescription, Waiting,
-    WebhookScheme, World,
-};
-pub use logmill_wire::{Control, Effect, ErrorCode, Limits, Operation, Sharded, Welcome, ops};

@@ -5,10 +5,8 @@ use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use logmill_model::{
-    DeploymentName, Disposition, LeaseId, LeasedRecords, Offset, QueuePoll, QueueReply, Record,
-    RecordBatch, SettleOutcome, Timestamp,
-};
+use logmill_model::{DeploymentName, Offset, Record, RecordBatch, Timestamp};
+use logmill_wire::{Disposition, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 

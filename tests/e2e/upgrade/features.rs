@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_log::storage::{DiskStorage, Storage};
-use logmill_model::{Disposition, Timestamp, World};
+use logmill_model::{Timestamp, World};
 use logmill_tests::golden::{
     Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::Connection;
 use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, Setup, http, until};
+use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
-use logmill_model::{Protocol, TopicPolicy};
+use logmill_model::TopicPolicy;
 use logmill_service::{Caller, Phase, Service, Shard};
+use logmill_wire::Protocol;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;

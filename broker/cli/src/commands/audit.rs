@@ -1,7 +1,8 @@
 //! `logmill audit`: shows the audit log.
 
 use logmill_client::ops;
-use logmill_model::{AuditEntry, AuditQuery, StartPosition, Timestamp};
+use logmill_model::{StartPosition, Timestamp};
+use logmill_wire::{AuditEntry, AuditQuery};
 
 use crate::quantity::format_time;
 use crate::{Result, Session, terminal, usage};

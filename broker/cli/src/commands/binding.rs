@@ -2,9 +2,10 @@
 
 use clap::Subcommand;
 use logmill_model::{
-    BuiltIn, DeployRequest, DeploymentName, ModuleDigest, OutputGrant, RecordConditions, TopicName,
-    Unrouted, World,
+    BuiltIn, DeploymentName, ModuleDigest, OutputGrant, RecordConditions, TopicName, Unrouted,
+    World,
 };
+use logmill_wire::DeployRequest;
 
 use crate::commands::module::deploy::{format_changes, parse_unrouted};
 use crate::confirm::ConfirmFlag;

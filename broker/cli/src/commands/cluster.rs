@@ -1,6 +1,6 @@
 //! `logmill cluster status`: shows the members of a cluster.
 
-use logmill_model::BrokerDescription;
+use logmill_wire::BrokerDescription;
 
 use crate::{Result, Session};
 

@@ -1,7 +1,8 @@
 //! `logmill cron`: produces records on a recurring schedule.
 
 use clap::Subcommand;
-use logmill_model::{CronDescription, CronEntry, CronName, Header, Record, TopicName};
+use logmill_model::{CronName, Header, Record, TopicName};
+use logmill_wire::{CronDescription, CronEntry};
 
 use super::produce::parse_header;
 use crate::confirm::ConfirmFlag;

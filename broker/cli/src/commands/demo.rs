@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
 use logmill_client::{Client, Offset};
-use logmill_model::TopicName;
-use logmill_model::{DeadLetterStatus, DeploymentName, DeploymentStatus, Record};
+use logmill_model::{DeploymentName, Record, TopicName};
+use logmill_wire::{DeadLetterStatus, DeploymentStatus};
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -24,7 +24,6 @@ use crate::commands::module::deploy::{Flags, deploy};
 use crate::commands::topic::record_count;
 use crate::project::{self, Component};
 use crate::{Output, Result, Session, terminal};
-
 use check::{Outcomes, Wait};
 use child::Broker;
 use example::{Example, FIX, delivery_id};

@@ -1,7 +1,8 @@
 //! `logmill group`: lists, describes, resets and deletes consumer groups.
 
 use clap::Subcommand;
-use logmill_model::{GroupDescription, GroupName, GroupReset, StartPosition, TopicName};
+use logmill_model::{GroupName, StartPosition, TopicName};
+use logmill_wire::{GroupDescription, GroupReset};
 
 use crate::confirm::ConfirmFlag;
 use crate::quantity::format_duration;
@@ -108,7 +109,7 @@ impl Commands {
 fn describe(output: &mut Output, group: &GroupDescription) -> Result<()> {
     output.show(group, format_args!("{}: {}", group.group, group.state))?;
     let reader = |topic: &TopicName, partition: u32| {
-        let reads = |member: &&logmill_model::GroupMember| {
+        let reads = |member: &&logmill_wire::GroupMember| {
             member
                 .partitions
                 .iter()

@@ -6,10 +6,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use logmill_client::{Producer, ProducerOptions};
-use logmill_model::{
-    DeliverAt, Header, Idempotency, Pointer, Record, ScheduleDescription, ScheduleRequest,
-    TopicName,
-};
+use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TopicName};
+use logmill_wire::{ScheduleDescription, ScheduleRequest};
 use serde::Serialize;
 
 use super::schedule::DelayFlags;
@@ -19,7 +17,6 @@ use crate::mapping::{LineFormat, Mapping};
 use crate::pointer_misses::MissedPointer;
 use crate::quantity::{format_bytes, format_time, parse_assignment};
 use crate::{Result, Session, terminal, usage};
-
 use sending::send;
 pub(crate) use sending::{Sent, send_all};
 

@@ -5,8 +5,11 @@ mod work;
 use clap::Subcommand;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, BuiltIn, DeployRequest, DeploymentDescription, DeploymentName, Disposition, LeaseId,
-    ModuleDigest, Order, QueuePoll, SettleOutcome, StartPosition, Timestamp, TopicName, World,
+    Backoff, BuiltIn, DeploymentName, ModuleDigest, Order, StartPosition, Timestamp, TopicName,
+    World,
+};
+use logmill_wire::{
+    DeployRequest, DeploymentDescription, Disposition, LeaseId, QueuePoll, SettleOutcome,
 };
 use serde::Serialize;
 

@@ -5,9 +5,9 @@ mod difference;
 use std::time::Duration;
 
 use logmill_client::Admin;
-use logmill_model::{
-    DeploymentName, ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, StartPosition, TopicName,
+use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_wire::{
+    ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use serde_json::json;
 
@@ -177,7 +177,7 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         if now.state != ReplayState::Running {
             return Ok(Some(admin.describe_replay(replay, true).await?));
         }
-        let sum = |field: fn(&logmill_model::ReplayPartition) -> u64| {
+        let sum = |field: fn(&logmill_wire::ReplayPartition) -> u64| {
             now.partitions.iter().map(field).sum::<u64>()
         };
         let done = sum(|range| range.from.distance_to(range.next));

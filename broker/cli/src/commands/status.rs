@@ -1,6 +1,7 @@
 //! `logmill status`: shows the state of the broker.
 
-use logmill_model::{BrokerStatus, DeploymentDescription, DiskUsage, Problem};
+use logmill_model::DiskUsage;
+use logmill_wire::{BrokerStatus, DeploymentDescription, Problem};
 use serde::Serialize;
 
 use crate::commands::module::describe;

@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use logmill_model::{BrokerStatus, DeploymentDescription, Problem, ProblemKind};
+use logmill_wire::{BrokerStatus, DeploymentDescription, Problem, ProblemKind};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Stylize as _};

@@ -5,14 +5,12 @@ mod webhook;
 
 use clap::Subcommand;
 use logmill_client::TopicChange;
-use logmill_model::{
-    PartitionDescription, PolicyChange, ShardId, TopicDescription, TopicName, TopicPolicy,
-};
+use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
+use logmill_wire::{PartitionDescription, TopicDescription};
 
 use crate::confirm::ConfirmFlag;
 use crate::quantity::{counted, format_bytes, format_time};
 use crate::{Output, Result, Session, terminal, usage};
-
 use policy::{Flags, show_policy};
 use webhook::WebhookFlag;
 

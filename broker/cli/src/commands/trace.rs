@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::{
-    DecisionQuery, DeploymentName, FailureReason, Offset, StartPosition, TopicName, Trace,
-    TracedAttempt, TracedDecision, TracedOutput, TracedSource, Waiting,
+use logmill_model::{DeploymentName, FailureReason, Offset, StartPosition, TopicName};
+use logmill_wire::{
+    DecisionQuery, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource, Waiting,
 };
 
 use crate::quantity::{counted, format_time};

@@ -1,10 +1,8 @@
 //! `logmill webhook`: sends the records of topics to URLs.
 
 use clap::{Args, Subcommand};
-use logmill_model::{
-    Backoff, BuiltIn, CreateWebhook, DeploymentDescription, DeploymentName, Order, StartPosition,
-    TopicName, WebhookSecret, World,
-};
+use logmill_model::{Backoff, BuiltIn, DeploymentName, Order, StartPosition, TopicName, World};
+use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookSecret};
 
 use crate::confirm::ConfirmFlag;
 use crate::quantity::format_time;

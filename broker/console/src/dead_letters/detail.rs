@@ -8,11 +8,12 @@ use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{
-    DeadLetter, DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus,
-    LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName, TracedAttempt,
-    TracedVerdict,
+    DeadLetter, LaterFailure, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::ops;
+use logmill_wire::{
+    DeadLetterEdit, DeadLetterStatus, DeploymentDescription, DeploymentStatus, TracedAttempt,
+    TracedVerdict, ops,
+};
 use serde::Deserialize;
 
 use super::describe;

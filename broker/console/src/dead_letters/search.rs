@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, HashSet};
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
 use logmill_model::{
-    DeadLetter, DeadLetterStatus, DeadLettersMarked, DeploymentDescription, DeploymentName, Offset,
-    PartitionDescription, Record, StartPosition, Timestamp, TopicName,
+    DeadLetter, DeploymentName, Offset, Record, StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::ops;
+use logmill_wire::{
+    DeadLetterStatus, DeadLettersMarked, DeploymentDescription, PartitionDescription, ops,
+};
 
 use crate::broker::{Broker, ErrorResponse};
 use crate::{text, value};

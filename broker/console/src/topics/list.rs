@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Offset, PartitionDescription, Record, StartPosition, Timestamp, TopicDescription,
-    TopicName, partition_of_key,
+    BatchBuilder, Offset, Record, StartPosition, Timestamp, TopicName, partition_of_key,
 };
+use logmill_wire::{PartitionDescription, TopicDescription};
 use serde::Deserialize;
 
 use crate::broker::{Broker, ErrorResponse, ReadRecord};

@@ -1,13 +1,12 @@
 //! Replaces the value of a dead letter.
 
 use bytes::Bytes;
-use logmill_model::internal::RecordPosition;
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{
-    Append, BatchBuilder, Commit, DeadLetter, DeadLetterEdit, DeadLetterStatus, Offset, Record,
-    RecordBatch,
-};
+use logmill_model::{BatchBuilder, DeadLetter, Offset, Record, RecordBatch};
+use logmill_state::internal::RecordPosition;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
+use logmill_state::{Append, Commit};
+use logmill_wire::{DeadLetterEdit, DeadLetterStatus};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;

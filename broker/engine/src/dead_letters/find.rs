@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_MAX};
 use logmill_model::{
     DeadLetter, DeploymentName, Offset, PartitionId, Record, RecordBatch, TopicName,
 };
 use logmill_state::database::Database;
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
 
 use crate::Error;
 use crate::dead_letters::DeadLetters;

@@ -1,12 +1,11 @@
 //! Purges dead letters.
 
-use logmill_model::internal::RecordPosition;
-use logmill_model::{
-    Commit, CommitClass, DeadLetterStatus, DeadLettersMarked, DeploymentName, Offset,
-    SkippedDeadLetters,
-};
+use logmill_model::{CommitClass, DeploymentName, Offset};
+use logmill_state::Commit;
 use logmill_state::database::Database;
+use logmill_state::internal::RecordPosition;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
+use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{Dlq, Lookup, requested_offsets};
 use crate::Error;

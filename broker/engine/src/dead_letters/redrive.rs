@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    BatchBuilder, DeadLetter, DeadLetterStatus, DeadLettersMarked, DeploymentName, HttpOutput,
-    LaneId, Offset, PartitionId, SkippedDeadLetters,
+    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
 };
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::seed::key_hash;
+use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;

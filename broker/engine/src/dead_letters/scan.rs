@@ -3,13 +3,12 @@
 use std::ops::Range;
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::RecordPosition;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
-use logmill_model::{
-    DeadLetterSummary, DeadLettersPage, DeploymentName, Offset, RecordBatch, TopicName,
-};
+use logmill_model::{DeploymentName, Offset, RecordBatch, TopicName};
 use logmill_state::database::Database;
+use logmill_state::internal::RecordPosition;
 use logmill_state::views::catalog::Catalog;
+use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
 use super::find::Dlq;
 use crate::Error;

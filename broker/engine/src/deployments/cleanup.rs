@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_model::{
-    Append, Commit, CommitClass, DeploymentId, DeploymentName, LaneId, PartitionId, Record,
-    TopicName,
+    CommitClass, DeploymentId, DeploymentName, LaneId, PartitionId, Record, TopicName,
 };
 use logmill_state::views::batches::batches;
 use logmill_state::views::keyed_state::SharedKeyedState;
+use logmill_state::{Append, Commit};
 
 use crate::Error;
 use crate::deployments::Deployments;

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
-    DeployRequest, Deployed, DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartPosition,
-    TopicName, TopicPolicy,
+    DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_state::seed::{new_secret, random_bytes};
 use logmill_state::views::catalog::CatalogCopy;
+use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
 use crate::deployments::Deployments;

@@ -1,12 +1,14 @@
 //! Describes deployments and their lanes, and reads their logs.
 
-use logmill_model::internal::FailedAttempts;
 use logmill_model::{
-    Counts, DeploymentDescription, DeploymentId, DeploymentName, DeploymentStatus, DesiredState,
-    LaneDescription, LaneState, LostOffsets, ModuleLogLine, Offset, Order, RequestsDescription,
-    Timestamp, TopicName,
+    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
 };
+use logmill_state::internal::FailedAttempts;
 use logmill_state::views::catalog::Catalog;
+use logmill_wire::{
+    DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
+    ModuleLogLine, RequestsDescription,
+};
 
 use crate::Error;
 use crate::deployments::Deployments;

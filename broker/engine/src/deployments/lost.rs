@@ -1,11 +1,12 @@
 //! Finds lanes whose next record was removed by retention, and skips the lost records.
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord};
-use logmill_model::{DeploymentName, DesiredState, LaneId, LostOffsets, Offset, SkippedLane};
+use logmill_model::{DeploymentName, DesiredState, LaneId, Offset};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
+use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::{LostOffsets, SkippedLane};
 
 use super::run_to_completion;
 use crate::Error;

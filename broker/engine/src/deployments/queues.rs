@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{
-    DeploymentName, DeploymentSettings, Disposition, LaneId, LeaseId, QueuePoll, SettleOutcome,
-    Timestamp, World,
-};
+use logmill_model::{DeploymentName, DeploymentSettings, LaneId, Timestamp, World};
 use logmill_state::database::Database;
+use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 

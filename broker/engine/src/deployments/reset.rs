@@ -1,13 +1,12 @@
 //! Resets the cursors of a deployment.
 
-use logmill_model::internal::{SegmentsRecord, StartRecord};
-use logmill_model::{
-    CommitClass, DeploymentName, LaneId, MovedLane, PartitionId, ResetRequest, StartPosition, World,
-};
+use logmill_model::{CommitClass, DeploymentName, LaneId, PartitionId, StartPosition, World};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{Delivery, DeliveryChanges};
+use logmill_state::internal::{SegmentsRecord, StartRecord};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::{MovedLane, ResetRequest};
 
 use super::run_to_completion;
 use crate::Error;

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{
-    DeploymentId, LaneId, PartitionId, StateEntry, StateKey, StateQuery, TopicId, TopicName,
-};
+use logmill_model::{DeploymentId, LaneId, PartitionId, TopicId, TopicName};
 use logmill_state::views::keyed_state::{SharedKeyedState, cost};
+use logmill_wire::{StateEntry, StateKey, StateQuery};
 
 use crate::Error;
 use crate::deployments::Deployments;

@@ -1,13 +1,13 @@
 //! Lists and compares versions, activates an earlier one, and changes limits.
 
-use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
-    Counts, DeployRequest, Deployed, DeploymentId, DeploymentName, DesiredState, LimitsChange,
-    ModuleDigest, ModuleLimits, SettingChange, StartPosition, TopicId, TopicName,
-    VersionDescription, World,
+    Counts, DeploymentId, DeploymentName, DesiredState, LimitsChange, ModuleDigest, ModuleLimits,
+    StartPosition, TopicId, TopicName, World,
 };
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_wire::{DeployRequest, Deployed, SettingChange, VersionDescription};
 
 use super::run_to_completion;
 use crate::deployments::Deployments;

@@ -1,9 +1,7 @@
 //! Creates webhooks, and replaces their secrets.
 
-use logmill_model::{
-    BuiltIn, CreateWebhook, DeployRequest, DeploymentName, ModuleDigest, WebhookKey, WebhookSecret,
-    WebhookSettings, World,
-};
+use logmill_model::{BuiltIn, DeploymentName, ModuleDigest, WebhookKey, WebhookSettings, World};
+use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
 
 use crate::deployments::Deployments;
 use crate::egress::url;

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use logmill_model::internal::{CommittedRecord, GroupsRecord};
-use logmill_model::{
-    GroupDescription, GroupMember, GroupName, GroupPartition, GroupReset, GroupState, MovedOffset,
-    Offset, PartitionId, Right, StartPosition, TopicName, TopicPartition,
+use logmill_model::{GroupName, Offset, PartitionId, Right, StartPosition, TopicName};
+use logmill_state::internal::{CommittedRecord, GroupsRecord};
+use logmill_wire::{
+    GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, MovedOffset,
+    TopicPartition,
 };
 
 use crate::groups::member::{ClassicMember, assigned_partitions};

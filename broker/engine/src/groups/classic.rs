@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use logmill_model::{GroupState, Right, TopicName};
+use logmill_model::{Right, TopicName};
+use logmill_wire::GroupState;
 
 use super::member::{ClassicMember, Join, Joined};
 use super::memory::Reservation;

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use logmill_model::{GroupState, PartitionId, TopicId};
+use logmill_model::{PartitionId, TopicId};
+use logmill_wire::GroupState;
 
 use crate::MemberError;
 use crate::limits::GROUP_MEMBERS_MAX;

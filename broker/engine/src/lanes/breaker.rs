@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use logmill_model::FailureReason;
-use logmill_model::internal::Decision;
+use logmill_wire::Decision;
 use tokio::sync::mpsc;
 
 use crate::limits::BROKEN_RECORDS_MAX;

@@ -3,7 +3,6 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use logmill_model::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
     Backoff, DeadLetter, DeploymentName, Envelope, FailureReason, Idempotency, LogLevel, Message,
@@ -13,6 +12,7 @@ use logmill_state::clock::Clock;
 use logmill_state::delivery::{
     AttemptResult, DeadLetterOrigin, DeliveryPolicy, FailedRecord, RecordWrite,
 };
+use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_state::seed::{mix, seed};
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Called, Failure, Seed};

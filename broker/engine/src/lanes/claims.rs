@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
-use logmill_model::internal::ClaimRecord;
 use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::internal::ClaimRecord;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 

@@ -12,13 +12,11 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::StateRecord;
-use logmill_model::{
-    Append, Commit, CommitClass, Committed, FailureReason, LaneId, PartitionId, Record, Rejection,
-    TopicId,
-};
+use logmill_model::{CommitClass, FailureReason, LaneId, PartitionId, Record, TopicId};
 use logmill_state::delivery::DeliveryChanges;
+use logmill_state::internal::StateRecord;
 use logmill_state::views::batches::batches;
+use logmill_state::{Append, Commit, Committed, Rejection};
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
 

@@ -7,14 +7,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::internal::{Decision, DecisionsRecord};
-use logmill_model::{
-    Append, Commit, Committed, DeploymentName, FailureReason, LaneId, Outcome, PartitionId, Record,
-    RecordBatch, Rejection,
-};
+use logmill_model::{DeploymentName, FailureReason, LaneId, PartitionId, Record, RecordBatch};
 use logmill_state::commit::CommitHandle;
 use logmill_state::database::Database;
 use logmill_state::delivery::DeliveryChanges;
+use logmill_state::internal::DecisionsRecord;
+use logmill_state::{Append, Commit, Committed, Outcome, Rejection};
+use logmill_wire::Decision;
 use metrics::{counter, histogram};
 
 use crate::Error;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::RecordPosition;
-use logmill_model::{LostOffsets, Offset};
+use logmill_model::Offset;
 use logmill_state::corrupt::ADVICE;
+use logmill_state::internal::RecordPosition;
+use logmill_wire::LostOffsets;
 
 use super::{Lane, Next};
 use crate::limits::READ_BYTES_MAX;

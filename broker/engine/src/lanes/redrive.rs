@@ -5,10 +5,12 @@
 //! and the end of `_letters`. A dead letter is thus redriven once, and never marked without being
 //! handled.
 
-use logmill_model::{Commit, CommitClass, DeadLetterStatus, LaneId};
+use logmill_model::{CommitClass, LaneId};
+use logmill_state::Commit;
 use logmill_state::database::Database;
 use logmill_state::delivery::{Delivery, RedriveCandidate, RedriveOutcome};
 use logmill_state::views::keyed_state::StateChanges;
+use logmill_wire::DeadLetterStatus;
 use tokio::sync::oneshot;
 
 use super::pipeline::append_cursor;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, Compression, DeadLetter, DiskLevel, FailureReason, LaneId, Offset, PartitionId,
@@ -19,9 +18,11 @@ use logmill_model::{
 use logmill_state::delivery::{
     Admission, Delivery, ExpiryPolicy, RecordInfo, RecordWrite, Settlement,
 };
+use logmill_state::internal::DecisionsRecord;
 use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
+use logmill_wire::Decision;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

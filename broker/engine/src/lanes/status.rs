@@ -1,6 +1,6 @@
 //! Lane status, as reported to operators.
 
-use logmill_model::LostOffsets;
+use logmill_wire::LostOffsets;
 
 use super::Lane;
 

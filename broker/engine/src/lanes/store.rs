@@ -11,11 +11,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::internal::Decision;
 use logmill_model::{LaneId, Offset, Timestamp, TopicName};
 use logmill_state::database::Database;
 use logmill_state::views::keyed_state::{SharedKeyedState, StateChanges};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use logmill_wire::Decision;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;

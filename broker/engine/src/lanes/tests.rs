@@ -19,17 +19,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{MemoryStore, StoredBatch};
-use logmill_model::internal::{
+use logmill_model::{
+    Backoff, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason, Idempotency, Message,
+    ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId, Record, RecordBatch,
+    RetryRequest, TopicId, TopicName, Verdict, World,
+};
+use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::internal::{
     CatalogRecord, CursorsRecord, DeploymentRecord, ParkedRecord, SegmentsRecord, StartRecord,
     TopicRecord,
 };
-use logmill_model::{
-    Append, Backoff, Commit, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason,
-    Idempotency, Message, ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId,
-    Record, RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
-};
-use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
 use logmill_state::testing::{Disk, wait};
+use logmill_state::{Append, Commit};
 use logmill_wasm::{CallContext, Called, CancelFlag};
 use tokio::sync::mpsc;
 

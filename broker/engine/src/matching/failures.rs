@@ -1,7 +1,8 @@
 //! Counts the records for which an expression has no result.
 
+use logmill_model::DeploymentName;
 use logmill_model::limits::DETAIL_BYTES_MAX;
-use logmill_model::{DeploymentName, ExpressionFailures};
+use logmill_wire::ExpressionFailures;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The failures of a deployment's expression; by default, those of a subscription.

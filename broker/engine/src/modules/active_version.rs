@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use logmill_model::internal::VersionRecord;
 use logmill_model::{DeploymentName, Timestamp, Unrouted};
+use logmill_state::internal::VersionRecord;
 use logmill_wasm::{Failure, Instance};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::{LogLevel, Message, ModuleLogLine, Timestamp};
+use logmill_model::{LogLevel, Message, Timestamp};
+use logmill_wire::ModuleLogLine;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

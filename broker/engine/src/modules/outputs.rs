@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_model::internal::ScheduleRecord;
 use logmill_model::{
-    Append, BatchBuilder, DeliverAt, DeploymentId, DeploymentSettings, FailureReason, Header,
-    HttpOutput, Output, OutputGrant, OutputSources, PartitionId, Record, Timestamp, TopicName,
-    limits, partition_of_key,
+    BatchBuilder, DeliverAt, DeploymentId, DeploymentSettings, FailureReason, Header, HttpOutput,
+    Output, OutputGrant, OutputSources, PartitionId, Record, Timestamp, TopicName, limits,
+    partition_of_key,
 };
+use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::ScheduleRecord;
 use logmill_state::schedule_ids::ScheduleIds;
 use logmill_state::views::batches::batches;
 use logmill_state::views::catalog::Catalog;
@@ -342,7 +343,7 @@ mod tests {
     use std::slice::from_ref;
 
     use logmill_model::TopicId;
-    use logmill_model::internal::{CatalogRecord, TopicRecord};
+    use logmill_state::internal::{CatalogRecord, TopicRecord};
 
     use super::*;
 

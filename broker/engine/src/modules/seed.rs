@@ -1,8 +1,8 @@
 //! Seeds of modules. They are keyed with the secret of the deployment, so that an attempt can be
 //! repeated but not predicted.
 
-use logmill_model::internal::DeploymentRecord;
 use logmill_model::{Secret, Timestamp};
+use logmill_state::internal::DeploymentRecord;
 use logmill_wasm::Seed;
 use sha2::{Digest, Sha256};
 

@@ -122,6 +122,7 @@ fn check_hosts(access: &HttpAccess, client: &dyn HttpClient) -> Result<(), Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::egress::key_of;
     use crate::outbox::{HttpClient, HttpError};
 
     struct Client;

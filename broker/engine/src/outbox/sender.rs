@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::HeaderName;
-use logmill_model::{FailureReason, SettleOutcome};
+use logmill_model::FailureReason;
 use logmill_state::clock::Clock;
 use logmill_state::delivery::AttemptResult;
+use logmill_wire::SettleOutcome;
 use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};

@@ -2,8 +2,10 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use logmill_model::{Commit, CommitClass, SettleOutcome, Timestamp};
+use logmill_model::{CommitClass, Timestamp};
+use logmill_state::Commit;
 use logmill_state::delivery::AttemptResult;
+use logmill_wire::SettleOutcome;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

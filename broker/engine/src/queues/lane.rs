@@ -9,10 +9,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::internal::DecisionsRecord;
 use logmill_model::{BatchBuilder, CommitClass, LaneId, Offset, Order, Timestamp, TopicName};
 use logmill_state::database::Database;
 use logmill_state::delivery::{Admission, AttemptResult, Delivery, DeliveryPolicy, RecordInfo};
+use logmill_state::internal::DecisionsRecord;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;

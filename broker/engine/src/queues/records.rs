@@ -1,10 +1,9 @@
 //! Reads the records that a queue delivers, both new and redelivered.
 
-use logmill_model::internal::RecordPosition;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{
-    DeadLetter, Envelope, LostOffsets, Offset, PartitionId, Record, RecordBatch, Timestamp,
-};
+use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_state::internal::RecordPosition;
+use logmill_wire::LostOffsets;
 
 use super::QueuedRecord;
 use super::lane::QueueLane;

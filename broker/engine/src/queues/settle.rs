@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use logmill_model::internal::{Decision, DecisionsRecord};
 use logmill_model::{
-    CommitClass, Disposition, FailureReason, LeaseId, LogLevel, ModuleDigest, Offset, PartitionId,
-    SettleOutcome, TopicName,
+    CommitClass, FailureReason, LogLevel, ModuleDigest, Offset, PartitionId, TopicName,
 };
 use logmill_state::delivery::{
     AttemptResult, DeadLetterOrigin, FailedRecord, RecordWrite, Settlement,
 };
+use logmill_state::internal::DecisionsRecord;
 use logmill_state::seed::mix;
 use logmill_wasm::Failure;
+use logmill_wire::{Decision, Disposition, LeaseId, SettleOutcome};
 use tokio::time::Instant;
 
 use super::SettledRecord;
@@ -244,7 +244,7 @@ impl QueueLane {
         offset: Offset,
         stored: &StoredRecord,
         failure: &Failure,
-        failed: &logmill_model::internal::FailedAttempts,
+        failed: &logmill_state::internal::FailedAttempts,
     ) -> PartitionId {
         let context = &self.context;
         let origin = DeadLetterOrigin {

@@ -1,8 +1,8 @@
 //! Compares record outcomes and counts the differences. Pure.
 
-use logmill_model::internal::Decision;
-use logmill_model::{
-    OutputsChange, RecordSource, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
+use logmill_model::RecordSource;
+use logmill_wire::{
+    Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.

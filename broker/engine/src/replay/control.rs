@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_model::{
-    DeploymentId, LaneId, PartitionId, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
-    ReplayMode, ReplayPartition, ReplayRequest, ReplayState, ResourceKind, Right, StartPosition,
-    TopicName, TopicPolicy, World,
+    DeploymentId, LaneId, PartitionId, ResourceKind, Right, StartPosition, TopicName, TopicPolicy,
+    World,
 };
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::replays::Replay;
+use logmill_wire::{
+    ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayPartition,
+    ReplayRequest, ReplayState,
+};
 
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::REPLAYS_RUNNING_MAX;

@@ -1,14 +1,15 @@
 //! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
 
-use logmill_model::internal::{Decision, VersionRecord};
 use logmill_model::{
-    Csn, DeployRequest, Envelope, FailureReason, Message, ModuleLimits, Offset, Output,
-    PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName, TracedVerdict, World,
+    Csn, Envelope, FailureReason, Message, ModuleLimits, Offset, Output, PartitionId, Record,
+    RecordBatch, Timestamp, TopicId, TopicName, World,
 };
 use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::VersionRecord;
 use logmill_state::seed::seed;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
+use logmill_wire::{Decision, DeployRequest, TracedVerdict};
 
 use super::runner::{Handled, Runner};
 use super::store::{ReplayStore, Source};

@@ -10,17 +10,17 @@ mod effects;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logmill_model::internal::{
-    Decision, DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplayRange, ReplayedVersion,
-    ReplaysRecord, UpgradePoint,
-};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeadLetterStatus, Envelope, FailureReason, LaneId, Offset, PartitionId, Record, RecordBatch,
-    ReplayCounts, ReplayMode, Timestamp,
+    Envelope, FailureReason, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp,
+};
+use logmill_state::internal::{
+    DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplayRange, ReplayedVersion,
+    ReplaysRecord, UpgradePoint,
 };
 use logmill_state::views::cursors::LaneCursor;
 use logmill_state::views::keyed_state::KeyedState;
+use logmill_wire::{DeadLetterStatus, Decision, ReplayCounts, ReplayMode};
 
 use super::Job;
 use super::recorded::{Recorded, state_before};

@@ -4,10 +4,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use logmill_model::internal::{Decision, DecisionRange, DecisionsRecord, StateRecord};
 use logmill_model::{Csn, LaneId, Offset, PartitionId, StartPosition, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::internal::{DecisionRange, DecisionsRecord, StateRecord};
 use logmill_state::views::keyed_state::KeyedState;
+use logmill_wire::Decision;
 
 use crate::Error;
 use crate::limits::{READ_BYTES_MAX, REPLAY_LOOK_AHEAD_BYTES};

@@ -4,10 +4,11 @@
 //! its retry is due, so **no real time passes** and results are deterministic. Nothing is written;
 //! outputs are returned to the caller.
 
-use logmill_model::internal::{Decision, ParkedRecord};
 use logmill_model::{Envelope, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::internal::ParkedRecord;
 use logmill_wasm::Failure;
+use logmill_wire::Decision;
 
 use super::store::ReplayStore;
 use crate::lanes::call::{CallOutcome, Consumer};

@@ -7,10 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::internal::{ClaimRecord, Decision};
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
+use logmill_state::internal::ClaimRecord;
 use logmill_state::views::keyed_state::{KeyedState, SharedKeyedState};
 use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use logmill_wire::Decision;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;

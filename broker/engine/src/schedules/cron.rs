@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CronRecord, SchedulesRecord};
-use logmill_model::{Append, CronName, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_model::{CronName, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_state::Append;
 use logmill_state::database::Database;
+use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_state::schedule_ids::Lock;
 
 use super::Deliverer;

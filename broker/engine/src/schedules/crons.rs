@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CronRecord, SchedulesRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{
-    BatchBuilder, CommitClass, CronDescription, CronEntry, CronName, RecordBatch, Timestamp,
-    TopicName,
-};
+use logmill_model::{BatchBuilder, CommitClass, CronName, RecordBatch, Timestamp, TopicName};
+use logmill_state::internal::{CronRecord, SchedulesRecord};
+use logmill_wire::{CronDescription, CronEntry};
 
 use crate::Error;
 use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    Append, Commit, CommitClass, DelayedRecord, Idempotency, PartitionId, Record, RecordBatch,
-    Rejection, ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Timestamp,
-    TopicName,
+    CommitClass, Idempotency, PartitionId, Record, RecordBatch, ScheduleId, Timestamp, TopicName,
 };
 use logmill_state::commit::fingerprints;
+use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::views::catalog::Catalog;
+use logmill_state::{Append, Commit, Rejection};
+use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
 use crate::Error;
 use crate::limits::SCHEDULES_PAGE_MAX;

@@ -7,7 +7,8 @@ use croner::Cron;
 use croner::parser::CronParser;
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
-use logmill_model::{CronEntry, Timestamp};
+use logmill_model::Timestamp;
+use logmill_wire::CronEntry;
 
 use crate::Error;
 

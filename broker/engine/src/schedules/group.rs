@@ -5,14 +5,15 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_model::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
-    TopicId, TopicName, partition_of_key,
+    CommitClass, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp, TopicId,
+    TopicName, partition_of_key,
 };
 use logmill_state::database::Database;
+use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::schedule_ids::{Lock, Locks};
 use logmill_state::views::batches::batches;
+use logmill_state::{Append, Commit};
 
 use crate::Error;
 use crate::limits::{SCHEDULE_GROUP_BYTES, SCHEDULE_READ_BYTES};

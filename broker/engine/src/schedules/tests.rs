@@ -7,17 +7,16 @@ use std::time::Instant;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::storage::DiskStorage;
 use logmill_log::{JournalStore, Settings};
-use logmill_model::internal::ScheduleRecord;
-use logmill_model::{
-    Append, Commit, CronEntry, DeliverAt, Header, OnFull, Record, RecordBatch, ScheduleDescription,
-    ScheduleRequest, TopicName, TopicPolicy,
-};
+use logmill_model::{DeliverAt, Header, OnFull, Record, RecordBatch, TopicName, TopicPolicy};
 use logmill_state::clock::Clock;
+use logmill_state::internal::ScheduleRecord;
 use logmill_state::testing::MockClock;
+use logmill_state::{Append, Commit};
+use logmill_wire::{CronEntry, ScheduleDescription, ScheduleRequest};
 use tempfile::TempDir;
 
 use super::*;
-use crate::Options;
+use crate::{Engine, Options};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -64,7 +63,7 @@ fn topic(name: &str) -> TopicName {
 }
 
 async fn create(engine: &Engine, name: &str) {
-    engine.create_topic(&topic(name), 1, TopicPolicy::default()).await.unwrap();
+    engine.topics().create(&topic(name), 1, TopicPolicy::default()).await.unwrap();
 }
 
 fn request(name: &str, value: &str, delay_ms: u64) -> ScheduleRequest {
@@ -74,12 +73,12 @@ fn request(name: &str, value: &str, delay_ms: u64) -> ScheduleRequest {
 }
 
 async fn delay(engine: &Engine, name: &str, value: &str, delay_ms: u64) -> ScheduleDescription {
-    engine.schedule(request(name, value, delay_ms)).await.unwrap()
+    engine.schedules().create(request(name, value, delay_ms)).await.unwrap()
 }
 
 /// The values of a topic, each with the time of its append.
 async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
-    let db = engine.db();
+    let db = engine.topics().db;
     let partition = db.partition(&topic(name), 0).unwrap();
     let mut next = db.log.start_offset(partition);
     let mut all = Vec::new();
@@ -99,8 +98,8 @@ async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
 
 /// Waits until a topic has this many records, and returns their values.
 async fn wait_for(engine: &Engine, name: &str, count: usize) -> Vec<String> {
-    let partition = engine.db().partition(&topic(name), 0).unwrap();
-    let mut ends = engine.db().views.watch(partition);
+    let partition = engine.topics().db.partition(&topic(name), 0).unwrap();
+    let mut ends = engine.topics().db.views.watch(partition);
     let waiting = ends.wait_for(|end| end.0 >= count as u64);
     tokio::time::timeout(DEADLINE, waiting).await.expect(name).unwrap();
     delivered(engine, name).await.into_iter().map(|(value, _)| value).collect()
@@ -120,14 +119,14 @@ async fn a_record_is_delivered_at_its_time_also_after_a_restart_and_not_before()
     let engine = machine.start().await;
     delay(&engine, "t", "now", 0).await;
     assert_eq!(wait_for(&engine, "t", 1).await, ["now"]);
-    assert_eq!(engine.delayed_record(late.id).await.unwrap().schedule, late);
+    assert_eq!(engine.schedules().describe(late.id).await.unwrap().schedule, late);
     machine.mock_clock.advance(1);
     assert_eq!(wait_for(&engine, "t", 2).await, ["now", "early"]);
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 3).await, ["now", "early", "late"]);
     assert!(delivered(&engine, "t").await[2].1 >= late.deliver_ts);
-    assert_eq!(engine.schedules(10, |_| true).total, 0);
-    assert!(engine.delayed_record(late.id).await.is_err());
+    assert_eq!(engine.schedules().list(10, |_| true).total, 0);
+    assert!(engine.schedules().describe(late.id).await.is_err());
     engine.shutdown().await.unwrap();
 }
 
@@ -138,11 +137,11 @@ async fn a_canceled_record_is_not_delivered_and_a_delivered_one_not_canceled() {
     create(&engine, "t").await;
     let first = delay(&engine, "t", "first", MINUTE).await;
     let second = delay(&engine, "t", "second", MINUTE).await;
-    assert!(engine.cancel_schedule(first.id).await.unwrap());
-    assert!(!engine.cancel_schedule(first.id).await.unwrap());
+    assert!(engine.schedules().cancel(first.id).await.unwrap());
+    assert!(!engine.schedules().cancel(first.id).await.unwrap());
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["second"]);
-    assert!(!engine.cancel_schedule(second.id).await.unwrap());
+    assert!(!engine.schedules().cancel(second.id).await.unwrap());
     engine.shutdown().await.unwrap();
 }
 
@@ -157,18 +156,21 @@ async fn an_idempotency_key_delays_one_record_even_after_its_delivery() {
         request.record.headers.push(Header::new("idempotency-key", "k"));
         request
     };
-    let both = tokio::join!(engine.schedule(keyed("t", MINUTE)), engine.schedule(keyed("t", 5)));
+    let both = tokio::join!(
+        engine.schedules().create(keyed("t", MINUTE)),
+        engine.schedules().create(keyed("t", 5))
+    );
     let one = both.0.unwrap();
     let two = both.1.unwrap();
     assert_eq!((one.id, one.duplicate != two.duplicate), (two.id, true));
-    assert!(!engine.schedule(keyed("other", MINUTE)).await.unwrap().duplicate);
+    assert!(!engine.schedules().create(keyed("other", MINUTE)).await.unwrap().duplicate);
     machine.mock_clock.advance(MINUTE);
     wait_for(&engine, "t", 1).await;
     engine.shutdown().await.unwrap();
     let engine = machine.start().await;
-    assert!(engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
+    assert!(engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
     machine.mock_clock.advance(10 * MINUTE);
-    assert!(!engine.schedule(keyed("t", 0)).await.unwrap().duplicate);
+    assert!(!engine.schedules().create(keyed("t", 0)).await.unwrap().duplicate);
     assert_eq!(wait_for(&engine, "t", 2).await, ["v", "v"]);
     engine.shutdown().await.unwrap();
 }
@@ -179,7 +181,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     let engine = machine.start().await;
     let full =
         TopicPolicy { retention_bytes: Some(1), on_full: OnFull::Reject, ..TopicPolicy::default() };
-    engine.create_topic(&topic("full"), 1, full).await.unwrap();
+    engine.topics().create(&topic("full"), 1, full).await.unwrap();
     for name in ["gone", "t"] {
         create(&engine, name).await;
     }
@@ -188,7 +190,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "full", "b", MINUTE).await;
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
-    engine.delete_topic(&topic("gone")).await.unwrap();
+    engine.topics().delete(&topic("gone")).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
@@ -196,10 +198,10 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
         retention_bytes: Some(logmill_model::RetentionLimit::Of(1 << 20)),
         ..Default::default()
     };
-    engine.alter_topic(&topic("full"), &more).await.unwrap();
+    engine.topics().alter(&topic("full"), &more).await.unwrap();
     machine.mock_clock.advance(SCHEDULE_RETRY_MS);
     assert_eq!(wait_for(&engine, "full", 2).await, ["a", "b"]);
-    assert_eq!(engine.db().views.schedules().len(), 0);
+    assert_eq!(engine.topics().db.views.schedules().len(), 0);
     engine.shutdown().await.unwrap();
 }
 
@@ -215,10 +217,10 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
         timezone: "UTC".to_owned(),
         record: Record { value: Some("tick".into()), ..Record::default() },
     };
-    let created = engine.create_cron(entry.clone()).await.unwrap();
-    assert!(engine.create_cron(entry.clone()).await.is_err());
+    let created = engine.schedules().create_cron(entry.clone()).await.unwrap();
+    assert!(engine.schedules().create_cron(entry.clone()).await.is_err());
     let never = CronEntry { name: "n".parse().unwrap(), expression: "0 0 30 2 *".into(), ..entry };
-    assert!(engine.create_cron(never).await.is_err());
+    assert!(engine.schedules().create_cron(never).await.is_err());
     let first = created.next[0];
     assert_eq!(created.next[1], first.plus_ms(MINUTE));
     for count in 1..=3 {
@@ -229,10 +231,10 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     machine.mock_clock.advance(100 * MINUTE);
     let engine = machine.start().await;
     wait_for(&engine, "t", 4).await;
-    let cron = engine.crons().remove(0);
+    let cron = engine.schedules().crons().remove(0);
     assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
-    engine.delete_cron(&cron.entry.name).await.unwrap();
+    engine.schedules().delete_cron(&cron.entry.name).await.unwrap();
     machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
@@ -255,7 +257,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
             for number in 0..20 {
                 let value = format!("{round}-{number}");
                 let ms = number * 37 % 50;
-                match engine.schedule(request("t", &value, ms)).await {
+                match engine.schedules().create(request("t", &value, ms)).await {
                     Ok(_) => drop(expected.insert(value, 1)),
                     Err(_) => drop(perhaps.insert(value, 1)),
                 }
@@ -268,7 +270,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
         }
         let engine = machine.start().await;
         machine.mock_clock.advance(MINUTE);
-        let views = &engine.db().views;
+        let views = &engine.topics().db.views;
         let mut changes = views.watch(PartitionId::SCHEDULES);
         let waiting = changes.wait_for(|_| views.schedules().len() == 0);
         tokio::time::timeout(DEADLINE, waiting).await.unwrap().unwrap();
@@ -294,7 +296,8 @@ async fn slowest_ack(engine: &Engine, waiting: impl Future<Output = Vec<String>>
     loop {
         let started = Instant::now();
         let batch = RecordBatch::from_records([&Record::default()]).unwrap();
-        let acked = async { engine.produce(&topic("other"), 0, batch).await.unwrap().await };
+        let acked =
+            async { engine.topics().produce(&topic("other"), 0, batch).await.unwrap().await };
         let is_over = tokio::select! {
             _ = &mut waiting => true,
             ack = acked => ack.is_err(),
@@ -337,7 +340,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     drop(db);
     engine.shutdown().await.unwrap();
     let engine = machine.start_for_real().await;
-    let restarted = engine.db().clock.now();
+    let restarted = engine.topics().db.clock.now();
     let after = slowest_ack(&engine, wait_for(&engine, "t", DUE as usize)).await;
     let late = delivered(&engine, "t").await.into_iter().map(|(due, appended)| {
         let due = Timestamp(due.parse().unwrap());

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeployRequest, DeploymentSettings, ModuleLimits};
+use logmill_model::{DeploymentSettings, ModuleLimits};
+use logmill_wire::DeployRequest;
 
 /// The settings that belong to the project file after a request. A removed setting stays in the
 /// set, since a rollback can restore its value.

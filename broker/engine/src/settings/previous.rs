@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{
     BuiltIn, DeploymentSettings, DesiredState, HttpGrants, ModuleDigest, ModuleLimits,
-    SettingChange, WebhookSettings,
+    WebhookSettings,
 };
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
+use logmill_wire::SettingChange;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{Backoff, BuiltIn, DesiredState, LaneId, Order, TopicName, WebhookSettings};
 use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_state::limits::PARKED_BYTES_MAX;
 use logmill_state::seed::seed;
 use logmill_state::views::cursors::LaneCursor;

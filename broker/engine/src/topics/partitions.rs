@@ -1,8 +1,8 @@
 //! Adds partitions to a topic, with the lanes of the consumers that read it.
 
-use logmill_model::internal::{CatalogRecord, TopicRecord};
 use logmill_model::{DeploymentName, Offset, Order, PartitionId, TopicName, limits};
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::{CatalogRecord, TopicRecord};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Append, BatchKeys, Commit, Committed, Compression, Csn, DuplicateRecord, Epoch, Offset,
-    Outcome, PlainBatch, Precondition, ProducerIdentity, ProducerName, ProducerStamp, RecordBatch,
-    Rejection, SequencedBatch, Timestamp, TopicName,
+    BatchKeys, Compression, Csn, DuplicateRecord, Epoch, Offset, PlainBatch, ProducerIdentity,
+    ProducerName, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicName,
 };
 use logmill_state::commit::{Registrant, fingerprints};
 use logmill_state::views::Views;
+use logmill_state::{Append, Commit, Committed, Outcome, Precondition, Rejection};
 
 use crate::Error;
 use crate::limits::INLINE_RECORDS_MAX;

@@ -1,11 +1,12 @@
 //! Reads single partitions, for protocols whose clients keep their own positions.
 
 use logmill_log::StoredBatch;
-use logmill_model::internal::{SegmentsRecord, StartRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Offset, PartitionId, RecordBatch, StartPosition, TopicDescription,
-    TopicName, TopicPolicy,
+    CommitClass, Offset, PartitionId, RecordBatch, StartPosition, TopicName, TopicPolicy,
 };
+use logmill_state::internal::{SegmentsRecord, StartRecord};
+use logmill_state::{Append, Commit};
+use logmill_wire::TopicDescription;
 use tokio::sync::watch;
 
 use crate::Error;

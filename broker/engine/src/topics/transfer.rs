@@ -5,16 +5,17 @@
 //! duplicated. The topic stays usable until it is sealed. If the client fails, another one can
 //! resume the move.
 
-use logmill_model::internal::{
+use logmill_model::{
+    CommitClass, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp, TopicId, TopicName,
+};
+use logmill_state::database::{CatalogChange, Database};
+use logmill_state::internal::{
     CatalogRecord, CommittedRecord, GroupsRecord, Moving, PlacedName, PlacementRecord,
     SegmentsRecord, StartRecord, TopicRecord,
 };
-use logmill_model::{
-    Append, Commit, CommitClass, Envelope, MoveStep, Offset, PartitionId, RecordBatch, ShardId,
-    Timestamp, TopicDescription, TopicId, TopicName, TopicPartition,
-};
-use logmill_state::database::{CatalogChange, Database};
 use logmill_state::views::catalog::CatalogCopy;
+use logmill_state::{Append, Commit};
+use logmill_wire::{MoveStep, TopicDescription, TopicPartition};
 
 use crate::Error;
 use crate::topics::Topics;

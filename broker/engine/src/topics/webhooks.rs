@@ -1,8 +1,9 @@
 //! Stores the secrets that verify incoming webhooks.
 
-use logmill_model::internal::{CatalogRecord, TopicRecord, WebhookRecord};
-use logmill_model::{Secret, TopicDescription, TopicName, WebhookScheme};
+use logmill_model::{Secret, TopicName, WebhookScheme};
 use logmill_state::database::CatalogChange;
+use logmill_state::internal::{CatalogRecord, TopicRecord, WebhookRecord};
+use logmill_wire::TopicDescription;
 
 use crate::Error;
 use crate::topics::Topics;

@@ -6,13 +6,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_console::{Broker, ErrorResponse, Event, History, ReadRecord, ReadRecords, Visitor};
 use logmill_model::{
-    BatchBuilder, DeadLetterEdit, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
+    BatchBuilder, Offset, Record, RecordSource, StartPosition, Timestamp, TopicName,
 };
 use logmill_service::{Batches, Caller, ErrorCode, Fault, Published, Scan, ops};
-use logmill_wire::{Request, Response};
+use logmill_wire::{DeadLetterEdit, Request, Response};
 
-use crate::Failure;
-use crate::warnings;
+use crate::{Failure, warnings};
 
 /// The broker as a signed-in user sees it.
 pub(super) struct ConsoleBroker {

@@ -11,15 +11,14 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::{Extension, Form};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use logmill_console::{Broker as Pages, Notice, Visitor as Person, sign_in_page};
-use logmill_model::{Protocol, SealedSecret, Secret, Timestamp};
+use logmill_model::{SealedSecret, Secret, Timestamp};
 use logmill_service::{SecretsKey, clock};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::Deserialize;
 
 use super::broker::ConsoleBroker;
-use crate::ConsoleMode;
 use crate::client::Visitor;
-use crate::{Endpoint, Failure, Started};
+use crate::{ConsoleMode, Endpoint, Failure, Started};
 
 const PURPOSE: &str = "console session";
 /// The session lifetime: one day.

@@ -68,7 +68,7 @@ fn event(mut members: Members<'_>) -> Result<Record, Failure> {
         }),
         (None, Some(data)) => {
             let json = format!("{{\"base64\":{}}}", data.get());
-            let bytes = serde_json::from_str::<logmill_model::BytesJson>(&json);
+            let bytes = serde_json::from_str::<logmill_wire::BytesJson>(&json);
             Some(bytes.map_err(|error| bad(format!("data_base64: {error}")))?.0)
         }
         (Some(_), Some(_)) => {

@@ -9,9 +9,8 @@
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
-use logmill_model::{
-    DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, record_from_json,
-};
+use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp};
+use logmill_wire::record_from_json;
 
 use super::{cloud_events, number, parameters};
 use crate::Failure;

@@ -11,9 +11,9 @@ use axum::http::HeaderName;
 use axum::http::header::{CONTENT_TYPE, HeaderMap};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use logmill_model::{Offset, Record, RecordJson, Right, StartPosition, parse_duration};
+use logmill_model::{Offset, Record, Right, StartPosition, parse_duration};
 use logmill_service::{MemoryPermit, Permission, Scan};
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::{ErrorCode, Fault, RecordJson};
 use tokio::time::{Instant, timeout_at};
 
 use super::{number, parameters, parse_topic};

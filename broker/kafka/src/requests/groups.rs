@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use logmill_model::{GroupName, GroupState};
+use logmill_model::GroupName;
 use logmill_service::{ClassicGroup, Group, GroupError, Join, Joined, MemberError, ops};
+use logmill_wire::GroupState;
 use tokio::task::yield_now;
 
 use super::NO_OPERATIONS;

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{Offset, TopicName, TopicPartition};
+use logmill_model::{Offset, TopicName};
 use logmill_service::{CommittedOffset, ops};
+use logmill_wire::TopicPartition;
 
 use super::groups::{member_error, open_group, parse_group};
 use super::{NO_EPOCH, index, signed};

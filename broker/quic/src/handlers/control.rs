@@ -1,8 +1,8 @@
 //! Control streams: one request, one response.
 
-use logmill_model::{DeploymentName, Disposition, QueuePoll, QueueReply};
+use logmill_model::DeploymentName;
 use logmill_service::{Cost, ErrorCode, Fault, ops};
-use logmill_wire::{Message, Request, Response};
+use logmill_wire::{Disposition, Message, QueuePoll, QueueReply, Request, Response};
 
 use crate::client::Client;
 use crate::limits;

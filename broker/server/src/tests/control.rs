@@ -1,10 +1,8 @@
 //! Control requests and responses.
 
 use bytes::Bytes;
-use logmill_model::{
-    PolicyChange, ResetRequest, RetentionLimit, StartPosition, TopicName, TopicPolicy,
-};
-use logmill_wire::{Frame, Request, Response, StreamKind, ops};
+use logmill_model::{PolicyChange, RetentionLimit, StartPosition, TopicName, TopicPolicy};
+use logmill_wire::{Frame, Request, ResetRequest, Response, StreamKind, ops};
 
 use super::support::{Client, Site};
 

@@ -7,15 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Config, Server, Settings, serve};
 use bytes::Bytes;
 use logmill_engine::Options;
 use logmill_log::JournalStore;
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::{Record, RecordBatch, TopicDescription, TopicPolicy};
+use logmill_model::{Record, RecordBatch, TopicPolicy};
 use logmill_wire::{
     Accepts, Decoded, Decoder, Fault, Frame, FrameType, Hello, Message, Produce, Request, Response,
-    StreamKind, VERSION, Welcome, ops,
+    StreamKind, TopicDescription, VERSION, Welcome, ops,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
@@ -24,6 +23,8 @@ use quinn::{
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tempfile::TempDir;
+
+use crate::{Config, Server, Settings, serve};
 
 /// All frames that a broker can send.
 const ANYTHING: Accepts = Accepts::new(&[

@@ -1,12 +1,11 @@
 //! A topic's policy, as producers and readers see it.
 
 use logmill_model::{
-    Offset, OnFull, PolicyChange, RetentionLimit, StartPosition, TopicDescription, TopicName,
-    TopicPolicy,
+    Offset, OnFull, PolicyChange, RetentionLimit, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_wire::{
     Data, Frame, Produce, ProduceOpen, ProduceOpened, Request, Response, StreamKind, SubscribeOpen,
-    SubscribeOpened, ops,
+    SubscribeOpened, TopicDescription, ops,
 };
 
 use super::support::{Client, Site, Stream, large_batch, soon};

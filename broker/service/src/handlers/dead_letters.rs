@@ -1,8 +1,8 @@
 //! Dead letters.
 
 use bytes::Bytes;
-use logmill_model::{DeadLetterEdit, Offset};
-use logmill_wire::ops;
+use logmill_model::Offset;
+use logmill_wire::{DeadLetterEdit, ops};
 use serde_json::json;
 
 use super::{Result, parameters};

@@ -1,8 +1,8 @@
 //! Consumer groups.
 
 use logmill_engine::{CommittedOffset, Committer, Error};
-use logmill_model::{GroupName, TopicPartition};
-use logmill_wire::ops;
+use logmill_model::GroupName;
+use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, parameters};

@@ -1,11 +1,10 @@
 //! Workers of queues.
 
 use logmill_engine::{Polled, QueuedRecord};
-use logmill_model::{
-    BatchBuilder, DeadLettersMarked, DeploymentName, LeaseDescription, LeasedRecords, QueuePoll,
-    QueueReply, ResetRequest, Right, StartPosition,
+use logmill_model::{BatchBuilder, DeploymentName, Right, StartPosition};
+use logmill_wire::{
+    DeadLettersMarked, LeaseDescription, LeasedRecords, QueuePoll, QueueReply, ResetRequest, ops,
 };
-use logmill_wire::ops;
 
 use super::Result;
 use crate::caller::{Context, Handler};

@@ -1,7 +1,7 @@
 //! Topics and producers.
 
-use logmill_model::{Envelope, Offset, RecordBatch, Right, TopicName, TopicPartition};
-use logmill_wire::ops;
+use logmill_model::{Envelope, Offset, RecordBatch, Right, TopicName};
+use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, list, parameters};

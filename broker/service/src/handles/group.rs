@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use logmill_engine::{ClassicGroup, CommittedOffset, Committer, Error, Join, Joined, MemberError};
-use logmill_model::{GroupName, GroupState, Right, TopicName};
-use logmill_wire::Fault;
+use logmill_model::{GroupName, Right, TopicName};
+use logmill_wire::{Fault, GroupState};
 
 use crate::Result;
 use crate::caller::{Caller, Context};

@@ -1,11 +1,10 @@
 //! Queues, for protocols that address them instead of topics.
 
 use logmill_engine::Polled;
-use logmill_model::{
-    DeadLettersMarked, DeploymentName, DeploymentSettings, DeploymentStatus, Disposition, LeaseId,
-    Offset, QueuePoll, Right, SettleOutcome, Timestamp,
+use logmill_model::{DeploymentName, DeploymentSettings, Offset, Right, Timestamp};
+use logmill_wire::{
+    DeadLettersMarked, DeploymentStatus, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome,
 };
-use logmill_wire::Fault;
 
 use crate::caller::{Caller, Context};
 use crate::handlers::queues::{QueueRedrive, poll};

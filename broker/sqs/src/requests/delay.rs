@@ -1,7 +1,8 @@
 //! Delayed messages.
 
-use logmill_model::{DeliverAt, Header, Record, ScheduleRequest};
+use logmill_model::{DeliverAt, Header, Record};
 use logmill_service::ops;
+use logmill_wire::ScheduleRequest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::api::Client;

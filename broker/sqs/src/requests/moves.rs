@@ -8,11 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use logmill_model::{
-    DeadLetter, DeadLettersMarked, DeploymentName, Disposition, Idempotency, QueuePoll, Right,
-    Timestamp,
-};
+use logmill_model::{DeadLetter, DeploymentName, Idempotency, Right, Timestamp};
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
+use logmill_wire::{DeadLettersMarked, Disposition, QueuePoll};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, BuiltIn, DeployRequest, DeploymentName, ModuleDigest, PolicyChange, Right, TopicName,
-    TopicPolicy, World,
+    Backoff, BuiltIn, DeploymentName, ModuleDigest, PolicyChange, Right, TopicName, TopicPolicy,
+    World,
 };
 use logmill_service::{ErrorCode, Fault, Queue as Handle, ops};
+use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
 use super::QueueRequest;

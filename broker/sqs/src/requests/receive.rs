@@ -1,6 +1,7 @@
 //! `ReceiveMessage`.
 
-use logmill_model::{Disposition, Right, SettleOutcome};
+use logmill_model::Right;
+use logmill_wire::{Disposition, SettleOutcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
 //! `DeleteMessage`, `ChangeMessageVisibility` and their batch forms, which settle or extend leases.
 
-use logmill_model::{Disposition, LeaseId, Right, SettleOutcome};
+use logmill_model::Right;
 use logmill_service::Queue as Handle;
+use logmill_wire::{Disposition, LeaseId, SettleOutcome};
 use serde::{Deserialize, Serialize};
 
 use super::batch::{self, Batch, Results};

@@ -4,8 +4,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use logmill_model::Outcome;
 use tokio::sync::oneshot;
+
+use crate::Outcome;
 
 /// Resolves to the outcome of a commit. Dropping it does not cancel the commit.
 #[derive(Debug)]

@@ -1,8 +1,7 @@
 //! A proposed commit. Its internal records are decoded before it is queued, not by the sequencer.
 
-use logmill_model::{Commit, Rejection, Revision, RevisionKey};
-
 use crate::views::table::InternalRecords;
+use crate::{Commit, Rejection, Revision, RevisionKey};
 
 /// A commit with its decoded internal records.
 #[derive(Debug)]

@@ -1,16 +1,16 @@
 //! The records that the sequencer itself appends to `_producers`: registrations and checkpoints.
 
-use logmill_model::internal::{CheckpointRecord, ProducerRecord, ProducersRecord};
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{
-    Append, Commit, Error, PartitionId, ProducerIdentity, ProducerName, Record, RecordBatch,
-    Rejection, Timestamp,
+    Error, PartitionId, ProducerIdentity, ProducerName, Record, RecordBatch, Timestamp,
 };
 
 use super::validator::{CommitValidator, Sequenced};
 use crate::clock::Clock;
+use crate::internal::{CheckpointRecord, ProducerRecord, ProducersRecord};
 use crate::views::producers::Chunk;
 use crate::views::table::InternalRecords;
+use crate::{Append, Commit, Rejection};
 
 /// The shard-local bits of a producer ID. The higher bits hold the shard number.
 const LOCAL_BITS: u32 = 40;

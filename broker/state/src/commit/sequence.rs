@@ -1,18 +1,18 @@
 //! Assigns offsets to validated appends, and builds their entry.
 
 use logmill_log::{NewEntry, StoredBatch};
-use logmill_model::internal::ProducersRecord;
 use logmill_model::{
-    Append, BatchKeys, Commit, Csn, DuplicateRecord, Envelope, Offset, PartitionId, Rejection,
-    SequencedBatch, Timestamp,
+    BatchKeys, Csn, DuplicateRecord, Envelope, Offset, PartitionId, SequencedBatch, Timestamp,
 };
 
 use super::keys::Classified;
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
+use crate::internal::ProducersRecord;
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
+use crate::{Append, Commit, Rejection};
 
 /// An entry under construction.
 #[derive(Default)]

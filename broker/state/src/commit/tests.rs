@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use logmill_log::MemoryStore;
-use logmill_model::internal::{CatalogRecord, TopicRecord};
-use logmill_model::{Append, Offset, Precondition, ProducerStamp, RecordBatch, TopicId};
+use logmill_model::{Offset, ProducerStamp, RecordBatch, TopicId};
 
 use super::*;
 use crate::database::Database;
+use crate::internal::{CatalogRecord, TopicRecord};
 use crate::testing::Disk as _;
+use crate::{Append, Precondition};
 
 /// A change of the catalog that requires `_catalog` to be empty.
 fn first_topic(id: u64) -> Commit {

@@ -1,9 +1,10 @@
 //! Corrects the time when earlier entries are ahead of the clock.
 
-use logmill_model::internal::{SegmentsRecord, TimeRecord};
-use logmill_model::{Append, PartitionId, RecordBatch, Timestamp};
+use logmill_model::{PartitionId, RecordBatch, Timestamp};
 
 use super::validator::{CommitValidator, Sequenced};
+use crate::Append;
+use crate::internal::{SegmentsRecord, TimeRecord};
 use crate::views::table::InternalRecords;
 
 impl CommitValidator {

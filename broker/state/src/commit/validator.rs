@@ -7,18 +7,16 @@
 use std::collections::HashMap;
 
 use logmill_log::NewEntry;
-use logmill_model::internal::{CatalogRecord, SegmentsRecord};
-use logmill_model::{
-    Append, Commit, Csn, DuplicateRecord, Offset, PartitionId, Precondition, Rejection, Revision,
-    RevisionKey, ShardId, Timestamp, limits,
-};
+use logmill_model::{Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, limits};
 
 use super::keys::Keys;
 use super::proposal::Proposal;
+use crate::internal::{CatalogRecord, SegmentsRecord};
 use crate::views::catalog::Catalog;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::LogChange;
+use crate::{Append, Commit, Precondition, Rejection, Revision, RevisionKey};
 
 /// The ends of all partitions, the revisions of all cursors, and the catalog, as sequenced.
 #[derive(Debug)]

@@ -14,15 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_log::{Cluster, Contents};
-use logmill_model::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
 use logmill_model::limits::SHARDS_MAX;
-use logmill_model::{Epoch, Rejection, ShardId, TopicName};
+use logmill_model::{Epoch, ShardId, TopicName};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::Error;
 use crate::database::{CatalogChange, Database};
+use crate::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
 use crate::views::catalog::Catalog;
+use crate::{Error, Rejection};
 
 /// Timeout for claiming a name. Brokers exchange state once per second.
 const CLAIM_WAIT: Duration = Duration::from_secs(10);

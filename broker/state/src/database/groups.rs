@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use logmill_model::internal::{CommittedRecord, GroupsRecord};
-use logmill_model::{Append, Commit, Offset, PartitionId, Record, RecordBatch, TopicId};
+use logmill_model::{Offset, PartitionId, Record, RecordBatch, TopicId};
 
 use super::Database;
-use crate::Error;
+use crate::internal::{CommittedRecord, GroupsRecord};
 use crate::limits::GROUP_RECORDS_MAX;
+use crate::{Append, Commit, Error};
 
 impl Database {
     /// Starts the topic's groups at offset 0 of new partitions, regardless of their reset policy.

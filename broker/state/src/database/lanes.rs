@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::internal::CursorsRecord;
-use logmill_model::{
-    DeploymentId, LaneId, LostOffsets, Offset, PartitionId, StartOffset, Timestamp, TopicName,
-};
+use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, Timestamp, TopicName};
+use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
 use crate::Error;
+use crate::internal::CursorsRecord;
 use crate::views::catalog::Catalog;
 use crate::views::cursors::{LaneCursor, revision_precondition};
 

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use logmill_model::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
-use logmill_model::{
-    Offset, PartitionDescription, PartitionId, TopicDescription, TopicId, TopicName,
-    TopicPartition, TopicPolicy,
-};
+use logmill_model::{Offset, PartitionId, TopicId, TopicName, TopicPolicy};
+use logmill_wire::{PartitionDescription, TopicDescription, TopicPartition};
 
 use super::{CatalogChange, Database};
 use crate::Error;
+use crate::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
 use crate::views::catalog::{CatalogCopy, GroupTopic};
 
 impl Database {

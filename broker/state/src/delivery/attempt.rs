@@ -1,9 +1,9 @@
 //! Settles an attempt based on its result, the earlier attempts and the policy.
 
-use logmill_model::internal::{FailedAttempts, ParkedRecord};
 use logmill_model::{Counts, FailureReason, Offset, Timestamp};
 
 use super::DeliveryPolicy;
+use crate::internal::{FailedAttempts, ParkedRecord};
 use crate::seed::mix;
 
 /// The result of an attempt.

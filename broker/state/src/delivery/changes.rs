@@ -1,9 +1,10 @@
 //! The changes that a commit writes to `_cursors`: the cursor, parked records and leases.
 
-use logmill_model::internal::{CursorRecord, CursorsRecord, Lease, ParkedRecord};
-use logmill_model::{LaneId, Offset, Precondition};
+use logmill_model::{LaneId, Offset};
 
 use super::{Change, Delivery};
+use crate::Precondition;
+use crate::internal::{CursorRecord, CursorsRecord, Lease, ParkedRecord};
 use crate::views::cursors::revision_precondition;
 
 #[derive(Debug)]

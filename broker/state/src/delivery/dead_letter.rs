@@ -1,10 +1,11 @@
 //! Builds dead letters.
 
-use logmill_model::internal::FailedAttempts;
 use logmill_model::{
     DeadLetter, DeploymentName, Failure, HttpOutput, ModuleDigest, Offset, Record, RecordSource,
     Timestamp, TopicName,
 };
+
+use crate::internal::FailedAttempts;
 
 /// A record and its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,8 +2,9 @@
 //!
 //! The caller exempts redriven records, which are handled regardless of their age.
 
-use logmill_model::internal::TopicRecord;
 use logmill_model::{Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
+
+use crate::internal::TopicRecord;
 
 /// A topic's policy for expired records.
 #[derive(Debug, Clone, Copy, Default)]

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::internal::{Lease, LeasedRecord, ParkedRecord};
 use logmill_model::{Offset, Timestamp};
 
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
+use crate::internal::{Lease, LeasedRecord, ParkedRecord};
 
 /// Maximum leases per commit, and thus the distance between the first IDs of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;

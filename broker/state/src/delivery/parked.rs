@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 
-use logmill_model::internal::ParkedRecord;
 use logmill_model::{Offset, Order, Timestamp};
 
 use super::ParkedLimits;
+use crate::internal::ParkedRecord;
 
 /// Stands for an unknown key, which blocks all others. With partition order, all records use it.
 pub(super) const UNKNOWN_KEY: u64 = 0;

@@ -1,9 +1,9 @@
 //! Redrives dead letters by parking their records again at their source offsets.
 
 use logmill_model::Offset;
-use logmill_model::internal::{ParkedRecord, RecordPosition};
 
 use super::{Delivery, RecordInfo};
+use crate::internal::{ParkedRecord, RecordPosition};
 
 /// A dead letter to redrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

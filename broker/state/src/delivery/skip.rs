@@ -1,11 +1,12 @@
 //! Moves the cursor past records that no longer exist, or to a position set by an operator.
 
-use logmill_model::internal::RecordPosition;
-use logmill_model::{LostOffsets, Offset, Timestamp};
+use logmill_model::{Offset, Timestamp};
+use logmill_wire::LostOffsets;
 
 use super::leases::Leases;
 use super::parked::ParkedQueue;
 use super::{Change, Delivery, DeliveryChanges, DeliveryPolicy};
+use crate::internal::RecordPosition;
 use crate::views::cursors::LaneCursor;
 
 impl Delivery {

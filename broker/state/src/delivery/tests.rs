@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::internal::{CursorsRecord, FailedAttempts, RecordPosition};
-use logmill_model::{
-    DeploymentId, FailureReason, LaneId, LostOffsets, PartitionId, Precondition, TopicId,
-};
+use logmill_model::{DeploymentId, FailureReason, LaneId, PartitionId, TopicId};
+use logmill_wire::LostOffsets;
 use proptest::prelude::*;
 
 use super::*;
+use crate::Precondition;
+use crate::internal::{CursorsRecord, FailedAttempts, RecordPosition};
 use crate::views::cursors::{Cursors, revision_precondition};
 
 const LANE: LaneId =

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{Append, Commit, CommitClass, Offset, PartitionId, RecordBatch};
+use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
 use tokio::sync::watch;
 
-use crate::Error;
 use crate::database::Database;
 use crate::limits::EXPIRED_MAX;
+use crate::{Append, Commit, Error};
 
 /// Deletes expired records until the engine stops.
 pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receiver<bool>) {

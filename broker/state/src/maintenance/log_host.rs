@@ -1,12 +1,12 @@
 //! Provides commits, times and policies to the log's maintenance tasks.
 
 use logmill_log::{LogHost, NotCommitted, TaskFuture};
-use logmill_model::internal::SegmentsRecord;
-use logmill_model::{CommitClass, Csn, Offset, Outcome, PartitionId, Timestamp};
+use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
 
-use crate::Error;
 use crate::database::{CatalogChange, Database};
+use crate::internal::SegmentsRecord;
+use crate::{Error, Outcome};
 
 impl LogHost for Database {
     fn commit(&self, segments: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>> {

@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::Log;
-use logmill_model::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
 use logmill_model::{
-    Append, Commit, CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Rejection,
-    Timestamp, TopicId, TopicPolicy, World,
+    CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicPolicy,
+    World,
 };
 use tokio::sync::watch;
 
-use crate::Error;
 use crate::database::Database;
+use crate::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
 use crate::views::catalog::Catalog;
+use crate::{Append, Commit, Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may
 /// read from disk for each partition.

@@ -5,17 +5,15 @@ use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Durability, Error as LogError, NewEntry, Settings, StoredBatch};
-use logmill_model::internal::{
-    CatalogRecord, CursorRecord, CursorsRecord, SegmentsRecord, StartRecord, TopicRecord,
-};
-use logmill_model::{
-    Append, Commit, Counts, Csn, DeploymentId, LaneId, Precondition, Record, Timestamp, TopicId,
-    TopicPolicy,
-};
+use logmill_model::{Counts, Csn, DeploymentId, LaneId, Record, Timestamp, TopicId, TopicPolicy};
 
 use super::*;
+use crate::internal::{
+    CatalogRecord, CursorRecord, CursorsRecord, SegmentsRecord, StartRecord, TopicRecord,
+};
 use crate::limits::RECOVERY_READ_BYTES;
 use crate::testing::{Disk as _, wait};
+use crate::{Append, Commit, Precondition};
 
 mod snapshots;
 

@@ -5,17 +5,16 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use logmill_model::internal::{
-    CatalogRecord, DeploymentRecord, Moving, PlacedName, PlacementRecord, TopicRecord,
-    VersionRecord,
-};
 use logmill_model::{
     CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, LaneId, ModuleDigest,
     PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
 };
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
-
+use crate::internal::{
+    CatalogRecord, DeploymentRecord, Moving, PlacedName, PlacementRecord, TopicRecord,
+    VersionRecord,
+};
 use crate::{CorruptRange, Error};
 
 /// The catalog as of an end of `_catalog`. Changes are conditional on that end.

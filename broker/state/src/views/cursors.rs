@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{
-    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
-};
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, Error, LaneId, Offset, Order, PartitionId, Precondition,
-    Record, RecordRef, Revision, RevisionKey, TopicId, Waiting,
+    Counts, DeploymentId, DeploymentName, Error, LaneId, Offset, Order, PartitionId, Record,
+    RecordRef, TopicId,
 };
+use logmill_wire::Waiting;
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
-use crate::CorruptRange;
 use crate::corrupt::ADVICE;
+use crate::internal::{
+    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
+};
+use crate::{CorruptRange, Precondition, Revision, RevisionKey};
 
 /// The parked records of a lane. Shared, so that reading a lane's position does not copy them.
 pub type ParkedRecords = Arc<BTreeMap<Offset, ParkedRecord>>;

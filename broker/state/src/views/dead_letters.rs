@@ -5,15 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
-use logmill_model::{
-    Append, DeadLetterStatus, Offset, PartitionId, Precondition, Record, RecordRef,
-};
+use logmill_model::{Offset, PartitionId, Record, RecordRef};
+use logmill_wire::DeadLetterStatus;
 
 use super::batches::batches;
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
-use crate::Error;
+use crate::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
 use crate::limits::{DEAD_LETTER_BLOCKS_MAX, EXPIRED_MAX};
+use crate::{Append, Error, Precondition};
 
 /// The marks of all dead letters.
 #[derive(Debug, Clone, Default)]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::internal::{CommittedRecord, GroupsRecord};
 use logmill_model::{Error, GroupName, Offset, PartitionId, Record, RecordRef, Timestamp};
 
 use super::view::{AppendPoint, LogChange, View};
+use crate::internal::{CommittedRecord, GroupsRecord};
 use crate::limits::EXPIRED_MAX;
 
 /// The committed offsets of each group.

@@ -8,13 +8,13 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_model::internal::StateRecord;
 use logmill_model::{Error, PartitionId, Record, RecordRef};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::view::{AppendPoint, LogChange, View};
+use crate::internal::StateRecord;
 
 /// Approximate overhead of a key, in bytes.
 pub const KEY_OVERHEAD_BYTES: usize = 128;

@@ -9,15 +9,16 @@ mod recovery;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-use logmill_model::internal::{ProducerRecord, ProducersRecord};
 use logmill_model::limits::{KAFKA_EPOCHS, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS};
 use logmill_model::{
     Csn, Envelope, Error, PartitionId, ProducerIdentity, ProducerName, ProducerStamp, RecordRef,
-    Rejection, SequencedBatch, Timestamp, TopicId,
+    SequencedBatch, Timestamp, TopicId,
 };
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+use crate::Rejection;
+use crate::internal::{ProducerRecord, ProducersRecord};
 use crate::limits::{KEPT_DUPLICATES_MAX, PRODUCERS_BYTES_MAX};
 pub use checkpoint::Chunk;
 use checkpoint::Pending;

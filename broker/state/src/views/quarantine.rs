@@ -4,11 +4,11 @@
 //! is halted until an operator accepts the loss; [`View::halted`] determines what that is.
 //! Producing to known topics continues.
 
-use logmill_model::internal::CursorsRecord;
-use logmill_model::{DeploymentName, LaneId, RevisionKey, TopicId, TopicName};
+use logmill_model::{DeploymentName, LaneId, TopicId, TopicName};
 
 use super::view::{Halted, TopicLosses, View};
-use crate::Error;
+use crate::internal::CursorsRecord;
+use crate::{Error, RevisionKey};
 
 /// The halted components, and why.
 #[derive(Debug, Default)]

@@ -6,11 +6,11 @@ use std::ops::Range;
 
 use logmill_log::{Log, StoredBatch};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, PartitionId, RecordBatch, Revision, RevisionKey, Timestamp};
+use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::view::{AppendPoint, LogChange, TopicLosses, View};
 use crate::limits::RECOVERY_READ_BYTES;
-use crate::{CorruptRange, Error};
+use crate::{CorruptRange, Error, Revision, RevisionKey};
 
 /// The results of recovery other than the view.
 #[derive(Debug, Default)]

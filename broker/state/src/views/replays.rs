@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
-use logmill_model::{
-    DeploymentId, Error, Offset, PartitionId, Precondition, RecordRef, ReplayDifference, ReplayId,
-    ReplayMode, Revision, RevisionKey, ShardId,
-};
+use logmill_model::{DeploymentId, Error, Offset, PartitionId, RecordRef, ShardId};
+use logmill_wire::{ReplayDifference, ReplayId, ReplayMode};
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+use crate::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
+use crate::{Precondition, Revision, RevisionKey};
 
 /// All retained replays.
 #[derive(Debug, Clone, Default)]
@@ -162,13 +161,14 @@ impl View for Replays {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::{ReplayedVersion, VersionRecord};
     use logmill_model::{
-        Backoff, DeploymentSettings, Idempotency, ModuleDigest, ModuleLimits, Order,
-        ReplayBaseline, ReplayState, StartPosition, Timestamp, TopicId, Unrouted, World,
+        Backoff, DeploymentSettings, Idempotency, ModuleDigest, ModuleLimits, Order, StartPosition,
+        Timestamp, TopicId, Unrouted, World,
     };
+    use logmill_wire::{ReplayBaseline, ReplayState};
 
     use super::*;
+    use crate::internal::{ReplayedVersion, VersionRecord};
 
     const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
 

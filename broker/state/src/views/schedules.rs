@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use logmill_model::internal::{CronRecord, ScheduleLocation, SchedulesRecord};
 use logmill_model::{CronName, Error, Offset, Record, RecordRef, ScheduleId, Timestamp, TopicId};
 
 use super::view::{AppendPoint, LogChange, View};
+use crate::internal::{CronRecord, ScheduleLocation, SchedulesRecord};
 use crate::limits::{EXPIRED_MAX, SCHEDULE_KEY_MS, SCHEDULES_MAX};
 
 /// Index entries per snapshot record.
@@ -157,10 +157,10 @@ impl View for Schedules {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::ScheduleRecord;
     use logmill_model::{Epoch, RecordBatch, ShardId};
 
     use super::*;
+    use crate::internal::ScheduleRecord;
 
     fn id(number: u64) -> ScheduleId {
         ScheduleId::new(ShardId(0), Epoch(1), number)

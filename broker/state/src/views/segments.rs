@@ -1,11 +1,11 @@
 //! The view of `_segments`: starts of partitions, and corrections of the time. Its other records
 //! only concern the log.
 
-use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Error, RecordRef};
 
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
+use crate::internal::SegmentsRecord;
 
 /// Has no state of its own: the log keeps the starts.
 #[derive(Debug, Clone, Default)]

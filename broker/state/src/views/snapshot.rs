@@ -15,10 +15,10 @@
 mod layout;
 
 use logmill_log::{EntryId, ExpectedEntry, Log, Objects};
-use logmill_model::internal::CatalogRecord;
 use logmill_model::{ClusterId, Offset, PartitionId, Record, RecordBatch, RecordRef};
 
 use crate::Error;
+use crate::internal::CatalogRecord;
 use crate::views::Views;
 use crate::views::batches::batches;
 

@@ -4,10 +4,7 @@
 use std::collections::HashMap;
 
 use logmill_log::Log;
-use logmill_model::{
-    Append, Error, Offset, PartitionId, Record, RecordBatch, Rejection, Revision, RevisionKey,
-    TopicId,
-};
+use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, TopicId};
 
 use super::catalog::Catalog;
 use super::cursors::Cursors;
@@ -22,6 +19,7 @@ use super::segments::Segments;
 use super::snapshot::PartitionSnapshot;
 use super::tokens::Tokens;
 use super::view::{AppendPoint, DurableView, LogChange, TopicLosses, View};
+use crate::{Append, Rejection, Revision, RevisionKey};
 
 /// A sequenced append to an internal topic.
 #[derive(Debug)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{TokenRecord, TokensRecord};
 use logmill_model::{Error, RecordRef, TokenName};
 
 use super::view::{AppendPoint, LogChange, View};
+use crate::internal::{TokenRecord, TokensRecord};
 
 /// The tokens by name.
 #[derive(Debug, Clone, Default)]

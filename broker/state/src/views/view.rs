@@ -5,17 +5,14 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use logmill_log::Log;
-use logmill_model::{
-    Csn, Error, Offset, PartitionId, Record, RecordBatch, RecordRef, Revision, RevisionKey,
-    Timestamp,
-};
+use logmill_model::{Csn, Error, Offset, PartitionId, Record, RecordBatch, RecordRef, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::catalog::Catalog;
 use super::recovery::{Recovered, recover};
 use super::snapshot::PartitionSnapshot;
-use crate::CorruptRange;
 use crate::corrupt::ADVICE;
+use crate::{CorruptRange, Revision, RevisionKey};
 
 /// The state that the records of one internal topic fold to. Pure.
 pub trait View {

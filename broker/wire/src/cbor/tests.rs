@@ -1,21 +1,20 @@
 //! Tests of messages.
 
 use logmill_model::{
-    BrokerStatus, Counts, CronDescription, CronEntry, DedupeWindow, DelayedRecord, DeliverAt,
-    DeployRequest, DeploymentDescription, DeploymentSettings, DeploymentStatus, DiskLevel, Epoch,
-    LaneDescription, LaneState, LogLevel, LostOffsets, ModuleDescription, ModuleDigest,
-    ModuleLimits, ModuleLogLine, MovedLane, Offset, OnExpired, OnFull, Order, OutputGrant,
-    PartitionDescription, PolicyChange, Record, RecordFilter, ResetRequest, RetentionLimit,
-    ScheduleDescription, ScheduleId, ScheduleRequest, SchedulesPage, Secret, ShardId, StartOffset,
-    StartPosition, StateEntry, StateKey, StateQuery, Timestamp, TopicDescription, TopicPolicy,
-    Unrouted, WebhookScheme, World,
+    Counts, DedupeWindow, DeliverAt, DeploymentSettings, DiskLevel, Epoch, LogLevel,
+    ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant,
+    PolicyChange, Record, RecordFilter, RetentionLimit, ScheduleId, Secret, ShardId, StartPosition,
+    Timestamp, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    Hello, Limits, ProduceOpen, ProduceOpened, Request, Response, SubscribeOpen, SubscribeOpened,
-    Upload, Welcome, ops,
+    BrokerStatus, CronDescription, CronEntry, DelayedRecord, DeployRequest, DeploymentDescription,
+    DeploymentStatus, Hello, LaneDescription, LaneState, Limits, LostOffsets, ModuleLogLine,
+    MovedLane, PartitionDescription, ProduceOpen, ProduceOpened, Request, ResetRequest, Response,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, StartOffset, StateEntry, StateKey,
+    StateQuery, SubscribeOpen, SubscribeOpened, TopicDescription, Upload, Welcome, ops,
 };
 
 fn round_trip<M: Message + PartialEq + std::fmt::Debug>(message: M) {
@@ -135,7 +134,7 @@ fn deployment() -> DeploymentDescription {
         }],
         counts: Counts { done: 5, ..Counts::default() },
         open_dead_letters: 6,
-        requests: Some(logmill_model::RequestsDescription { waiting: 3, ..Default::default() }),
+        requests: Some(crate::RequestsDescription { waiting: 3, ..Default::default() }),
     }
 }
 
@@ -247,7 +246,7 @@ fn a_request_for_a_webhook_round_trips() {
     let deployment = || name("triage");
     for request in [
         Request::WebhookRotate(ops::WebhookRotate { name: deployment() }),
-        Request::WebhookCreate(ops::WebhookCreate(Box::new(logmill_model::CreateWebhook {
+        Request::WebhookCreate(ops::WebhookCreate(Box::new(crate::CreateWebhook {
             name: deployment(),
             on: vec![name("t")],
             url: "https://example.com".into(),
@@ -264,8 +263,8 @@ fn a_request_for_a_webhook_round_trips() {
     }
 }
 
-fn deployed() -> logmill_model::Deployed {
-    logmill_model::Deployed {
+fn deployed() -> crate::Deployed {
+    crate::Deployed {
         name: name("triage"),
         version: 1,
         digest: ModuleDigest([9; 32]),
@@ -278,7 +277,7 @@ fn deployed() -> logmill_model::Deployed {
         }],
         created: vec![name("t")],
         previous_version: Some(0),
-        changed: vec![logmill_model::SettingChange {
+        changed: vec![crate::SettingChange {
             setting: "config.tag".into(),
             before: None,
             after: Some("us".into()),
@@ -300,9 +299,9 @@ fn every_response_round_trips() {
         durable_csn: 5,
         open_dead_letters: 6,
         corrupt: Vec::new(),
-        backup: Some(logmill_model::BackupProgress { done_bytes: 1, total_bytes: 2 }),
+        backup: Some(crate::BackupProgress { done_bytes: 1, total_bytes: 2 }),
         clock_unconfirmed: None,
-        clock_jump: Some(logmill_model::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),
+        clock_jump: Some(crate::ClockJump { wall: Timestamp(9), believed: Timestamp(8) }),
         topics: vec![topic()],
         deployments: vec![deployment()],
     };
@@ -324,14 +323,14 @@ fn every_response_round_trips() {
         compile_ms: 31,
     };
     let lost = LostOffsets { from: Offset(3), to: Offset(9) };
-    let skipped = logmill_model::SkippedLane { topic: name("t"), partition: 1, lost };
+    let skipped = crate::SkippedLane { topic: name("t"), partition: 1, lost };
     for response in [
         Response::Done,
         Response::Topic(topic()),
         Response::Topics(vec![topic(), topic()]),
         Response::Status(status.into()),
         Response::Deployed(deployed()),
-        Response::Webhook(logmill_model::WebhookSecret {
+        Response::Webhook(crate::WebhookSecret {
             name: name("triage"),
             version: 2,
             secret: Secret::new("whsec_"),
@@ -395,19 +394,18 @@ fn dead_letter_messages_round_trip() {
     ] {
         round_trip(request);
     }
-    let dead_letter = logmill_model::DeadLetterSummary {
+    let dead_letter = crate::DeadLetterSummary {
         offset: Offset(7),
-        status: logmill_model::DeadLetterStatus::Redriven,
+        status: crate::DeadLetterStatus::Redriven,
         reason: "trap".into(),
         source: logmill_model::RecordSource { topic: "t".into(), partition: 1, offset: Offset(3) },
     };
-    let page =
-        logmill_model::DeadLettersPage { dead_letters: vec![dead_letter], next: Some(Offset(8)) };
-    let left = logmill_model::SkippedDeadLetters { why: "full".into(), offsets: vec![Offset(3)] };
-    let marked = logmill_model::DeadLettersMarked {
+    let page = crate::DeadLettersPage { dead_letters: vec![dead_letter], next: Some(Offset(8)) };
+    let left = crate::SkippedDeadLetters { why: "full".into(), offsets: vec![Offset(3)] };
+    let marked = crate::DeadLettersMarked {
         marked: 3,
         no_room: vec![left],
-        ..logmill_model::DeadLettersMarked::default()
+        ..crate::DeadLettersMarked::default()
     };
     for response in
         [Response::DeadLetters(page), Response::Marked(marked), Response::Edited(Offset(8))]
@@ -514,7 +512,7 @@ fn stream_messages_round_trip() {
     round_trip(Upload::for_module(u64::MAX));
     let partition = 3;
     let offset = Offset(42);
-    let edit = logmill_model::DeadLetterEdit { name: name("triage"), partition, offset };
+    let edit = crate::DeadLetterEdit { name: name("triage"), partition, offset };
     round_trip(Upload { length: 5, edit: Some(edit), copy: None });
 }
 

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use logmill_model::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, DeploymentName, Offset};
-use logmill_wire::{Response, ops};
+use logmill_model::{DeploymentName, Offset};
+use logmill_wire::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Response, ops};
 
 use super::{Admin, unexpected_response};
 use crate::Error;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{
-    GroupAssignment, GroupDescription, GroupName, GroupPoll, GroupReset, MovedOffset, Offset,
-    StartPosition, TopicPartition,
+use logmill_model::{GroupName, Offset, StartPosition};
+use logmill_wire::{
+    ErrorCode, GroupAssignment, GroupDescription, GroupPoll, GroupReset, MovedOffset,
+    TopicPartition, ops,
 };
-use logmill_wire::{ErrorCode, ops};
 
 use super::call_once;
 use crate::subscriber::position;

@@ -1,10 +1,11 @@
 //! Moving a topic between the shards of a cluster.
 
 use bytes::{Bytes, BytesMut};
-use logmill_model::{
-    MoveStep, Offset, ShardId, StartPosition, TopicDescription, TopicName, TopicPartition,
+use logmill_model::{Offset, ShardId, StartPosition, TopicName};
+use logmill_wire::limits::COPY_BYTES_MAX;
+use logmill_wire::{
+    Data, Frame, MoveStep, Response, TopicDescription, TopicPartition, Upload, ops,
 };
-use logmill_wire::{Data, Frame, Response, Upload, limits::COPY_BYTES_MAX, ops};
 use tokio::task::JoinSet;
 
 use super::{call_once, send, unexpected_response};

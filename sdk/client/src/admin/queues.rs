@@ -1,7 +1,6 @@
 //! Queue polling.
 
-use logmill_model::{QueuePoll, QueueReply};
-use logmill_wire::ops;
+use logmill_wire::{QueuePoll, QueueReply, ops};
 
 use crate::{Admin, Error};
 

@@ -1,10 +1,10 @@
 //! Record traces and replays.
 
-use logmill_model::{
-    DecisionQuery, DecisionsPage, Offset, ReplayDescription, ReplayId, ReplayRequest, ReplayState,
-    TopicName, Trace,
+use logmill_model::{Offset, TopicName};
+use logmill_wire::{
+    DecisionQuery, DecisionsPage, ReplayDescription, ReplayId, ReplayRequest, ReplayState, Trace,
+    ops,
 };
-use logmill_wire::ops;
 
 use crate::{Admin, Error};
 

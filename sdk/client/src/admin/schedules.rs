@@ -1,10 +1,10 @@
 //! Delayed records and cron schedules.
 
-use logmill_model::{
-    CronDescription, CronEntry, CronName, DelayedRecord, ScheduleDescription, ScheduleId,
-    ScheduleRequest, SchedulesPage, TopicName,
+use logmill_model::{CronName, ScheduleId, TopicName};
+use logmill_wire::{
+    CronDescription, CronEntry, DelayedRecord, ErrorCode, ScheduleDescription, ScheduleRequest,
+    SchedulesPage, ops,
 };
-use logmill_wire::{ErrorCode, ops};
 
 use crate::{Admin, Error};
 

@@ -1,10 +1,12 @@
 //! Tests of control requests and uploads.
 
 use logmill_model::{
-    DiskLevel, LogLevel, ModuleDigest, Offset, PartitionDescription, PolicyChange, RetentionLimit,
-    ShardId, Timestamp, TopicDescription, TopicPolicy,
+    DiskLevel, LogLevel, ModuleDigest, Offset, PolicyChange, RetentionLimit, ShardId, Timestamp,
+    TopicPolicy,
 };
-use logmill_wire::{Fault, Frame, Hello, Message, Welcome, ops};
+use logmill_wire::{
+    Fault, Frame, Hello, Message, PartitionDescription, TopicDescription, Welcome, ops,
+};
 
 use super::*;
 use crate::fake_broker::{FakeBroker, Peer, soon, welcome};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use logmill_model::{ClusterDescription, Rights, TokenDescription, TokenName};
-use logmill_wire::ops;
+use logmill_model::{Rights, TokenDescription, TokenName};
+use logmill_wire::{ClusterDescription, ops};
 
 use crate::{Admin, Error};
 

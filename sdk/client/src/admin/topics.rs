@@ -1,9 +1,7 @@
 //! Topics.
 
-use logmill_model::{
-    PolicyChange, Secret, ShardId, TopicDescription, TopicName, TopicPolicy, WebhookScheme,
-};
-use logmill_wire::ops;
+use logmill_model::{PolicyChange, Secret, ShardId, TopicName, TopicPolicy, WebhookScheme};
+use logmill_wire::{TopicDescription, ops};
 
 use crate::{Admin, Error};
 

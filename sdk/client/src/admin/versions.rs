@@ -1,9 +1,7 @@
 //! Versions and limits of deployments.
 
-use logmill_model::{
-    Deployed, DeploymentName, LimitsChange, ModuleLimits, SettingChange, VersionDescription,
-};
-use logmill_wire::ops;
+use logmill_model::{DeploymentName, LimitsChange, ModuleLimits};
+use logmill_wire::{Deployed, SettingChange, VersionDescription, ops};
 
 use crate::{Admin, Error};
 

@@ -1,7 +1,7 @@
 //! Webhooks.
 
-use logmill_model::{CreateWebhook, DeploymentName, WebhookSecret};
-use logmill_wire::ops;
+use logmill_model::DeploymentName;
+use logmill_wire::{CreateWebhook, WebhookSecret, ops};
 
 use crate::{Admin, Error};
 

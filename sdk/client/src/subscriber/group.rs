@@ -12,10 +12,8 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{
-    GroupAssignment, GroupName, GroupPoll, Offset, StartPosition, TopicName, TopicPartition,
-};
-use logmill_wire::ErrorCode;
+use logmill_model::{GroupName, Offset, StartPosition, TopicName};
+use logmill_wire::{ErrorCode, GroupAssignment, GroupPoll, TopicPartition};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SetOnce, mpsc};
 use tokio::task::JoinSet;

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use logmill_model::{Offset, PartitionDescription, StartPosition, TopicDescription};
+use logmill_model::{Offset, StartPosition};
+use logmill_wire::{PartitionDescription, TopicDescription};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -1,11 +1,11 @@
 //! Tests of reading, against a broker with scripted frames.
 
 use bytes::Bytes;
-use logmill_model::{
-    Compression, Offset, PartitionDescription, RecordBatch, RecordFilter, StartPosition, Timestamp,
+use logmill_model::{Compression, Offset, RecordBatch, RecordFilter, StartPosition, Timestamp};
+use logmill_wire::{
+    Credit, Data, ErrorCode, Fault, Frame, PartitionDescription, Request, Response,
     TopicDescription,
 };
-use logmill_wire::{Credit, Data, ErrorCode, Fault, Frame, Request, Response};
 
 use super::*;
 use crate::fake_broker::{FakeBroker, Peer, Served, data, record, soon};

@@ -11,10 +11,11 @@ use anyhow::{Context as _, anyhow};
 use clap::value_parser;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    DeployRequest, DeploymentName, Message, ModuleLimits, Offset, OutputGrant, StartPosition,
-    Timestamp, TopicName, TopicPolicy, Verdict, World,
+    DeploymentName, Message, ModuleLimits, Offset, OutputGrant, StartPosition, Timestamp,
+    TopicName, TopicPolicy, Verdict, World,
 };
 use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime, Seed};
+use logmill_wire::DeployRequest;
 use parking_lot::Mutex;
 use serde::Serialize;
 

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::{Context as _, ensure};
 use logmill_client::{Client, ConsumedRecord, SubscribeOptions};
-use logmill_model::{
-    Counts, DeadLetterStatus, DeploymentDescription, DeploymentName, FailureReason, Offset, Record,
-    Timestamp, TopicName,
-};
+use logmill_model::{Counts, DeploymentName, FailureReason, Offset, Record, Timestamp, TopicName};
+use logmill_wire::{DeadLetterStatus, DeploymentDescription};
 use serde::Serialize;
 
 use super::example::delivery_id;

@@ -8,10 +8,8 @@ use std::time::Duration;
 use logmill_build::Project;
 use logmill_client::{Admin, Client};
 use logmill_engine::clock::Clock;
-use logmill_model::{
-    DecisionQuery, DeploymentDescription, DeploymentName, ModuleLogLine, StartPosition, Timestamp,
-    TracedDecision, World,
-};
+use logmill_model::{DeploymentName, StartPosition, Timestamp, World};
+use logmill_wire::{DecisionQuery, DeploymentDescription, ModuleLogLine, TracedDecision};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 

@@ -6,7 +6,8 @@ use logmill_client::{
     Admin, Client, ConsumedRecord, DeadLetterStatus, Error, ErrorCode, Offset, SubscribeOptions,
     Subscriber,
 };
-use logmill_model::{DeadLetter, DeploymentDescription, DeploymentName, TopicName};
+use logmill_model::{DeadLetter, DeploymentName, TopicName};
+use logmill_wire::DeploymentDescription;
 
 use crate::Result;
 

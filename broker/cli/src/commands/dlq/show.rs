@@ -1,6 +1,7 @@
 //! `logmill dlq show`: prints dead letters with their causes.
 
-use logmill_model::{DeadLetter, DeadLetterStatus, DeploymentName, LaterFailure};
+use logmill_model::{DeadLetter, DeploymentName, LaterFailure};
+use logmill_wire::DeadLetterStatus;
 
 use super::{DeadLetterEntry, DeadLetterPages, reasons};
 use crate::quantity::{counted, format_time};

@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
-use logmill_model::{
-    DeployRequest, Deployed, DeploymentName, ReplayBaseline, ReplayRequest, ReplayState,
-    SettingChange, StartPosition, TopicName, World,
+use logmill_model::{DeploymentName, StartPosition, TopicName, World};
+use logmill_wire::{
+    DeployRequest, Deployed, ReplayBaseline, ReplayRequest, ReplayState, SettingChange,
 };
 
 use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
 use crate::project::{self, Component};
 use crate::quantity::counted;
-use crate::terminal::escaped;
-use crate::{Result, Session, cli, terminal, usage};
+use crate::terminal::{self, escaped};
+use crate::{Result, Session, cli, usage};
 
 pub(crate) use settings::{Flags, parse_unrouted};
 

@@ -2,10 +2,8 @@
 
 use std::fmt::Display;
 
-use logmill_model::{
-    BuiltIn, Counts, DeploymentDescription, Order, OutputGrant, RequestsDescription, World,
-    format_duration,
-};
+use logmill_model::{BuiltIn, Counts, Order, OutputGrant, World, format_duration};
+use logmill_wire::{DeploymentDescription, RequestsDescription};
 
 use crate::commands::binding;
 use crate::quantity::format_bytes;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logmill_client::{Admin, LogQuery};
-use logmill_model::{DeploymentName, LogLevel, ModuleLogLine, Timestamp};
+use logmill_model::{DeploymentName, LogLevel, Timestamp};
+use logmill_wire::ModuleLogLine;
 use serde::Serialize;
 
 use crate::quantity::{format_time, parse_ms};

@@ -1,6 +1,7 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
-use logmill_model::{DeploymentName, MovedLane, ResetRequest, StartPosition, TopicName};
+use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_wire::{MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
 use crate::{Result, Session};

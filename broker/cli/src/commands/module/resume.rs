@@ -1,8 +1,7 @@
 //! `logmill module resume`: resumes a deployment.
 
-use logmill_model::{
-    DeploymentName, LaneDescription, LaneState, LostOffsets, SkippedLane, TopicName,
-};
+use logmill_model::{DeploymentName, TopicName};
+use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane};
 use serde::Serialize;
 
 use crate::{Output, Result, Session};

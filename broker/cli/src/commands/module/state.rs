@@ -2,7 +2,8 @@
 
 use anyhow::bail;
 use clap::Subcommand;
-use logmill_model::{DeploymentName, StateEntry, StateQuery, TopicName};
+use logmill_model::{DeploymentName, TopicName};
+use logmill_wire::{StateEntry, StateQuery};
 
 use crate::record_json::StateJson;
 use crate::{Output, Result, Session, record_text, terminal};

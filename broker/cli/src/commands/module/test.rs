@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord};
-use logmill_model::{ModuleDigest, Record, TopicName, TracedVerdict};
+use logmill_model::{ModuleDigest, Record, TopicName};
 use logmill_wasm::{Runtime, Settings};
+use logmill_wire::TracedVerdict;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -1,9 +1,8 @@
 //! `logmill module versions`, `diff`, `rollback` and `limits`.
 
 use logmill_client::Admin;
-use logmill_model::{
-    DeploymentName, LimitsChange, SettingChange, VersionDescription, format_duration,
-};
+use logmill_model::{DeploymentName, LimitsChange, format_duration};
+use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::{format_value, summary};
 use crate::confirm::ConfirmFlag;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use logmill_client::{LeasedRecord, WorkerOptions};
-use logmill_model::{DeploymentName, Disposition};
+use logmill_model::DeploymentName;
+use logmill_wire::Disposition;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;

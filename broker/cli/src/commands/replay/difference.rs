@@ -1,6 +1,7 @@
 //! Human-readable diffs of a record's outcome.
 
-use logmill_model::{HttpOutput, ReplayDifference, ReplayOutcome, ReplayOutput};
+use logmill_model::HttpOutput;
+use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayOutput};
 use serde_json::Value;
 
 use crate::record_json::OutputJson;
@@ -91,8 +92,8 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::Decision;
     use logmill_model::{FailureReason, Offset};
+    use logmill_wire::Decision;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_log::{Log, StoredBatch};
-use logmill_model::internal::ClaimRecord;
 use logmill_model::{DeploymentId, Offset, PartitionId, RecordRef, RecordSource, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::internal::ClaimRecord;
 use logmill_state::views::recovery::recover;
 use logmill_state::views::view::{AppendPoint, LogChange, View};
 

@@ -4,9 +4,9 @@ use std::pin::pin;
 use std::sync::mpsc::sync_channel;
 use std::task::Poll;
 
-use logmill_model::Outcome;
-use logmill_model::internal::Decision;
+use logmill_state::Outcome;
 use logmill_state::commit::CommitHandle;
+use logmill_wire::Decision;
 
 use super::super::breaker::FailureStreak;
 use super::claims::claiming;

@@ -2,8 +2,8 @@
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use logmill_model::internal::ClaimRecord;
 use logmill_state::clock::Clock;
+use logmill_state::internal::ClaimRecord;
 use logmill_state::testing::MockClock;
 use logmill_wasm::{Claim, SharedStateBackend};
 use tokio::task::JoinSet;

@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::internal::{Decision, DecisionsRecord};
+use logmill_state::internal::DecisionsRecord;
 use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::Decision;
 use proptest::prelude::*;
 
 use super::*;

@@ -1,10 +1,11 @@
 //! Redriven dead letters are handled in order, once, as the original records.
 
-use logmill_model::internal::RecordPosition;
-use logmill_model::{DeadLetterStatus, Header, Timestamp};
+use logmill_model::{Header, Timestamp};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{RedriveCandidate, RedriveOutcome};
+use logmill_state::internal::RecordPosition;
 use logmill_state::seed::key_hash;
+use logmill_wire::DeadLetterStatus;
 
 use super::*;
 use crate::lanes::redrive::redrive;

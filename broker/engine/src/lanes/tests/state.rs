@@ -1,6 +1,6 @@
 //! A module's state stays consistent with its outputs across crashes.
 
-use logmill_model::internal::StateRecord;
+use logmill_state::internal::StateRecord;
 use logmill_wasm::SharedStateBackend;
 
 use super::*;

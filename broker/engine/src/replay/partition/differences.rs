@@ -2,11 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use logmill_model::internal::{Decision, ReplaysRecord};
-use logmill_model::{
-    Offset, PartitionId, RecordSource, ReplayDifference, ReplayOutcome, ReplayOutput, TopicId,
-    TopicName,
-};
+use logmill_model::{Offset, PartitionId, RecordSource, TopicId, TopicName};
+use logmill_state::internal::ReplaysRecord;
+use logmill_wire::{Decision, ReplayDifference, ReplayOutcome, ReplayOutput};
 
 use super::PartitionReplay;
 use crate::Error;

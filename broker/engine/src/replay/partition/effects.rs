@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::internal::{
-    Decision, DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplaysRecord,
-};
-use logmill_model::{
-    Append, Commit, CommitClass, DeadLetterStatus, Offset, PartitionId, RecordBatch, Rejection,
-    ReplayMode,
-};
+use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
 use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::{
+    DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplaysRecord,
+};
 use logmill_state::views::batches::batches;
 use logmill_state::views::replays::revision_precondition;
+use logmill_state::{Append, Commit, Rejection};
+use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
 use super::PartitionReplay;
 use crate::Error;

@@ -1,12 +1,12 @@
 //! Tests commit ordering and preconditions, and that rejected commits change nothing.
 
-use logmill_model::internal::{CursorRecord, CursorsRecord, DeploymentRecord, TopicRecord};
 use logmill_model::{
     Compression, Counts, DeploymentId, DesiredState, LaneId, ModuleLimits, Record, RecordBatch,
     TopicId, World,
 };
 
 use super::*;
+use crate::internal::{CursorRecord, CursorsRecord, DeploymentRecord, TopicRecord};
 
 const NOW: Timestamp = Timestamp(1_000);
 
@@ -197,7 +197,7 @@ fn an_internal_topic_accepts_only_records_of_its_layout() {
 }
 
 fn start(partition: PartitionId, offset: u64) -> Commit {
-    let start = logmill_model::internal::StartRecord { offset: Offset(offset) };
+    let start = crate::internal::StartRecord { offset: Offset(offset) };
     let record = SegmentsRecord::Start(partition, Some(start)).encode();
     let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record]).unwrap());
     Commit { appends: vec![append], ..Commit::default() }

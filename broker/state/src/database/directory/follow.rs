@@ -6,19 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::Contents;
-use logmill_model::internal::{
-    CatalogRecord, Moving, PlacedName, PlacementRecord, ShardContents, TokensRecord,
-};
-use logmill_model::{
-    Append, Commit, CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy,
-};
+use logmill_model::{CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Directory;
-use crate::Error;
 use crate::database::{CatalogChange, Database};
+use crate::internal::{
+    CatalogRecord, Moving, PlacedName, PlacementRecord, ShardContents, TokensRecord,
+};
 use crate::views::catalog::CatalogCopy;
+use crate::{Append, Commit, Error};
 
 /// How long to wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -183,10 +181,10 @@ impl Database {
 mod tests {
     use std::collections::BTreeMap;
 
-    use logmill_model::internal::{NameClaim, TopicRecord};
     use logmill_model::{Offset, Timestamp};
 
     use super::*;
+    use crate::internal::{NameClaim, TopicRecord};
     use crate::views::view::{AppendPoint, View as _};
 
     fn topic(name: &str) -> PlacedName {

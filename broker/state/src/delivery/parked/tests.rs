@@ -1,10 +1,10 @@
 //! Compares the queue with a linear-search model.
 
-use logmill_model::internal::FailedAttempts;
 use proptest::prelude::*;
 
 use super::super::RecordInfo;
 use super::*;
+use crate::internal::FailedAttempts;
 
 fn failed(retry_at: u64) -> Option<FailedAttempts> {
     let at = Timestamp(1);

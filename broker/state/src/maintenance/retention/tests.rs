@@ -2,7 +2,6 @@
 
 use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::internal::{CatalogRecord, VersionRecord};
 use logmill_model::{
     Backoff, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Idempotency,
     ModuleDigest, ModuleLimits, Order, PolicyChange, Record, StartPosition, TopicPolicy, Unrouted,
@@ -12,6 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::Clock;
+use crate::internal::{CatalogRecord, VersionRecord};
 use crate::testing::{Disk as _, MockClock, wait};
 
 const TOPIC: TopicId = TopicId(16);

@@ -1,10 +1,10 @@
 //! Producer checkpoints. A checkpoint holds the changes since the previous one, in chunks that fit
 //! a commit. The last chunk names the entry up to which the checkpoint is complete.
 
-use logmill_model::internal::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 use logmill_model::{Csn, PartitionId, Timestamp};
 
 use super::{Key, Producer, Producers, SEQUENCES_BYTES};
+use crate::internal::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 use crate::limits::CHECKPOINT_RECORDS_MAX;
 
 /// The part of a checkpoint that is not written yet.

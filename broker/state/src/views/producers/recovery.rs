@@ -4,10 +4,10 @@
 
 use std::collections::VecDeque;
 
-use logmill_model::internal::{ProducerRecord, ProducersRecord, SequencesRecord};
 use logmill_model::{Envelope, PartitionId};
 
 use super::{Key, Producer, Producers, Sequences, is_next, sequenced};
+use crate::internal::{ProducerRecord, ProducersRecord, SequencesRecord};
 
 impl Producers {
     /// Applies a record of `_producers`. Records come in the order of the topic.

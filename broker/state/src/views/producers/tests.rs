@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::internal::ProducersRecord;
 use logmill_model::{Compression, Offset};
 use proptest::prelude::*;
 
 use super::*;
+use crate::internal::ProducersRecord;
 
 const DAY: u64 = 24 * 3600 * 1000;
 

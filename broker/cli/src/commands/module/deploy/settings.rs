@@ -6,9 +6,10 @@ use std::str::FromStr;
 use anyhow::anyhow;
 use logmill_build::project::{Deploy, Grant};
 use logmill_model::{
-    Backoff, DeployRequest, DeploymentName, Idempotency, ModuleDigest, Order, OutputGrant,
-    StartPosition, TopicName, Unrouted, World,
+    Backoff, DeploymentName, Idempotency, ModuleDigest, Order, OutputGrant, StartPosition,
+    TopicName, Unrouted, World,
 };
+use logmill_wire::DeployRequest;
 
 use crate::quantity::{parse_assignment, parse_bytes, parse_ms};
 use crate::{Result, usage};

@@ -1,9 +1,7 @@
 //! The status of dead letters, and the results of redrive and purge requests.
 
+use logmill_model::{DeploymentName, Offset, RecordSource, named_enum};
 use serde::{Deserialize, Serialize};
-
-use crate::forms::named_enum;
-use crate::{DeploymentName, Offset, RecordSource};
 
 named_enum! {
     /// The status of a dead letter. Its index is its mark in `_letters`.

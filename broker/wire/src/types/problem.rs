@@ -1,10 +1,11 @@
 //! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
-use crate::forms::named_enum;
-use crate::{
-    BrokerStatus, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription,
-    DeploymentDescription, DeploymentName, DeploymentStatus, DiskLevel, LaneDescription, LaneState,
+use logmill_model::{
+    CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel,
+    named_enum,
 };
+
+use crate::{BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState};
 
 named_enum! {
     /// A kind of problem, the most urgent first.

@@ -1,9 +1,9 @@
 //! `_groups`: the committed offsets of consumer groups.
 
+use logmill_model::{Error, GroupName, Offset, PartitionId, Record, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, key_parts};
-use crate::{Error, GroupName, Offset, PartitionId, Record, Timestamp, TopicId};
 
 const COMMITTED: Kind = Kind(27, "group offset");
 

@@ -5,14 +5,13 @@ mod output;
 use std::fmt;
 use std::str::FromStr;
 
+use logmill_model::{
+    DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
+    TopicName, named_enum, parse_by_name, serialize_as_text,
+};
 use serde::{Deserialize, Serialize};
 
-use crate::forms::{named_enum, parse_by_name, serialize_as_text};
-use crate::internal::Decision;
-use crate::{
-    DeployRequest, DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition,
-    Timestamp, TopicName, TracedVerdict,
-};
+use crate::{Decision, DeployRequest, TracedVerdict};
 
 pub use output::ReplayOutput;
 

@@ -1,9 +1,9 @@
 //! `_state`: module state of the lanes, one partition per deployment.
 
 use bytes::Bytes;
+use logmill_model::{Error, PartitionId, Record};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
-use crate::{Error, PartitionId, Record};
 
 const STATE: Kind = Kind(21, "state record");
 
@@ -44,8 +44,9 @@ impl StateRecord {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::TopicId;
+
     use super::*;
-    use crate::TopicId;
 
     #[test]
     fn a_state_record_has_golden_bytes() {

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use logmill_model::{Header, HeaderRole, Offset, Record, Timestamp};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::{Header, HeaderRole, Offset, Record, Timestamp};
 
 /// Bytes as JSON: a string if they are UTF-8, else `{"base64":"…"}`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,13 +9,13 @@
 //! All records of one lease are stored in one internal record.
 
 use bytes::{Buf, BufMut};
+use logmill_model::{
+    Counts, DeploymentId, Error, LaneId, Offset, PartitionId, Record, Timestamp, TopicId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
-use crate::{
-    Counts, DeploymentId, Error, LaneId, Offset, PartitionId, Record, RevisionKey, Timestamp,
-    TopicId,
-};
+use crate::RevisionKey;
 
 const CURSOR: Kind = Kind(4, "cursor");
 const PARKED: Kind = Kind(12, "parked record");

@@ -1,10 +1,9 @@
 //! The trace of a record. Field names are those of the CLI's JSON.
 
+use logmill_model::{
+    DeploymentName, FailureReason, Offset, StartPosition, Timestamp, TopicName, named_enum,
+};
 use serde::{Deserialize, Serialize};
-
-use crate::forms::named_enum;
-use crate::internal::Decision;
-use crate::{DeploymentName, FailureReason, Offset, StartPosition, Timestamp, TopicName};
 
 /// The attempts at a record, and the consumers that have yet to handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,6 +161,70 @@ impl From<Decision> for TracedVerdict {
             Decision::Retried(_) => Self::Retry,
             Decision::DeadLettered(_) => Self::DeadLetter,
             Decision::Duplicate => Self::Duplicate,
+        }
+    }
+}
+
+/// The outcome of an attempt. Encoded as its kind and its reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(into = "(u8, u8)", from = "(u8, u8)")]
+pub enum Decision {
+    /// The module handled it.
+    Done,
+    /// The module dropped it.
+    Dropped,
+    /// It failed and will be retried.
+    Retried(FailureReason),
+    /// It failed and became a dead letter.
+    DeadLettered(FailureReason),
+    /// Another record had claimed its idempotency key: the module was not called.
+    Duplicate,
+    /// The record has passed through too many modules: the module was not called.
+    TooManyHops,
+    /// Its TTL had expired: it was dropped, and the module was not called.
+    Expired,
+}
+
+impl Decision {
+    /// Why it failed, or was dropped without a call.
+    pub fn reason(self) -> Option<FailureReason> {
+        match self {
+            Self::Retried(reason) | Self::DeadLettered(reason) => Some(reason),
+            Self::TooManyHops => Some(FailureReason::Hops),
+            Self::Expired => Some(FailureReason::Expired),
+            Self::Done | Self::Dropped | Self::Duplicate => None,
+        }
+    }
+}
+
+impl From<Decision> for (u8, u8) {
+    fn from(decision: Decision) -> Self {
+        match decision {
+            Decision::Done => (0, 0),
+            Decision::Dropped => (1, 0),
+            Decision::Retried(reason) => (2, reason as u8),
+            Decision::DeadLettered(reason) => (3, reason as u8),
+            Decision::Duplicate => (4, 0),
+            // An older broker reads this as a dropped record.
+            Decision::TooManyHops => (1, FailureReason::Hops as u8),
+            Decision::Expired => (1, FailureReason::Expired as u8),
+        }
+    }
+}
+
+impl From<(u8, u8)> for Decision {
+    fn from((kind, reason): (u8, u8)) -> Self {
+        // Reasons of newer brokers decode as an error; the dead letter has the actual one.
+        let reason = FailureReason::ALL.get(usize::from(reason)).copied();
+        let reason = reason.unwrap_or(FailureReason::Error);
+        match kind {
+            0 => Self::Done,
+            1 if reason == FailureReason::Hops => Self::TooManyHops,
+            1 if reason == FailureReason::Expired => Self::Expired,
+            1 => Self::Dropped,
+            2 => Self::Retried(reason),
+            3 => Self::DeadLettered(reason),
+            _ => Self::Duplicate,
         }
     }
 }

@@ -3,14 +3,17 @@
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
 
+use logmill_model::{
+    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, Timestamp,
+    TopicId,
+};
+use logmill_wire::{
+    ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, VersionRecord, key_parts};
-use crate::{
-    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, ReplayBaseline,
-    ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState, RevisionKey, Timestamp,
-    TopicId,
-};
+use crate::RevisionKey;
 
 const REPLAY: Kind = Kind(24, "replay");
 const PROGRESS: Kind = Kind(25, "replay progress");
@@ -161,9 +164,10 @@ fn progress_key(id: ReplayId, PartitionId { topic, index }: PartitionId) -> Stri
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use logmill_model::Header;
+    use logmill_wire::{Decision, ReplayOutcome, ReplayOutput, ReplayVerdict};
 
     use super::*;
-    use crate::{Header, ReplayOutcome, ReplayOutput, ReplayVerdict, internal::Decision};
 
     const SOURCE: PartitionId = PartitionId::new(TopicId(17), 2);
 

@@ -1,8 +1,7 @@
 //! Every change of durable state is one [`Commit`] to the sequencer, and has one [`Outcome`].
 
 use bytes::Bytes;
-
-use crate::{
+use logmill_model::{
     BatchKeys, CommitClass, Csn, DuplicateRecord, Epoch, Offset, OutputSources, PartitionId,
     ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
 };
@@ -177,7 +176,7 @@ pub enum Rejection {
     /// The append is a duplicate of one so old that its offset is no longer known.
     #[error(
         "batch {sequence} of producer {producer} was already appended to {partition}, before its last {known} batches there; its offset is no longer known",
-        known = crate::limits::PRODUCER_BATCHES_MAX
+        known = logmill_model::limits::PRODUCER_BATCHES_MAX
     )]
     ExpiredDuplicate {
         /// The producer.

@@ -4,9 +4,9 @@
 //! them. The time of a claim is that of its entry.
 
 use bytes::{Buf, BufMut, Bytes};
+use logmill_model::{Error, Offset, PartitionId, Record};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
-use crate::{Error, Offset, PartitionId, Record};
 
 const CLAIM: Kind = Kind(20, "claim record");
 const CLAIM_BYTES: usize = PARTITION_BYTES + 8;
@@ -49,8 +49,9 @@ impl ClaimRecord {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::TopicId;
+
     use super::*;
-    use crate::TopicId;
 
     #[test]
     fn a_claim_has_golden_bytes() {

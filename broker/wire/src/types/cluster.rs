@@ -1,8 +1,7 @@
 //! Cluster metadata for clients.
 
+use logmill_model::{Offset, ShardId};
 use serde::{Deserialize, Serialize};
-
-use crate::{Offset, ShardId};
 
 /// The brokers that share a log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,9 @@
 //! The outputs of replayed records.
 
 use bytes::Bytes;
+use logmill_model::byte_string::ByteString;
+use logmill_model::{Header, HttpOutput, Record, TopicName};
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::byte_string::ByteString;
-use crate::{Header, HttpOutput, Record, TopicName};
 
 /// An output of a replayed record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

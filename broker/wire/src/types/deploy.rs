@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
+use logmill_model::{
     Backoff, BuiltIn, DeploymentName, Idempotency, ModuleDigest, Offset, Order, OutputGrant,
     StartPosition, TopicName, Unrouted, World,
 };
+use serde::{Deserialize, Serialize};
 
 /// A deploy request. A None setting is inherited from the previous version, or else the defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
 //! Queries of module state, and their results.
 
 use bytes::Bytes;
+use logmill_model::{DeploymentName, TopicName, byte_string};
 use serde::{Deserialize, Serialize};
-
-use crate::{DeploymentName, TopicName, byte_string};
 
 /// A query for a deployment's module state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,9 +15,10 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut};
+use logmill_model::{Error, Offset, PartitionId, Record};
+use logmill_wire::DeadLetterStatus;
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
-use crate::{DeadLetterStatus, Error, Offset, PartitionId, Record};
 
 const MARKS: Kind = Kind(22, "letters record");
 const KEY_BYTES: usize = PARTITION_BYTES + 8;
@@ -140,10 +141,10 @@ impl DeadLettersRecord {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::TopicId;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::TopicId;
 
     const ALL: Range<u64> = 0..DeadLetterMarks::BLOCK_OFFSETS;
 

@@ -1,9 +1,7 @@
 //! Consumer groups, whose members share the partitions of topics.
 
+use logmill_model::{GroupName, Offset, ShardId, StartPosition, TopicName, named_enum};
 use serde::{Deserialize, Serialize};
-
-use crate::forms::named_enum;
-use crate::{GroupName, Offset, ShardId, StartPosition, TopicName};
 
 named_enum! {
     /// The state of a group.

@@ -1,9 +1,10 @@
 //! `_audit`: administrative changes and denied requests.
 
+use logmill_model::{Error, Record};
+use logmill_wire::AuditEntry;
 use serde::{Deserialize, Serialize};
 
 use super::Kind;
-use crate::{AuditEntry, Error, Record};
 
 const AUDIT: Kind = Kind(44, "audit entry");
 

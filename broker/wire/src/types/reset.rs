@@ -1,8 +1,7 @@
 //! Resetting a deployment's cursors. Field names are those of the CLI's JSON.
 
+use logmill_model::{DeploymentName, Offset, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
-
-use crate::{DeploymentName, Offset, StartPosition, TopicName};
 
 /// Resets cursors of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

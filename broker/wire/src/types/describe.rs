@@ -2,14 +2,12 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
-use crate::forms::named_enum;
-use crate::{
-    CorruptionDescription, Counts, Csn, DeploymentName, DeploymentSettings, DiskLevel, DiskUsage,
+use logmill_model::{
+    CorruptionDescription, Counts, DeploymentName, DeploymentSettings, DiskLevel, DiskUsage,
     LogLevel, ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TopicName, TopicPolicy,
-    WebhookScheme, World,
+    WebhookScheme, World, named_enum,
 };
+use serde::{Deserialize, Serialize};
 
 /// A topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,21 +235,6 @@ impl LaneDescription {
     pub const NO_WORKER: &str = "no worker has polled for its records in the last minute";
 }
 
-/// A module that was uploaded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModuleDescription {
-    /// Its digest.
-    pub digest: ModuleDigest,
-    /// Its size in bytes.
-    pub bytes: u64,
-    /// The worlds that it exports.
-    pub worlds: Vec<World>,
-    /// The interfaces it imports.
-    pub imports: Vec<String>,
-    /// Compile time in milliseconds; 0 if the compiled code was cached.
-    pub compile_ms: u64,
-}
-
 /// A line of a module's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleLogLine {
@@ -300,23 +283,6 @@ pub struct BackupProgress {
     pub done_bytes: u64,
     /// Approximate total.
     pub total_bytes: u64,
-}
-
-/// A finished backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupReport {
-    /// Its directory, on the broker's machine.
-    pub to: String,
-    /// The newest commit in the backup.
-    pub csn: Csn,
-    /// Number of files.
-    pub files: u64,
-    /// Total size in bytes.
-    pub bytes: u64,
-    /// Bytes that were copied by this backup.
-    pub copied_bytes: u64,
-    /// How long it took, in milliseconds.
-    pub elapsed_ms: u64,
 }
 
 /// The status of the broker.

@@ -1,8 +1,9 @@
 //! Versions of a deployment. Field names are those of the CLI's JSON.
 
+use logmill_model::{ModuleDigest, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::{ModuleDigest, SettingChange, Timestamp};
+use crate::SettingChange;
 
 /// A version of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

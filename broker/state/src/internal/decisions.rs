@@ -4,11 +4,11 @@
 //! share one range, so a run without failures takes about ten bytes. Decisions are never changed or
 //! compacted; they are removed together with the records that they describe.
 
+use logmill_model::{Error, Offset, PartitionId, Record, Timestamp, serialize_as_array};
+use logmill_wire::Decision;
 use serde::{Deserialize, Serialize};
 
 use super::Kind;
-use crate::forms::serialize_as_array;
-use crate::{Error, FailureReason, Offset, PartitionId, Record, Timestamp};
 
 const DECISIONS: Kind = Kind(23, "decisions record");
 
@@ -55,39 +55,7 @@ pub struct DecisionRange {
     pub outputs: Vec<(u32, u32)>,
 }
 
-/// The outcome of an attempt. Encoded as its kind and its reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(into = "(u8, u8)", from = "(u8, u8)")]
-pub enum Decision {
-    /// The module handled it.
-    Done,
-    /// The module dropped it.
-    Dropped,
-    /// It failed and will be retried.
-    Retried(FailureReason),
-    /// It failed and became a dead letter.
-    DeadLettered(FailureReason),
-    /// Another record had claimed its idempotency key: the module was not called.
-    Duplicate,
-    /// The record has passed through too many modules: the module was not called.
-    TooManyHops,
-    /// Its TTL had expired: it was dropped, and the module was not called.
-    Expired,
-}
-
 serialize_as_array!(DecisionRange [from, count, attempt, decision, outputs]);
-
-impl Decision {
-    /// Why it failed, or was dropped without a call.
-    pub fn reason(self) -> Option<FailureReason> {
-        match self {
-            Self::Retried(reason) | Self::DeadLettered(reason) => Some(reason),
-            Self::TooManyHops => Some(FailureReason::Hops),
-            Self::Expired => Some(FailureReason::Expired),
-            Self::Done | Self::Dropped | Self::Duplicate => None,
-        }
-    }
-}
 
 impl DecisionRange {
     /// Whether each of its records has written to these partitions, in this order.
@@ -103,38 +71,6 @@ impl DecisionRange {
             }
         }
         writes.is_empty()
-    }
-}
-
-impl From<Decision> for (u8, u8) {
-    fn from(decision: Decision) -> Self {
-        match decision {
-            Decision::Done => (0, 0),
-            Decision::Dropped => (1, 0),
-            Decision::Retried(reason) => (2, reason as u8),
-            Decision::DeadLettered(reason) => (3, reason as u8),
-            Decision::Duplicate => (4, 0),
-            // An older broker reads this as a dropped record.
-            Decision::TooManyHops => (1, FailureReason::Hops as u8),
-            Decision::Expired => (1, FailureReason::Expired as u8),
-        }
-    }
-}
-
-impl From<(u8, u8)> for Decision {
-    fn from((kind, reason): (u8, u8)) -> Self {
-        // Reasons of newer brokers decode as an error; the dead letter has the actual one.
-        let reason = FailureReason::ALL.get(usize::from(reason)).copied();
-        let reason = reason.unwrap_or(FailureReason::Error);
-        match kind {
-            0 => Self::Done,
-            1 if reason == FailureReason::Hops => Self::TooManyHops,
-            1 if reason == FailureReason::Expired => Self::Expired,
-            1 => Self::Dropped,
-            2 => Self::Retried(reason),
-            3 => Self::DeadLettered(reason),
-            _ => Self::Duplicate,
-        }
     }
 }
 
@@ -267,8 +203,11 @@ pub struct AttemptOutcome {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::TopicId;
+
+    use logmill_model::FailureReason;
+
     use super::*;
-    use crate::TopicId;
 
     const SOURCE: PartitionId = PartitionId::new(TopicId(16), 3);
     const A: PartitionId = PartitionId::new(TopicId(17), 0);

@@ -10,10 +10,11 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut, Bytes};
+use logmill_model::{
+    DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId,
+    serialize_as_text,
+};
 use serde::{Deserialize, Serialize};
-
-use crate::forms::serialize_as_text;
-use crate::{DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId};
 
 /// A request that settles leased records and leases new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,7 +129,7 @@ pub struct LeasedRecords {
     /// The lease of each record, in batch order.
     pub leases: Vec<LeaseDescription>,
     /// An uncompressed record batch.
-    #[serde(with = "crate::byte_string")]
+    #[serde(with = "logmill_model::byte_string")]
     pub batch: Bytes,
     /// The batch's CRC-32C.
     pub crc: u32,

@@ -17,13 +17,13 @@
 //! for a while. A snapshot holds only the offsets of delayed records, not the records.
 
 use bytes::{Buf, BufMut, Bytes};
+use logmill_model::{
+    CronName, Error, Offset, PartitionId, Record, RecordRef, ScheduleId, Timestamp, TopicId,
+};
+use logmill_wire::CronEntry;
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
-use crate::{
-    CronEntry, CronName, Error, Offset, PartitionId, Record, RecordRef, ScheduleId, Timestamp,
-    TopicId,
-};
 
 const SCHEDULE: Kind = Kind(40, "delayed record");
 const DELIVERED: Kind = Kind(41, "delivery marker");
@@ -223,8 +223,9 @@ fn places(body: &[u8]) -> Result<Vec<ScheduleLocation>, Error> {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::{Epoch, Header, RecordBatch, ShardId};
+
     use super::*;
-    use crate::{Epoch, Header, RecordBatch, ShardId};
 
     fn decoded(record: &Record) -> Result<SchedulesRecord, Error> {
         let batch = RecordBatch::from_records([record]).unwrap().plain().unwrap();

@@ -1,9 +1,7 @@
 //! Entries of the audit log. Field names are those of the CLI's JSON.
 
+use logmill_model::{Timestamp, named_enum};
 use serde::{Deserialize, Serialize};
-
-use crate::Timestamp;
-use crate::forms::named_enum;
 
 named_enum! {
     /// The protocol of a request.

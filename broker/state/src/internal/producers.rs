@@ -4,10 +4,12 @@
 //! outlives them: a checkpoint means that it has the state of all producers as of an entry.
 //! Recovery loads that state and then reads only the envelopes of later entries.
 
+use logmill_model::{
+    Csn, Error, PartitionId, ProducerName, Record, SequencedBatch, Timestamp, TopicId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, key_parts};
-use crate::{Csn, Error, PartitionId, ProducerName, Record, SequencedBatch, Timestamp, TopicId};
 
 const PRODUCER: Kind = Kind(9, "producer");
 const SEQUENCES: Kind = Kind(10, "sequences");
@@ -96,9 +98,9 @@ impl ProducersRecord {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use logmill_model::{DuplicateRecord, Offset};
 
     use super::*;
-    use crate::{DuplicateRecord, Offset};
 
     fn round_trip(record: &ProducersRecord) -> (Bytes, Option<Bytes>) {
         let encoded = record.encode();

@@ -1,0 +1,87 @@
+//! The records of the broker's internal topics.
+//!
+//! The record's type determines the form of its key. Its value begins with two bytes, type and
+//! version, followed by a CBOR map (RFC 8949) with the struct's field names. Later versions add
+//! fields and never rename one. A record without a value deletes its key.
+//!
+//! | type | struct | topic | key |
+//! |---:|---|---|---|
+//! | 1 | [`TopicRecord`] | `_catalog` | `topic/NAME` |
+//! | 2 | [`DeploymentRecord`] | `_catalog` | `deployment/NAME` |
+//! | 3 | [`VersionRecord`] | `_catalog` | `version/NAME/NUMBER` |
+//! | 4 | [`CursorRecord`] | `_cursors` | deployment u64, topic u64, partition u32, big-endian |
+//! | 5 | [`StartRecord`] | `_segments` | `start/TOPIC ID/PARTITION` |
+//! | 6 | [`SegmentRecord`] | `_segments` | `segment/FILE` |
+//! | 7 | [`RemovedRecord`] | `_segments` | `removed` |
+//! | 8 | [`AcceptedRecord`] | `_segments` | `accepted/POSITION/FILE` |
+//! | 9 | [`ProducerRecord`] | `_producers` | `producer/ID` |
+//! | 10 | [`SequencesRecord`] | `_producers` | `sequences/ID/TOPIC ID/PARTITION` |
+//! | 11 | [`CheckpointRecord`] | `_producers` | `checkpoint` |
+//! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
+//! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
+//! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
+//! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and the module's key |
+//! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
+//! | 23 | [`DecisionsRecord`] | `_decisions` | none |
+//! | 24 | [`ReplayRecord`] | `_replays` | `replay/ID` |
+//! | 25 | [`ReplayProgressRecord`] | `_replays` | `progress/ID/TOPIC ID/PARTITION` |
+//! | 26 | [`ReplayDifference`](logmill_wire::ReplayDifference) | `_replays` | `difference/ID/TOPIC ID/PARTITION/OFFSET` |
+//! | 27 | [`CommittedRecord`] | `_groups` | `offset/TOPIC ID/PARTITION/GROUP` |
+//! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
+//! | 29 | [`PlacementRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
+//! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
+//! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
+//! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
+//! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
+//! | 43 | [`CronRecord`] | `_schedules` | `cron/NAME` |
+//! | 44 | [`AuditRecord`] | `_audit` | none |
+//!
+//! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
+//!
+//! Records of `_claims` and `_state` are numerous and hold bytes from modules, so they use fields
+//! of fixed length instead of CBOR. Those of `_letters` are bitmaps.
+
+mod audit;
+mod claims;
+mod cursor;
+mod dead_letters;
+mod decisions;
+mod groups;
+mod producers;
+mod replays;
+mod schedules;
+mod state;
+
+use bytes::{Buf, BufMut};
+use logmill_model::{PartitionId, TopicId};
+
+pub use logmill_model::internal::*;
+
+pub use audit::AuditRecord;
+pub use claims::ClaimRecord;
+pub use cursor::{
+    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
+};
+pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
+pub use decisions::{AttemptOutcome, DecisionRange, DecisionsRecord};
+pub use groups::{CommittedRecord, GroupsRecord};
+pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
+pub use replays::{
+    ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
+};
+pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
+pub use state::StateRecord;
+
+/// Bytes of a partition in a key or value.
+const PARTITION_BYTES: usize = 12;
+
+/// Appends a partition, big-endian.
+fn put_partition(bytes: &mut Vec<u8>, partition: PartitionId) {
+    bytes.put_u64(partition.topic.0);
+    bytes.put_u32(partition.index);
+}
+
+/// Reads a partition from the next [`PARTITION_BYTES`], which must exist.
+fn get_partition(bytes: &mut &[u8]) -> PartitionId {
+    PartitionId::new(TopicId(bytes.get_u64()), bytes.get_u32())
+}

@@ -1,0 +1,57 @@
+//! The parameters and results of operations, one file per resource. Field names are those of the wire
+//! format and of the CLI's JSON.
+
+mod audit;
+mod cluster;
+mod dead_letter_status;
+mod deploy;
+mod describe;
+mod group;
+mod module_state;
+mod outgoing_webhook;
+mod problem;
+mod queue;
+mod record_json;
+mod replay;
+mod reset;
+mod schedule;
+mod trace;
+mod version;
+
+pub use audit::{AuditEntry, AuditQuery, Protocol};
+pub use cluster::{BrokerDescription, ClusterDescription, MoveStep};
+pub use dead_letter_status::{
+    DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
+    SkippedDeadLetters,
+};
+pub use deploy::{DeployRequest, Deployed, SettingChange, StartOffset};
+pub use describe::{
+    BackupProgress, BrokerStatus, ClockJump, DeploymentDescription, DeploymentStatus,
+    ExpressionFailures, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
+    PartitionDescription, RequestsDescription, SkippedLane, TopicDescription, UnconfirmedClock,
+};
+pub use group::{
+    GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
+    GroupState, MovedOffset, TopicPartition,
+};
+pub use module_state::{StateEntry, StateKey, StateQuery};
+pub use outgoing_webhook::{CreateWebhook, WebhookSecret};
+pub use problem::{Problem, ProblemKind};
+pub use queue::{
+    Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,
+};
+pub use record_json::{BytesJson, RecordJson, record_from_json};
+pub use replay::{
+    OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
+    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRequest, ReplayState,
+    ReplayVerdict, ReplayVerdicts,
+};
+pub use reset::{MovedLane, ResetRequest};
+pub use schedule::{
+    CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
+};
+pub use trace::{
+    Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedOutput,
+    TracedSource, TracedVerdict, Waiting,
+};
+pub use version::VersionDescription;
