@@ -4,7 +4,7 @@ use bytes::Bytes;
 use logmill_model::{PolicyChange, RetentionLimit, StartPosition, TopicName, TopicPolicy};
 use logmill_wire::{Frame, Request, ResetRequest, Response, StreamKind, ops};
 
-use super::support::{Client, Site};
+use super::support::{Client, Site, audit_entries};
 
 fn topic(name: &str) -> TopicName {
     name.parse().unwrap()
@@ -114,7 +114,24 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         client.call(Request::ModuleLs(ops::ModuleLs)).await,
         Ok(Response::Deployments(Vec::new()))
     );
-    assert_eq!(server.engine().durable_csn(), before);
+    let rejected = [
+        ["operator", "topic.create", "topic exists"],
+        ["operator", "topic.create", "bad request"],
+        ["operator", "topic.create", "bad request"],
+        ["operator", "topic.alter", "unknown topic"],
+        ["operator", "topic.alter", "bad request"],
+        ["operator", "topic.delete", "unknown topic"],
+        ["operator", "module.pause", "unknown deployment"],
+        ["operator", "module.resume", "unknown deployment"],
+        ["operator", "module.resume", "unknown deployment"],
+        ["operator", "module.reset", "unknown deployment"],
+        ["operator", "module.delete", "unknown deployment"],
+    ];
+    let entries = audit_entries(&server, 1 + rejected.len()).await;
+    assert_eq!(entries[0], ["operator", "topic.create", "ok"]);
+    assert_eq!(entries[1..], rejected);
+    let audit_commits = 2 * rejected.len() as u64;
+    assert_eq!(server.engine().durable_csn().0, before.0 + audit_commits);
 }
 
 async fn call_raw(client: &Client, bytes: &[u8]) -> logmill_wire::Fault {

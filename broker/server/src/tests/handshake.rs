@@ -6,7 +6,7 @@ use logmill_wire::{Frame, Hello, Request, StreamKind, VERSION, ops};
 use quinn::ConnectionError;
 use tokio::time::Instant;
 
-use super::support::{Site, soon};
+use super::support::{Site, audit_entries, soon};
 
 fn hello(version: u32, token: &str) -> Hello {
     Hello { version, client: "raw".into(), token: token.into(), shard: logmill_model::ShardId(0) }
@@ -67,7 +67,8 @@ async fn a_bad_hello_closes_the_connection_with_its_code_and_reason() {
         assert!(reason.contains(says), "{reason}");
         assert!(!reason.contains(&token));
     }
-    assert_eq!(server.engine().durable_csn(), before);
+    assert_eq!(audit_entries(&server, 3).await, [["-", "authenticate", "unauthenticated"]; 3]);
+    assert_eq!(server.engine().durable_csn().0, before.0 + 3, "one commit per denial");
     site.client(&server).await;
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use logmill_engine::Options;
 use logmill_log::JournalStore;
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::{Record, RecordBatch, TopicPolicy};
+use logmill_model::{AuditEntry, AuditQuery, Record, RecordBatch, TopicPolicy};
 use logmill_wire::{
     Accepts, Decoded, Decoder, Fault, Frame, FrameType, Hello, Message, Produce, Request, Response,
     StreamKind, TopicDescription, VERSION, Welcome, ops,
@@ -38,6 +38,23 @@ const ANYTHING: Accepts = Accepts::new(&[
 /// The deadline of every wait, far above what any takes.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out")
+}
+
+/// Waits for this many audit entries, and returns the principal, operation and result of all of them.
+pub(crate) async fn audit_entries(server: &Server, count: usize) -> Vec<[String; 3]> {
+    let query = AuditQuery { max: AuditQuery::MAX, ..AuditQuery::default() };
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
+    let entries = soon(async {
+        loop {
+            ticks.tick().await;
+            let entries = server.engine().search_audit(&query).await.unwrap();
+            if entries.len() >= count {
+                return entries;
+            }
+        }
+    });
+    let fields = |entry: AuditEntry| [entry.principal, entry.operation, entry.result];
+    entries.await.into_iter().map(fields).collect()
 }
 
 /// A data directory and the storage that survives restarts.
