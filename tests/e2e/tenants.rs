@@ -52,7 +52,8 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
         "module rollback a.m",
         "replay a.m --version 1 --from earliest --mode shadow",
     ] {
-        tenant.run(line).await.rejected(1, "lacks the deploy right on topic b.pay");
+        let denied = tenant.run(line).await.rejected(1, "forbidden");
+        assert!(!denied.stderr.contains("b.pay"), "{denied}");
     }
     assert!(broker.admin().await.replays().await.unwrap().is_empty());
 }
@@ -181,7 +182,7 @@ async fn a_named_producer_of_foreign_topics_cannot_be_fenced() {
 async fn a_reset_needs_rights_on_the_dead_letter_topic() {
     let (broker, tenant) = start().await;
     broker.deploy("a.m", World::Consumer, &guest("scripted").await, "--on a.in --dlq b.dead").await;
-    tenant.run("module reset a.m --to earliest --yes").await.rejected(1, "topic b.dead");
+    tenant.run("module reset a.m --to earliest --yes").await.rejected(1, "forbidden");
 }
 
 #[tokio::test]

@@ -44,6 +44,7 @@ impl Visitor {
                 self.sign_in_as(token.trim()).await
             }
             _ => {
+                self.peer.authentication_failed(&self.locate(None).await?);
                 let text = "unsupported authorization scheme; send `Authorization: Bearer TOKEN`";
                 Err(Fault::new(ErrorCode::Unauthenticated, text).into())
             }

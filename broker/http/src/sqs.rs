@@ -109,7 +109,8 @@ async fn handle(
         return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
     };
     let (head, body) = request.into_parts();
-    let signature = Signature::read(&head.headers, shard.now())?;
+    let signature = Signature::read(&head.headers, shard.now())
+        .inspect_err(|_| visitor.peer.authentication_failed(&shard))?;
     let max = limits::SQS_REQUEST_BYTES_MAX;
     let (caller, (body, _memory)) = match &signature {
         Some(signature) => {

@@ -17,6 +17,9 @@ use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, limits, metrics};
 
+/// The principal of an audit entry for a request without valid credentials.
+pub(crate) const UNAUTHENTICATED: &str = "-";
+
 /// The SHA-256 of a token. The broker does not store tokens themselves.
 pub type TokenHash = [u8; 32];
 
@@ -168,7 +171,7 @@ impl Peer {
     pub fn authentication_failed(&self, shard: &Arc<Shard>) {
         const OPERATION: &str = "authenticate";
         metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
-        Audit::new(self, shard, "-", OPERATION, "the broker".to_owned())
+        Audit::new(self, shard, UNAUTHENTICATED, OPERATION, "the broker".to_owned())
             .deny(ErrorCode::Unauthenticated);
     }
 

@@ -245,8 +245,19 @@ impl Context {
 
     /// Authorizes and counts the opening of a handle.
     pub(crate) fn open(self, operation: &'static str, permission: &Permission<'_>) -> Result<Self> {
-        self.caller.count(operation, self.authorize(operation, Effect::Read, permission))?;
+        self.look_up(operation, permission, || Ok(()))?;
         Ok(self)
+    }
+
+    /// Authorizes a lookup, and counts its result.
+    pub(crate) fn look_up<T>(
+        &self,
+        operation: &'static str,
+        permission: &Permission<'_>,
+        find: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let authorized = self.authorize(operation, Effect::Read, permission);
+        self.caller.count(operation, authorized.and_then(|()| find()))
     }
 
     /// Converts an error. A missing name may be in another shard.
@@ -283,23 +294,18 @@ impl Context {
         } else {
             self.verify().and_then(|()| Ok(permission.check(self.principal(), self.engine())?))
         };
-        if let Err(Fault {
-            code: code @ (ErrorCode::Forbidden | ErrorCode::Unauthenticated), ..
-        }) = authorized
-        {
-            self.audit(operation, permission).deny(code);
-        }
-        authorized
+        authorized.inspect_err(|fault| self.audit_denial(operation, permission, fault))
     }
 
-    fn audit(&self, operation: &str, permission: &Permission<'_>) -> Audit {
-        Audit::new(
-            self.caller.peer(),
-            &self.shard,
-            self.principal().name(),
-            operation,
-            permission.to_string(),
-        )
+    /// Logs a fault if it is a denial.
+    pub(crate) fn audit_denial(&self, operation: &str, resource: &impl ToString, fault: &Fault) {
+        if matches!(fault.code, ErrorCode::Forbidden | ErrorCode::Unauthenticated) {
+            self.audit(operation, resource.to_string()).deny(fault.code);
+        }
+    }
+
+    fn audit(&self, operation: &str, resource: String) -> Audit {
+        Audit::new(self.caller.peer(), &self.shard, self.principal().name(), operation, resource)
     }
 
     fn start<O: Handler>(self, operation: O) -> Work<O::Response> {
@@ -307,15 +313,27 @@ impl Context {
         if let Err(fault) = self.authorize(O::NAME, operation.effect(), &permission) {
             return Box::pin(std::future::ready(Err(fault)));
         }
-        let audit = (operation.effect() == Effect::Admin)
-            .then(|| (self.audit(O::NAME, &permission), operation.detail()));
+        let resource = permission.to_string();
+        let is_audited = operation.effect() == Effect::Admin;
+        let is_throttled =
+            !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
+        let audit = is_audited.then(|| (self.audit(O::NAME, resource.clone()), operation.detail()));
         let slow_requests = Arc::clone(&self.service().slow_requests);
         let work: Work<O::Response> = Box::pin(async move {
             if O::SCOPE == Scope::FirstShard {
                 self.engine().require_first_shard()?;
             }
+            if is_throttled {
+                self.ready_to_write().await?;
+            }
             let result = operation.run(&self).await;
-            if O::SCOPE == Scope::Broker { Ok(result?) } else { self.confirmed(result).await }
+            let result =
+                if O::SCOPE == Scope::Broker { Ok(result?) } else { self.confirmed(result).await };
+            // The engine denies the settings that a request resolves to.
+            if !is_audited && let Err(fault) = &result {
+                self.audit_denial(O::NAME, &resource, fault);
+            }
+            result
         });
         match audit {
             Some((audit, detail)) => Box::pin(run_audited(work, audit, detail)),

@@ -23,6 +23,7 @@ mod schedules;
 pub(crate) mod topics;
 
 use logmill_engine::Error;
+use logmill_model::{DeploymentName, Right};
 use serde_json::Value;
 
 use crate::caller::Context;
@@ -35,6 +36,16 @@ async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Resul
     let _permit = cx.service().listing.acquire().await;
     let cx = cx.clone();
     tokio::task::spawn_blocking(move || list(&cx)).await.map_err(|_| Error::ShuttingDown)
+}
+
+/// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.
+fn redact_topic(cx: &Context, name: &DeploymentName, error: Error) -> Error {
+    match error {
+        Error::Forbidden { right: Right::Deploy, .. } => {
+            cx.principal().denial(Right::Deploy, &format!("a topic of deployment {name}"))
+        }
+        error => error,
+    }
 }
 
 /// Formats the fields of JSON objects as `key=value`, for the audit log. `name` is the entry's resource.

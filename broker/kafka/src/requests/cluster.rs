@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_model::{Right, ShardId, TopicName};
-use logmill_service::TopicPlacement;
+use logmill_service::{Permission, TopicPlace};
 use tokio::time::Instant;
 
 use super::{NO_EPOCH, NO_OPERATIONS};
 use crate::error::{
-    self, CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED,
-    INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED,
+    self, CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, INVALID_TOPIC,
+    LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED,
 };
 use crate::messages::{
     ClusterNode, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
@@ -30,7 +30,10 @@ pub(crate) async fn metadata(
     request: MetadataRequest,
 ) -> MetadataResponse {
     let places = match request.topics.filter(|names| version > 0 || !names.is_empty()) {
-        None if !session.is_authenticated() => Vec::new(),
+        None if !session.is_authenticated() => {
+            session.peer.authentication_failed(&session.home);
+            Vec::new()
+        }
         None => {
             let visible = session.caller().topics().into_iter();
             visible.map(|(name, place)| (name.to_string(), Ok(place))).collect()
@@ -141,8 +144,9 @@ pub(crate) async fn find_coordinator(
         let text = "Logmill does not support transactions; use an idempotent producer";
         return reject(CLUSTER_AUTHORIZATION_FAILED, text);
     }
-    if !session.caller().principal().has(Right::Consume) {
-        return reject(GROUP_AUTHORIZATION_FAILED, "the token has no right to consume any topic");
+    let permission = Permission::AnyTopic(Right::Consume);
+    if let Err(fault) = session.caller().authorize("group.join", &permission) {
+        return reject(error::group_code(fault.clone()), &fault.text);
     }
     let mut nodes = session.nodes().into_iter();
     let Some(session::Node { id, host, port, .. }) =

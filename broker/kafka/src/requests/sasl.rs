@@ -51,7 +51,10 @@ pub(crate) async fn raw_credentials(
 async fn authenticate(session: &mut Session, credentials: &[u8]) -> bool {
     let text = std::str::from_utf8(credentials).unwrap_or_default();
     let mut parts = text.split('\0').skip(1);
-    let (Some(name), Some(token)) = (parts.next(), parts.next()) else { return false };
+    let (Some(name), Some(token)) = (parts.next(), parts.next()) else {
+        session.peer.authentication_failed(&session.home);
+        return false;
+    };
     let Ok(caller) = session.peer.authenticate(&session.home, Some(name), token).await else {
         tracing::info!(name, "a Kafka client has an unknown or revoked token");
         return false;

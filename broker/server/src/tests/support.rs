@@ -47,7 +47,7 @@ pub(crate) async fn audit_entries(server: &Server, count: usize) -> Vec<[String;
     let entries = soon(async {
         loop {
             ticks.tick().await;
-            let entries = server.engine().search_audit(&query).await.unwrap();
+            let entries = server.engine().audit().search(&query).await.unwrap();
             if entries.len() >= count {
                 return entries;
             }

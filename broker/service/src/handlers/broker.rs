@@ -1,13 +1,13 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
-use logmill_engine::{Error, NewToken};
+use logmill_engine::{Error, NewToken, Principal};
 use logmill_model::{Secret, TokenName};
 use logmill_wire::ops;
 use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::{Result, list, parameters};
-use crate::authentication::{hash_token, random_token};
+use crate::authentication::{UNAUTHENTICATED, hash_token, random_token};
 use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
 
@@ -88,6 +88,11 @@ impl Handler for ops::TokenCreate {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, rights, ttl_ms, aws, replace } = self;
+        if [Principal::Operator.name(), UNAUTHENTICATED].contains(&name.as_str()) {
+            return Err(Error::InvalidParameter(format!(
+                "the token name {name} is reserved for the audit log; choose another name"
+            )));
+        }
         let random =
             || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
         let token = if name == TokenName::anonymous() { String::new() } else { random()? };

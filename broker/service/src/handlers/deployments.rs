@@ -10,7 +10,7 @@ use logmill_wire::ops;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Result, list, parameters};
+use super::{Result, list, parameters, redact_topic};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -133,10 +133,9 @@ impl Handler for ops::ModuleRollback {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .deployments()
-            .rollback(cx.principal(), &self.name, self.to, self.confirmed)
-            .await
+        let deployed =
+            cx.engine().deployments().rollback(cx.principal(), &self.name, self.to, self.confirmed);
+        deployed.await.map_err(|error| redact_topic(cx, &self.name, error))
     }
 }
 

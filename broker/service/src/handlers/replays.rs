@@ -4,7 +4,7 @@ use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::ops;
 use serde_json::json;
 
-use super::{Result, parameters};
+use super::{Result, parameters, redact_topic};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -53,7 +53,13 @@ impl Handler for ops::ReplayStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().replays().create(cx.principal(), self.0).await
+        let versioned = self.0.version.map(|_| self.0.name.clone());
+        cx.engine().replays().create(cx.principal(), self.0).await.map_err(
+            |error| match versioned {
+                Some(name) => redact_topic(cx, &name, error),
+                None => error,
+            },
+        )
     }
 }
 

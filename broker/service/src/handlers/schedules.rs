@@ -13,11 +13,8 @@ impl Handler for ops::ScheduleCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let bytes = BatchBuilder::encoded_bytes(&self.0.record);
-        cx.caller.ready_to_write().await;
-        let schedule = cx.engine().schedules().create(*self.0).await?;
-        cx.caller.record_received(1, bytes);
-        Ok(schedule)
+        cx.caller.record_received(1, BatchBuilder::encoded_bytes(&self.0.record));
+        cx.engine().schedules().create(*self.0).await
     }
 }
 

@@ -12,6 +12,7 @@ use crate::permission::Permission;
 /// A group, for one request.
 pub struct Group {
     cx: Context,
+    operation: &'static str,
     name: GroupName,
 }
 
@@ -32,6 +33,7 @@ impl Caller {
     pub fn group(&self, operation: &'static str, name: GroupName) -> Result<Group> {
         Ok(Group {
             cx: self.coordinator()?.open(operation, &Permission::Member(&name, Vec::new()))?,
+            operation,
             name,
         })
     }
@@ -164,7 +166,11 @@ impl Group {
     async fn confirmed<T>(&self, result: Result<T, Error>) -> Result<T, GroupError> {
         self.cx.engine().confirm().await.and(result).map_err(|error| match error {
             Error::Member(error) => GroupError::Member(error),
-            error => GroupError::Fault(error.into()),
+            error => {
+                let fault = error.into();
+                self.cx.audit_denial(self.operation, &Permission::Group(&self.name), &fault);
+                GroupError::Fault(fault)
+            }
         })
     }
 }

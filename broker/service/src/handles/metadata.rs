@@ -59,8 +59,9 @@ impl Caller {
     /// # Errors
     /// Forbidden, unknown topic.
     pub fn topic(&self, topic: &TopicName) -> Result<TopicPlacement> {
-        self.route(|_| true).open("topic.describe", &Permission::Describe(topic))?;
-        self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+        self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
+            self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+        })
     }
 
     /// Looks up a topic, and waits until `deadline` for one that is new in another shard. With `create`, a

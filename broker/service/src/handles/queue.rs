@@ -42,8 +42,9 @@ impl Caller {
     pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
         let cx = self.route(|engine| engine.queues().settings(&name).is_ok());
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
-        let cx = cx.open("queue.open", &Permission::Queue(right, &name))?;
-        let settings = cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))?;
+        let settings = cx.look_up("queue.open", &Permission::Queue(right, &name), || {
+            cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))
+        })?;
         Ok(Queue { cx, name, settings })
     }
 

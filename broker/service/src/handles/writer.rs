@@ -53,17 +53,20 @@ impl Caller {
         })
     }
 
-    /// Waits until the token's quota allows producing.
-    pub(crate) async fn ready_to_write(&self) {
-        if let Some(throttle) = self.throttle() {
-            throttle.produce.ready().await;
-        }
-    }
-
     pub(crate) fn record_received(&self, records: u32, bytes: usize) {
         metrics::received(self.peer().protocol, records, bytes);
         if let Some(throttle) = self.throttle() {
             throttle.produce.charge(bytes);
+        }
+    }
+}
+
+impl Context {
+    /// Waits until the token's quota allows producing. Fails if the token is no longer valid by then.
+    pub(crate) async fn ready_to_write(&self) -> Result<()> {
+        match self.caller.throttle() {
+            Some(throttle) => Box::pin(self.interruptible(throttle.produce.ready())).await,
+            None => self.verify(),
         }
     }
 }
@@ -109,10 +112,7 @@ impl TopicWriter {
         batches: Vec<Produce>,
     ) -> Result<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
         let Self { cx, topic } = self.clone();
-        if cx.caller.throttle().is_some() {
-            Box::pin(cx.interruptible(cx.caller.ready_to_write())).await?;
-        }
-        cx.verify()?;
+        cx.ready_to_write().await?;
         let received = Instant::now();
         for Produce { batch, .. } in &batches {
             cx.caller.record_received(batch.record_count(), batch.bytes().len());

@@ -162,7 +162,9 @@ pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result
         let text = "no such task is running; list tasks with ListMessageMoveTasks";
         return Err(Error::new(Kind::NoTask, text));
     };
-    source(client, &task.source_arn)?;
+    // The request does not name the queue, so the error must not either.
+    source(client, &task.source_arn)
+        .map_err(|error| Error::new(error.kind, "can't access the source queue of this task"))?;
     task.is_canceled.store(true, Ordering::Relaxed);
     let approximate_number_of_messages_moved = task.moved.load(Ordering::Relaxed);
     Ok(Canceled { approximate_number_of_messages_moved })
