@@ -3,6 +3,7 @@
 
 mod e2e {
     mod acceptance;
+    mod access;
     mod advice;
     mod alerts;
     mod backup;

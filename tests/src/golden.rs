@@ -16,7 +16,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::kafka::{Fields, record};
-use crate::{Connector, DataDir, Setup, http, text};
+use crate::{Connector, DataDir, HttpAnswer, Setup, http, text};
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
 pub const SECRET: &str = "golden-secret";
@@ -103,6 +103,17 @@ impl Credentials {
         operation: &str,
         body: Value,
     ) -> Value {
+        self.try_sqs(broker, time, operation, &body).await.json(200).remove(0)
+    }
+
+    /// Like [`sqs`](Self::sqs), but may fail.
+    pub async fn try_sqs(
+        &self,
+        broker: &Connector,
+        time: Timestamp,
+        operation: &str,
+        body: &Value,
+    ) -> HttpAnswer {
         let body = body.to_string();
         let date = time.to_rfc3339()[..19].replace(['-', ':'], "") + "Z";
         let target = format!("AmazonSQS.{operation}");
@@ -127,7 +138,7 @@ impl Credentials {
             ("x-amz-date", &date),
             ("x-amz-target", &target),
         ];
-        http(broker, "POST /sqs", &headers, body.as_bytes()).await.json(200).remove(0)
+        http(broker, "POST /sqs", &headers, body.as_bytes()).await
     }
 }
 

@@ -1,0 +1,181 @@
+//! The audit log.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use logmill_client::World;
+use logmill_model::{AuditEntry, Protocol};
+use logmill_tests::kafka::{Api, Connection, fields};
+use logmill_tests::{Broker, Cluster, Connector, ObjectStore, guest, http, metric, sqs, until};
+use serde_json::{Value, json};
+
+use super::quic::{Request, status};
+use super::{DENIALS_MAX, audit_entries, console, summary};
+use crate::PROGRAM;
+
+/// Waits for an entry with this summary.
+async fn logged(broker: &Connector, expected: &str) -> AuditEntry {
+    let find =
+        async || audit_entries(broker).await.into_iter().find(|entry| summary(entry) == expected);
+    until(expected, find).await
+}
+
+#[tokio::test]
+async fn the_audit_log_survives_a_crash_and_is_filtered_by_principal_and_time() {
+    let broker = Broker::start(PROGRAM).await;
+    let shop = broker.with_token("shop", "--allow admin --topic shop.*").await;
+    shop.create_topic("shop.orders", 3).await;
+    shop.produce("shop.orders", &["not a change"]).await;
+    assert_eq!(status(&shop, json!({"op": "topic.delete", "topic": "other"})).await, "forbidden");
+    logged(&broker, "shop topic.delete forbidden").await;
+    let before = audit_entries(&broker).await;
+    assert_eq!(
+        before.iter().map(summary).collect::<Vec<_>>(),
+        ["operator token.create ok", "shop topic.create ok", "shop topic.delete forbidden"]
+    );
+    assert_eq!((before[1].protocol, &*before[1].resource), (Protocol::Quic, "topic shop.orders"));
+    assert!(before[1].detail.contains("partitions=3"), "{before:?}");
+
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    let second = before[1].ts.to_rfc3339();
+    for (flags, expected) in [
+        ("", &before[..]),
+        ("--principal shop", &before[1..]),
+        ("--max 1", &before[2..]),
+        (&format!("--from @{second}"), &before[1..]),
+        (&format!("--to @{second}"), &before[..2]),
+        ("--from @2100-01-01T00:00:00Z", &[]),
+    ] {
+        let found: Vec<AuditEntry> =
+            broker.run(&format!("audit {flags} -o json")).await.ok().json();
+        assert_eq!(found, expected, "{flags}");
+    }
+}
+
+#[tokio::test]
+async fn the_audit_log_holds_no_secrets_or_payloads() {
+    let broker = Broker::start(PROGRAM).await;
+    let file = broker.data().path().join("secret");
+    std::fs::write(&file, "hunter2 none").unwrap();
+    std::fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
+    let file = file.display();
+    let flags = format!(
+        "--on in --config password=hunter2 --allow-http example.com --secret key=file:{file}"
+    );
+    broker.deploy("m", World::Consumer, &guest("scripted").await, &flags).await;
+    broker.produce("in", &["hunter2 reject"]).await;
+    broker.described("m", |module| module.counts.dead_lettered == 1).await;
+    broker.run(&format!("dlq edit m 0 --value-file {file}")).await.ok();
+    broker.run(&format!("topic alter in --webhook-secret github:file:{file}")).await.ok();
+    broker.logmill(&["cron", "create", "c", "--on", "in", "0 0 1 1 *", "hunter2"]).await.ok();
+    sqs(&broker, "CreateQueue", &json!({"QueueName": "q", "tags": {"key": "hunter2"}})).await;
+    let token: Value = broker.json("token create app --allow produce --aws").await;
+    let webhook: Value =
+        broker.json("webhook create w --on hooks --url https://example.com/hunter2").await;
+    http(&broker, "GET /topics/in/records", &[("authorization", "Bearer hunter2")], b"").await;
+    logged(&broker, "- authenticate unauthenticated").await;
+
+    let log = broker.run("audit -o json").await.ok().stdout;
+    for operation in ["module.deploy", "dlq.edit", "topic.webhook", "cron.create", "webhook.create"]
+    {
+        assert!(log.contains(operation), "{operation} is not in {log}");
+    }
+    let generated = [&token["token"], &token["secret_key"], &webhook["secret"]];
+    let generated = generated.map(|secret| secret.as_str().unwrap());
+    for secret in generated.into_iter().chain(["hunter2", broker.token()]) {
+        assert!(!log.contains(secret), "{secret} is in {log}");
+    }
+}
+
+#[tokio::test]
+async fn the_console_lists_audit_entries_after_a_restart_and_only_for_administrators() {
+    let broker = Broker::start(PROGRAM).await;
+    let monitor = broker.with_token("monitor", "--allow consume").await;
+    sqs(&broker, "CreateQueue", &json!({"QueueName": "jobs"})).await;
+    let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
+    for (token, is_listed) in [(broker.token(), true), (monitor.token(), false)] {
+        let cookie = console::sign_in(&broker, token).await;
+        let page = http(&broker, "GET /", &[("cookie", &cookie)], b"").await;
+        assert_eq!(page.status, 200);
+        for operation in ["token.create", "module.deploy"] {
+            assert_eq!(page.body.contains(operation), is_listed, "{page:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn denials_are_rate_limited_in_the_audit_log_but_not_in_the_metrics() {
+    let broker = Broker::start(PROGRAM).await;
+    let noisy = broker.with_token("noisy", "--allow produce --topic own").await;
+    for _ in 0..20 {
+        assert_eq!(status(&noisy, json!({"op": "status"})).await, "forbidden");
+    }
+    assert_eq!(status(&noisy, json!({"op": "token.ls"})).await, "forbidden");
+    logged(&broker, "noisy token.ls forbidden").await;
+    let entries = audit_entries(&broker).await;
+    assert_eq!(entries.iter().filter(|entry| entry.operation == "status").count(), DENIALS_MAX);
+    let series = r#"logmill_requests_total{op="status",protocol="quic",result="forbidden"}"#;
+    assert_eq!(metric(&broker, series).await, 20);
+}
+
+#[tokio::test]
+async fn malformed_credentials_are_audited() {
+    let broker = Broker::start(PROGRAM).await;
+    http(&broker, "GET /topics/t/records", &[("authorization", "Basic eA==")], b"").await;
+    let headers =
+        [("authorization", "AWS4-HMAC-SHA256 x"), ("x-amz-target", "AmazonSQS.ListQueues")];
+    http(&broker, "POST /sqs", &headers, b"{}").await;
+    Connection::open(&broker).await.call(Api::SaslAuthenticate, 0, &fields().bytes(b"x")).await;
+    for protocol in [Protocol::Http, Protocol::Sqs, Protocol::Kafka] {
+        let find = async || {
+            audit_entries(&broker).await.into_iter().find(|entry| entry.protocol == protocol)
+        };
+        assert_eq!(
+            summary(&until(protocol.as_str(), find).await),
+            "- authenticate unauthenticated"
+        );
+    }
+}
+
+#[tokio::test]
+async fn denials_that_depend_on_an_earlier_version_are_audited_and_name_no_topic() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow deploy --topic a.*").await;
+    let module = guest("scripted").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on b.pay").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on a.in").await;
+    for request in [
+        json!({"op": "module.rollback", "name": "a.m"}),
+        json!({"op": "replay.start", "name": "a.m", "from": "earliest", "version": 1}),
+    ] {
+        let outcome = Request::control(request.clone()).send(&broker, tenant.token()).await;
+        assert!(outcome.status == "forbidden" && !outcome.text.contains("b.pay"), "{outcome:?}");
+        logged(&broker, &format!("a {} forbidden", request["op"].as_str().unwrap())).await;
+    }
+    let mut kafka = Connection::authenticated(&tenant, "a").await;
+    kafka.call(Api::FindCoordinator, 0, &fields().string("g")).await;
+    logged(&broker, "a group.join forbidden").await;
+}
+
+#[tokio::test]
+async fn a_token_cannot_have_the_name_of_a_built_in_principal() {
+    let broker = Broker::start(PROGRAM).await;
+    let create =
+        json!({"op": "token.create", "name": "operator", "allow": ["produce"], "topic": "*"});
+    assert_eq!(status(&broker, create).await, "bad request");
+}
+
+#[tokio::test]
+async fn a_change_in_a_cluster_has_one_entry_in_the_shard_that_made_it() {
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    let broker = &cluster.brokers[&0];
+    broker.run("topic create t --shard 1").await.ok();
+    broker.run("topic alter t --partitions 2").await.ok();
+    let entries: Vec<AuditEntry> = broker.run("audit -o json").await.ok().json();
+    // The client retries until the new shard has an owner.
+    let decided = entries.iter().filter(|entry| entry.result != "not owner");
+    assert_eq!(
+        decided.map(summary).collect::<Vec<_>>(),
+        ["operator topic.create ok", "operator topic.alter ok"]
+    );
+}

@@ -1,0 +1,83 @@
+//! Grants for topics, groups, deployments and producer names.
+
+use logmill_tests::kafka::Connection;
+use logmill_tests::{Broker, sqs};
+use serde_json::{Value, json};
+
+use super::fixture::add_group;
+use super::quic::{Request, status};
+use crate::PROGRAM;
+
+#[tokio::test]
+async fn each_topic_grant_gives_only_its_right_on_its_pattern() {
+    let broker = Broker::start(PROGRAM).await;
+    let app =
+        broker.with_token("app", "--grant produce:topic:out.* --grant consume:topic:in.*").await;
+    for (topic, produce, subscribe) in [
+        ("out.a", "ok", "forbidden"),
+        ("in.a", "forbidden", "ok"),
+        ("other", "forbidden", "forbidden"),
+    ] {
+        broker.create_topic(topic, 1).await;
+        assert_eq!(Request::produce(topic).send(&broker, app.token()).await.status, produce);
+        assert_eq!(Request::subscribe(topic).send(&broker, app.token()).await.status, subscribe);
+    }
+    assert_eq!(app.admin().await.topics().await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_group_grant_restricts_the_names_of_groups() {
+    const GROUP_AUTHORIZATION_FAILED: i16 = 30;
+    let broker = Broker::start(PROGRAM).await;
+    for topic in ["t", "secret"] {
+        broker.create_topic(topic, 1).await;
+    }
+    let app =
+        broker.with_token("app", "--allow consume --topic t --grant consume:group:app.*").await;
+    for (group, topic, expected) in
+        [("app.a", "t", "ok"), ("other", "t", "forbidden"), ("app.b", "secret", "forbidden")]
+    {
+        add_group(&broker, group, topic).await;
+        assert_eq!(status(&app, json!({"op": "group.describe", "group": group})).await, expected);
+        let joined = Connection::authenticated(&app, "app").await.join(group, "t", b"").await;
+        assert_eq!(joined.err(), (expected != "ok").then_some(GROUP_AUTHORIZATION_FAILED));
+    }
+    assert_eq!(app.json::<Value>("group ls").await["group"], "app.a");
+}
+
+#[tokio::test]
+async fn a_deployment_grant_restricts_the_names_of_deployments_and_queues() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--allow admin --grant deploy:deployment:app.* --grant consume:deployment:shared";
+    let app = broker.with_token("app", flags).await;
+    app.run("queue create app.q --on t").await.ok();
+    assert_eq!(app.run("queue create other --on t").await.code, Some(1));
+    broker.run("queue create shared --on t").await.ok();
+    for (name, pause, receive) in [("app.q", "ok", 403), ("shared", "forbidden", 200)] {
+        assert_eq!(sqs(&app, "ReceiveMessage", &json!({"QueueUrl": name})).await.status, receive);
+        assert_eq!(status(&app, json!({"op": "module.pause", "name": name})).await, pause);
+    }
+    assert_eq!(app.json::<Value>("module ls").await["name"], "app.q");
+}
+
+#[tokio::test]
+async fn a_producer_grant_restricts_the_names_of_producers() {
+    let broker = Broker::start(PROGRAM).await;
+    let app = broker.with_token("app", "--allow produce --grant produce:producer:app-*").await;
+    for (name, expected) in [(Some("app-1"), "ok"), (Some("billing"), "forbidden"), (None, "ok")] {
+        assert_eq!(status(&app, json!({"op": "producer.register", "name": name})).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_restricted_token_cannot_lift_its_restrictions() {
+    let broker = Broker::start(PROGRAM).await;
+    for (name, flags) in [("named", "--grant consume:group:g"), ("limited", "--max-deployments 1")]
+    {
+        let token = broker.with_token(name, &format!("--allow admin {flags}")).await;
+        for (op, name) in [("token.alter", name), ("token.create", "new")] {
+            let request = json!({"op": op, "name": name, "allow": ["admin"], "topic": "*"});
+            assert_eq!(status(&token, request).await, "forbidden");
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! The rows of the native protocol.
+
+use bytes::Bytes;
+use logmill_model::{
+    DeadLetterEdit, DeployRequest, MoveStep, Offset, QueuePoll, RecordBatch, Secret, StartPosition,
+    TopicPartition, WebhookScheme,
+};
+use logmill_tests::{Connector, RawConnection, encoded, guest, record};
+use logmill_wire::{
+    ALPN, Accepts, Frame, FrameType, Message, Produce, ProduceOpen, Response, StreamKind,
+    SubscribeOpen, Upload, ops,
+};
+use serde_json::{Value, json};
+
+use super::Access::{Administrator, Authenticated};
+use super::fixture::{Fixture, OWN, add_group, cron, delay};
+use super::{Outcome, Row, Statuses};
+
+const RESPONSES: Accepts = Accepts::of(&[
+    FrameType::Reply,
+    FrameType::Fault,
+    FrameType::Ack,
+    FrameType::Data,
+    FrameType::Progress,
+]);
+
+pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
+    let replay = fixture.paused_replay(OWN).await;
+    let id = fixture.delayed_record(OWN).await;
+    add_group(&fixture.broker, "acme.native", "acme.in").await;
+    let module = std::fs::read(guest("scripted").await).unwrap();
+    let worker = |op: &str, mut parameters: Value| {
+        parameters["name"] = "acme.worker".into();
+        control(op, parameters)
+    };
+    let group = |op: &str, mut parameters: Value| {
+        parameters["group"] = "acme.native".into();
+        control(op, parameters)
+    };
+    let partition = TopicPartition { topic: "acme.in".parse().unwrap(), partition: 0 };
+    let edit =
+        DeadLetterEdit { name: "acme.worker".parse().unwrap(), partition: 0, offset: Offset(2) };
+    let deploy = DeployRequest {
+        max_attempts: Some(3),
+        ..DeployRequest::new("acme.worker".parse().unwrap(), fixture.digest)
+    };
+    let webhook = ops::TopicWebhook {
+        topic: "acme.new".parse().unwrap(),
+        webhook: Some((WebhookScheme::GitHub, Secret::new("secret"))),
+        confirmed: false,
+    };
+    let none = || json!({});
+    let rights = |right: &str| json!({"name": "new", "allow": [right], "topic": "*"});
+    vec![
+        stream("produce", Request::produce("acme.in")),
+        stream("fetch", Request::subscribe("acme.in")).shows("acme-payload"),
+        upload("module.upload", None, None, module).access(Authenticated),
+        upload("dlq.edit", Some(edit), None, b"new none".to_vec()).audited(),
+        needs_cluster(upload("topic.copy", None, Some(partition.clone()), Vec::new())),
+        control("topic.create", json!({"topic": "acme.new", "partitions": 1})).audited(),
+        control("topic.alter", json!({"topic": "acme.new", "partitions": 2})).audited(),
+        typed(webhook).audited(),
+        needs_cluster(control(
+            "topic.move",
+            json!({"topic": "acme.new", "shard": 1, "step": MoveStep::Begin}),
+        ))
+        .audited(),
+        control("topic.ls", none()).access(Authenticated).shows("acme.in"),
+        control("topic.describe", json!({"topic": "acme.in"})),
+        control("topic.delete", json!({"topic": "acme.new"})).audited(),
+        control("producer.register", none()).access(Authenticated),
+        control("status", none()).access(Administrator).shows("globex.in"),
+        needs_cluster(control("cluster.status", none())).access(Administrator),
+        control("backup", json!({"to": fixture.backup.path()})).access(Administrator).audited(),
+        control("audit.ls", json!({"max": 100})).access(Administrator).shows("topic.delete"),
+        control("token.create", rights("produce")).access(Administrator).audited(),
+        control("token.alter", rights("consume")).access(Administrator).audited(),
+        control("token.ls", none()).access(Administrator).shows("globex.*"),
+        control("token.revoke", json!({"name": "new"})).access(Administrator).audited(),
+        control("trace", json!({"topic": "acme.in", "partition": 0, "offset": 0}))
+            .shows("acme.out"),
+        worker("trace.of", json!({"from": "earliest"})),
+        control("replay.ls", none()).access(Authenticated).shows("acme.worker"),
+        control("replay.show", json!({"replay": replay, "examples": true})).shows("acme.worker"),
+        control("replay.set", json!({"replay": replay, "state": "canceled"})).audited(),
+        worker("dlq.ls", json!({"partition": 0, "from": 0, "max": 10})),
+        worker("dlq.redrive", json!({"partition": 0, "offsets": [0]})).audited(),
+        worker("dlq.purge", json!({"partition": 0, "offsets": [1]})).audited(),
+        control("module.ls", none()).access(Authenticated).shows("acme.worker"),
+        worker("module.describe", none()).shows("acme.out"),
+        worker("module.versions", none()),
+        worker("module.diff", json!({"from": 1, "to": 2})),
+        worker("module.state", json!({"max": 10})),
+        worker("module.logs", json!({"max": 10})),
+        typed(ops::ModuleDeploy(deploy.into())).audited(),
+        worker("module.rollback", none()).audited(),
+        worker("module.limits", json!({"deadline_ms": 2000})).audited(),
+        worker("module.pause", none()).audited(),
+        worker("module.resume", none()).audited(),
+        worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
+        worker("module.reset", json!({"to": "latest", "confirmed": true})).audited(),
+        control(
+            "webhook.create",
+            json!({"name": "acme.hook", "on": ["acme.events"], "url": "https://example.com"}),
+        )
+        .audited(),
+        control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
+        control("module.delete", json!({"name": "acme.hook"})).audited(),
+        typed(ops::QueuePoll(QueuePoll::new("acme.jobs".parse().unwrap()).into()))
+            .shows("acme-payload"),
+        group("group.commit", json!({"offsets": [[partition, 1]]})),
+        group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
+        group("group.describe", none()).shows("acme.in"),
+        control("group.ls", none()).access(Authenticated).shows("acme.native"),
+        group("group.leave", json!({"member": "m"})),
+        group("group.reset", json!({"topic": "acme.in", "to": "latest"})).audited(),
+        group("group.delete", none()).audited(),
+        typed(delay("acme.in", "new none")),
+        control("schedule.ls", json!({"max": 10})).access(Authenticated).shows("acme.in"),
+        control("schedule.describe", json!({"id": id})).shows("acme-payload"),
+        control("schedule.cancel", json!({"id": id})).audited(),
+        typed(cron("acme.new", "acme.in", "new none")).audited(),
+        control("cron.ls", none()).access(Authenticated).shows("acme-payload"),
+        control("cron.delete", json!({"name": "acme.yearly"})).audited(),
+        control("clock.accept", none()).access(Administrator).audited(),
+    ]
+}
+
+fn control(op: &str, mut parameters: Value) -> Row {
+    parameters["op"] = op.into();
+    stream(op, Request::control(parameters))
+}
+
+fn typed<O: logmill_wire::Control>(operation: O) -> Row {
+    stream(O::NAME, Request::typed(operation))
+}
+
+fn upload(
+    operation: &str,
+    edit: Option<DeadLetterEdit>,
+    copy: Option<TopicPartition>,
+    content: Vec<u8>,
+) -> Row {
+    // Without `..`, so that a new kind of upload does not compile here.
+    let open = Upload { length: content.len() as u64, edit, copy };
+    stream(operation, Request::new(StreamKind::Upload, &open, content.into()))
+}
+
+fn stream(operation: &str, request: Request) -> Row {
+    let statuses = Statuses {
+        allowed: "ok",
+        foreign: "forbidden",
+        revoked: "unauthenticated",
+        anonymous: "unauthenticated",
+    };
+    let streams = [StreamKind::Hello, request.kind].map(|kind| format!("QUIC stream {kind:?}"));
+    let mut row =
+        Row::new(format!("QUIC {operation}"), super::Request::Quic(request), operation, statuses);
+    row.covers.extend(streams);
+    row
+}
+
+/// A standalone broker authorizes the operation, and then rejects it.
+fn needs_cluster(row: Row) -> Row {
+    Row { result: "bad request", ..row }.statuses(|statuses| statuses.allowed = "bad request")
+}
+
+/// Sends a control request with the connector's token, and returns `ok` or the name of the error code.
+pub(super) async fn status(client: &Connector, request: Value) -> String {
+    Request::control(request).send(client, client.token()).await.status
+}
+
+/// One stream on a new connection.
+pub(super) struct Request {
+    kind: StreamKind,
+    open: Bytes,
+    content: Bytes,
+    pub(super) text: String,
+}
+
+impl Request {
+    fn new(kind: StreamKind, open: &(impl Message + std::fmt::Debug), content: Bytes) -> Self {
+        Self { kind, open: open.to_bytes().unwrap(), content, text: format!("{open:?}") }
+    }
+
+    pub(super) fn control(request: Value) -> Self {
+        let parsed = serde_json::from_value::<logmill_wire::Request>(request.clone());
+        Self::typed(parsed.unwrap_or_else(|error| panic!("{request}: {error}")))
+    }
+
+    pub(super) fn typed(operation: impl Into<logmill_wire::Request>) -> Self {
+        Self::new(StreamKind::Control, &operation.into(), Bytes::new())
+    }
+
+    pub(super) fn produce(topic: &str) -> Self {
+        let open = ProduceOpen { topic: topic.parse().unwrap(), partition: None, producer: None };
+        let batch = RecordBatch::of(&[record("k", "new none")]).unwrap();
+        Self::new(StreamKind::Produce, &open, encoded(&Frame::Produce(Produce::new(1, 0, &batch))))
+    }
+
+    pub(super) fn subscribe(topic: &str) -> Self {
+        let open = SubscribeOpen {
+            topic: topic.parse().unwrap(),
+            partition: 0,
+            from: StartPosition::Earliest,
+            filter: None,
+            credit: 1 << 20,
+            topic_id: None,
+        };
+        Self::new(StreamKind::Subscribe, &open, Bytes::new())
+    }
+
+    pub(super) async fn send(&self, broker: &Connector, token: &str) -> Outcome {
+        let connection = RawConnection::connect(broker.connection(), ALPN).await.unwrap();
+        let ok = |text| Outcome { status: "ok".to_owned(), text };
+        let fault = match connection.hello(token).await {
+            Frame::Fault(fault) => fault,
+            _ => {
+                let mut stream = connection.open(&Frame::Open(self.kind, self.open.clone())).await;
+                // These fail if the broker has already denied the stream.
+                let _ = stream.send.write_all(&self.content).await;
+                let _ = stream.send.finish();
+                let mut frame = stream.next(RESPONSES).await;
+                if matches!(self.kind, StreamKind::Produce | StreamKind::Subscribe)
+                    && matches!(frame, Some(Frame::Reply(_)))
+                {
+                    frame = stream.next(RESPONSES).await;
+                }
+                match frame.unwrap_or_else(|| panic!("no response to {}", self.text)) {
+                    Frame::Fault(fault) => fault,
+                    Frame::Reply(bytes) => {
+                        return ok(format!("{:?}", Response::from_bytes(&bytes).unwrap()));
+                    }
+                    frame => return ok(format!("{frame:?}")),
+                }
+            }
+        };
+        Outcome { status: fault.code.name().to_owned(), text: fault.text }
+    }
+}
