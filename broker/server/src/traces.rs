@@ -109,7 +109,7 @@ fn span_json(span: &Span) -> Value {
                 attribute("logmill.version", version),
                 attribute("logmill.attempt", attempt),
             ]);
-            (CONSUMER, format!("{deployment} service {topic}"), "service")
+            (CONSUMER, format!("{deployment} process {topic}"), "process")
         }
     };
     attributes.push(attribute("messaging.operation.type", operation));
