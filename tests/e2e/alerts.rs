@@ -107,7 +107,7 @@ async fn metrics() -> String {
     for value in ["0 done", "1 reject", "2 fail"] {
         broker.logmill(&["produce", "in", value]).await.ok();
     }
-    broker.run("consume in").await.ok();
+    broker.run("consume in --group g").await.ok();
     broker.run("topic describe nowhere").await.rejected(1, "nowhere");
     until("a failed attempt is counted", async || {
         let (_, found) = get(&broker, "/metrics").await;
