@@ -18,7 +18,8 @@ use crate::guest;
 use crate::storage::copy_kept;
 
 /// The commands whose output every later version must reproduce.
-const QUERIES: [&str; 12] = [
+const QUERIES: [&str; 13] = [
+    "audit --principal tenant",
     "cron ls",
     "dlq show counter --all",
     "dlq show mailer --all",
@@ -49,6 +50,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_kafka(&broker).await;
     add_random_numbers(&broker).await;
     let (webhook_secret, pending_request) = add_outgoing_http(&broker, store).await;
+    add_restricted_token(&broker).await;
     let credentials =
         broker.json("token create app --allow admin --topic sqs* --expires 30d --aws").await;
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
@@ -87,6 +89,22 @@ fn remove_volatile(value: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// A token with each kind of grant and quota, whose audit entries include a denial.
+async fn add_restricted_token(broker: &Broker) {
+    let tenant = broker.with_token("tenant", "--allow produce --topic jobs").await;
+    let alter = "token alter tenant --yes --grant admin:topic:tenant.* --grant consume:group:tenant.* \
+        --grant deploy:deployment:tenant.* --grant produce:producer:tenant.* \
+        --max-bytes-per-second 1MiB --max-deployments 2 --max-module-memory 128MiB";
+    broker.run(alter).await.ok();
+    tenant.create_topic("tenant.in", 1).await;
+    assert_eq!(tenant.run("token ls").await.code, Some(1));
+    let is_logged = async || {
+        let entries = broker.run("audit --principal tenant -o json").await.ok().stdout;
+        entries.contains("forbidden").then_some(())
+    };
+    until("the denial is in the audit log", is_logged).await;
 }
 
 /// A router, a filter and a binding.

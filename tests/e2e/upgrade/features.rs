@@ -139,6 +139,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
             status
         );
     }
+    until("the denial is in the audit log", async || {
+        let entries: Vec<Value> = broker.run("audit --principal app -o json").await.ok().json();
+        entries.iter().any(|entry| entry["resource"] == "topic orders").then_some(())
+    })
+    .await;
     assert!(broker.values("jobs").await.is_empty() && receiver.ledger.borrow().is_empty());
     broker.kill().await;
 
