@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use logmill_client::{Record, RecordBatch};
+use logmill_client::{AuditQuery, Record, RecordBatch, ops};
 use logmill_tests::{
     Broker, DataDir, RawConnection, RawStream, Setup, encoded, read_all, record, repository,
 };
@@ -14,12 +14,17 @@ use logmill_wire::{
 
 use crate::PROGRAM;
 
-/// The broker's state, to check that it is unchanged.
+/// The broker's state, to check that it is unchanged. It omits the two audit commits of each rejected change.
 async fn snapshot(broker: &Broker) -> String {
-    let status = broker.admin().await.status().await.unwrap();
+    let admin = broker.admin().await;
+    let status = admin.status().await.unwrap();
+    let query = AuditQuery { max: AuditQuery::MAX, ..AuditQuery::default() };
+    let entries = admin.call(ops::AuditLs(query)).await.unwrap();
+    let rejected = entries.iter().filter(|entry| entry.result != "ok").count() as u64;
+    let commits = status.durable_csn - 2 * rejected;
     let modules = broker.data().path().join("modules");
     let modules = std::fs::read_dir(modules).map_or(0, Iterator::count);
-    format!("{} {:?} {:?} {modules} modules", status.durable_csn, status.topics, status.deployments)
+    format!("{commits} {:?} {:?} {modules} modules", status.topics, status.deployments)
 }
 
 /// A broker with one record in its topic `t`.

@@ -14,12 +14,14 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
     let sqs = sources("sqs/src/api.rs").concat();
     let is_sqs_operation =
         |text: &&str| text.starts_with(char::is_uppercase) && text.chars().all(char::is_alphabetic);
+    let handles = [".open(\"", ".look_up(\""].into_iter();
+    let handles = handles.flat_map(|call| between(&service, call, "\""));
     let lists: [Vec<String>; 6] = [
         Request::NAMES.iter().map(|name| format!("QUIC {name}")).collect(),
         between(&quic, "StreamKind::", " ").map(|kind| format!("QUIC stream {kind}")).collect(),
         // Uploads, and the operations that only other protocols offer.
         between(&service, "operation!(\"", "\"").map(str::to_owned).collect(),
-        between(&service, ".open(\"", "\"").map(str::to_owned).collect(),
+        handles.map(str::to_owned).collect(),
         kafka_keys(broker).await.iter().map(|key| format!("Kafka API key {key}")).collect(),
         between(&sqs, "\"", "\"")
             .filter(is_sqs_operation)
