@@ -18,9 +18,8 @@ mod sqs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use logmill_model::{AuditEntry, AuditQuery, Protocol};
 use logmill_tests::{Connector, get};
-use logmill_wire::ops;
+use logmill_wire::{AuditEntry, AuditQuery, Protocol, ops};
 
 use self::fixture::{FOREIGN, Fixture, OWN, Principal};
 

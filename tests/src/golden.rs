@@ -16,7 +16,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::kafka::{Fields, record};
-use crate::{Connector, DataDir, HttpAnswer, Setup, http, text};
+use crate::{Connector, DataDir, HttpResponse, Setup, http, text};
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
 pub const SECRET: &str = "golden-secret";
@@ -113,7 +113,7 @@ impl Credentials {
         time: Timestamp,
         operation: &str,
         body: &Value,
-    ) -> HttpAnswer {
+    ) -> HttpResponse {
         let body = body.to_string();
         let date = time.to_rfc3339()[..19].replace(['-', ':'], "") + "Z";
         let target = format!("AmazonSQS.{operation}");

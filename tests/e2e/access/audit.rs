@@ -4,9 +4,9 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 
 use logmill_client::World;
-use logmill_model::{AuditEntry, Protocol};
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, Cluster, Connector, ObjectStore, guest, http, metric, sqs, until};
+use logmill_wire::{AuditEntry, Protocol};
 use serde_json::{Value, json};
 
 use super::quic::{Request, status};

@@ -1,13 +1,12 @@
 //! A broker with two tenants, each of which has every kind of resource.
 
 use logmill_client::{Admin, World};
-use logmill_model::{
-    CronEntry, DeliverAt, DeployRequest, ModuleDigest, ReplayId, ReplayRequest, ReplayState, Right,
-    Rights, ScheduleId, ScheduleRequest, StartPosition,
-};
+use logmill_model::{DeliverAt, ModuleDigest, Right, Rights, ScheduleId, StartPosition};
 use logmill_tests::golden::Credentials;
 use logmill_tests::{Broker, Connector, DataDir, guest, record};
-use logmill_wire::ops;
+use logmill_wire::{
+    CronEntry, DeployRequest, ReplayId, ReplayRequest, ReplayState, ScheduleRequest, ops,
+};
 use serde_json::json;
 
 use super::{console, quic};
@@ -45,7 +44,7 @@ impl Principal {
         let create = ops::TokenCreate {
             name: name.parse().unwrap(),
             rights: Rights::new([Right::Admin], topics.parse().unwrap()),
-            lasts_ms: None,
+            ttl_ms: None,
             aws: true,
             replace: false,
         };

@@ -1,7 +1,7 @@
 //! The rows of the HTTP API.
 
 use logmill_engine::clock;
-use logmill_tests::{Connector, HttpAnswer, http};
+use logmill_tests::{Connector, HttpResponse, http};
 use serde_json::Value;
 
 use super::Access::{Monitor, Public};
@@ -73,8 +73,8 @@ impl Request {
 }
 
 /// The status is followed by the error code, or by `sign-in` for a redirect to that page.
-impl From<HttpAnswer> for Outcome {
-    fn from(response: HttpAnswer) -> Self {
+impl From<HttpResponse> for Outcome {
+    fn from(response: HttpResponse) -> Self {
         let json: Value = serde_json::from_str(&response.body).unwrap_or_default();
         let code = json["code"].as_str().or_else(|| json["__type"].as_str()?.rsplit('#').next());
         let code = code.or(response.head.contains("location: /sign-in").then_some("sign-in"));

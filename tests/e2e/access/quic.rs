@@ -1,14 +1,11 @@
 //! The rows of the native protocol.
 
 use bytes::Bytes;
-use logmill_model::{
-    DeadLetterEdit, DeployRequest, MoveStep, Offset, QueuePoll, RecordBatch, Secret, StartPosition,
-    TopicPartition, WebhookScheme,
-};
+use logmill_model::{Offset, RecordBatch, Secret, StartPosition, WebhookScheme};
 use logmill_tests::{Connector, RawConnection, encoded, guest, record};
 use logmill_wire::{
-    ALPN, Accepts, Frame, FrameType, Message, Produce, ProduceOpen, Response, StreamKind,
-    SubscribeOpen, Upload, ops,
+    ALPN, Accepts, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, MoveStep, Produce,
+    ProduceOpen, QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
 };
 use serde_json::{Value, json};
 
@@ -16,7 +13,7 @@ use super::Access::{Administrator, Authenticated};
 use super::fixture::{Fixture, OWN, add_group, cron, delay};
 use super::{Outcome, Row, Statuses};
 
-const RESPONSES: Accepts = Accepts::of(&[
+const RESPONSES: Accepts = Accepts::new(&[
     FrameType::Reply,
     FrameType::Fault,
     FrameType::Ack,
@@ -194,7 +191,7 @@ impl Request {
 
     pub(super) fn produce(topic: &str) -> Self {
         let open = ProduceOpen { topic: topic.parse().unwrap(), partition: None, producer: None };
-        let batch = RecordBatch::of(&[record("k", "new none")]).unwrap();
+        let batch = RecordBatch::from_records(&[record("k", "new none")]).unwrap();
         Self::new(StreamKind::Produce, &open, encoded(&Frame::Produce(Produce::new(1, 0, &batch))))
     }
 

@@ -78,7 +78,7 @@ async fn delay(engine: &Engine, name: &str, value: &str, delay_ms: u64) -> Sched
 
 /// The values of a topic, each with the time of its append.
 async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
-    let db = engine.topics().db;
+    let db = &engine.topics().db;
     let partition = db.partition(&topic(name), 0).unwrap();
     let mut next = db.log.start_offset(partition);
     let mut all = Vec::new();
@@ -318,7 +318,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let engine = machine.start_for_real().await;
     create(&engine, "t").await;
     create(&engine, "other").await;
-    let db = engine.shared_services();
+    let db = Arc::clone(&engine.topics().db);
     let target = db.partition(&topic("t"), 0).unwrap().topic;
     let commit = async |dues: Vec<Timestamp>| {
         let records = dues.into_iter().map(|due| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_model::{Right, ShardId, TopicName};
-use logmill_service::{Permission, TopicPlace};
+use logmill_service::{Permission, TopicPlacement};
 use tokio::time::Instant;
 
 use super::{NO_EPOCH, NO_OPERATIONS};

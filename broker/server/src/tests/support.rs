@@ -11,10 +11,10 @@ use bytes::Bytes;
 use logmill_engine::Options;
 use logmill_log::JournalStore;
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::{AuditEntry, AuditQuery, Record, RecordBatch, TopicPolicy};
+use logmill_model::{Record, RecordBatch, TopicPolicy};
 use logmill_wire::{
-    Accepts, Decoded, Decoder, Fault, Frame, FrameType, Hello, Message, Produce, Request, Response,
-    StreamKind, TopicDescription, VERSION, Welcome, ops,
+    Accepts, AuditEntry, AuditQuery, Decoded, Decoder, Fault, Frame, FrameType, Hello, Message,
+    Produce, Request, Response, StreamKind, TopicDescription, VERSION, Welcome, ops,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
