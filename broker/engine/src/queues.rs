@@ -1,7 +1,7 @@
 //! Queues: deployments whose records are handled by workers outside the broker.
 //!
 //! A [lane](lane) leases the records of one partition and settles them as the workers direct. It
-//! uses the same [`Delivery`](logmill_state::delivery::Delivery) as a module's lane, so attempts, ordering,
+//! uses the same [driver](crate::lanes::driver) as a module's lane, so attempts, ordering,
 //! dead letters and redrives behave alike. **A worker gets a record only once its lease is
 //! durable**, so a restart cannot give it to a second worker.
 
@@ -11,10 +11,9 @@ pub(crate) mod lane;
 mod records;
 mod settle;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{LaneId, Offset, Record, Timestamp, TopicName};
+use logmill_model::{LaneId, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_wire::{Disposition, LeaseId, SettleOutcome};
 use ring::hmac;
@@ -22,13 +21,12 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
-use crate::spans::Tracer;
 
 /// Handle to a running queue.
 pub(crate) struct Queue {
     pub(crate) lanes: Vec<(LaneId, mpsc::Sender<QueueRequest>)>,
     /// Notified when a lane that could not satisfy a worker has records again.
-    pub(crate) available: Arc<watch::Sender<()>>,
+    pub(crate) available: watch::Sender<()>,
     /// Round-robin index of the lane to poll first.
     first: AtomicUsize,
     /// When a worker last polled, or when the queue started.
@@ -101,25 +99,30 @@ pub struct QueuedRecord {
     pub record: Record,
 }
 
-/// Context shared by all lanes of a queue.
+/// How a lane leases its records.
 #[derive(Clone)]
-pub(crate) struct QueueLaneContext {
-    pub(crate) deployment: logmill_model::DeploymentName,
-    pub(crate) version: u32,
-    pub(crate) dlq: TopicName,
+pub(crate) struct Leasing {
+    pub(crate) holder: LeaseHolder,
+    /// The default duration of a lease.
     pub(crate) lease_ms: u64,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
-    /// Whether the only worker is this broker's HTTP sender. It gets records
-    /// without waiting for a commit, because a restart releases its leases.
-    pub(crate) has_sender: bool,
-    pub(crate) tracer: Option<Arc<dyn Tracer>>,
-    pub(crate) log: Arc<crate::modules::log::ModuleLog>,
-    pub(crate) available: Arc<watch::Sender<()>>,
+    /// Notified when a lane that could not satisfy a worker has records again.
+    pub(crate) available: watch::Sender<()>,
+}
+
+/// The kind of worker that holds a lane's leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseHolder {
+    /// Clients. They outlive the broker, so they get a record only once its lease is durable.
+    Clients,
+    /// This broker's HTTP sender. It gets records without waiting for a commit, because a restart
+    /// releases its leases.
+    Sender,
 }
 
 impl Queue {
-    pub(crate) fn new(key: [u64; 2], available: Arc<watch::Sender<()>>, now: Timestamp) -> Self {
+    pub(crate) fn new(key: [u64; 2], available: watch::Sender<()>, now: Timestamp) -> Self {
         let key = key.map(u64::to_be_bytes).concat();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
         let first = AtomicUsize::new(0);

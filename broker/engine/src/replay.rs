@@ -35,6 +35,7 @@ use crate::Error;
 use crate::lanes::call::Consumer;
 use crate::lanes::claims::{Claims, claim_at};
 use crate::lanes::deployment_store::DeploymentStore;
+use crate::lanes::spec::LaneSpec;
 use crate::limits::REPLAYS_KEPT;
 use crate::modules::Modules;
 use crate::modules::handler::Guest;
@@ -285,7 +286,9 @@ impl Job {
         let seed_key = self.db.views.catalog().existing(&self.record.name)?.as_ref().into();
         let guest = Guest { module, seed_key, world, limits, config, log, cancel };
         let partition = source.partition.index;
-        Ok(Consumer::new(&self.record.name, *number, version, &source.topic, partition, &guest))
+        let name = &self.record.name;
+        let spec = LaneSpec::new(name, *number, version, &source.topic, partition, &guest.log);
+        Ok(Consumer::new(spec, version, &guest))
     }
 
     /// Returns the deployment's claims, and a function that finds their records.

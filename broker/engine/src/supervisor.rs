@@ -7,29 +7,25 @@
 mod bindings;
 pub(crate) mod control;
 pub(crate) mod deployment;
-pub(crate) mod leased;
+mod launcher;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use logmill_model::{DeploymentName, DesiredState, LaneId, TopicName, World};
+use logmill_model::{DeploymentName, DesiredState, TopicName, World};
 use logmill_state::database::Database;
-use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::Catalog;
-use logmill_state::views::cursors::LaneCursor;
 use logmill_wasm::CancelFlag;
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, mpsc, watch};
+use parking_lot::RwLock;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout_at;
-use tracing::Instrument;
 
-use crate::lanes::breaker::{CircuitBreaker, PauseRequest};
-use crate::lanes::call::{BeforeCall, Consumer, LaneContext};
-use crate::lanes::{Lane, LaneStatus};
-use crate::limits::{INITS_MAX, LANES_SETTLE_MAX, REDRIVES_MAX, RUN_RECORDS_MAX};
+use crate::lanes::breaker::PauseRequest;
+use crate::lanes::call::BeforeCall;
+use crate::limits::{INITS_MAX, LANES_SETTLE_MAX};
 use crate::modules::Modules;
-use crate::modules::active_version::{ActiveVersion, Router};
+use crate::modules::active_version::{ActiveVersion, NotReady, Router};
 use crate::modules::filter::Filter;
 use crate::modules::handler::Guest;
 use crate::modules::in_flight::InFlightFile;
@@ -37,7 +33,8 @@ use crate::modules::workers::Workers;
 use crate::outbox::Outbox;
 use crate::spans::Tracer;
 use crate::supervisor::control::Control;
-use crate::supervisor::deployment::{Deployment, Lanes, ModuleStatus};
+use crate::supervisor::deployment::{Deployment, ModuleStatus};
+use crate::supervisor::launcher::Launcher;
 use crate::{Error, Options};
 
 /// Runs the deployments of the catalog.
@@ -55,7 +52,7 @@ pub(crate) struct Supervisor {
     /// Permits to try the `init` of modules that are being deployed.
     pub(crate) inits: Semaphore,
     /// Handle for tasks that need other deployments.
-    pub(crate) this: Weak<Self>,
+    this: Weak<Self>,
 }
 
 /// Resources shared by all lanes, in addition to [`Database`].
@@ -63,10 +60,10 @@ pub(crate) struct LaneServices {
     /// Tracks the records that runs are handling.
     pub(crate) in_flight: Arc<InFlightFile>,
     /// A fail point for tests.
-    pub(crate) before_call: Option<BeforeCall>,
+    before_call: Option<BeforeCall>,
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
     /// Requests to pause deployments whose module fails on every record.
-    pub(crate) pauses: mpsc::Sender<PauseRequest>,
+    pauses: mpsc::Sender<PauseRequest>,
     pub(crate) outbox: Arc<Outbox>,
 }
 
@@ -173,11 +170,12 @@ impl Supervisor {
                 .set_module_status(ModuleStatus::Failed("its settings are missing".to_owned()));
             return;
         };
+        let launcher = Launcher::new(self, &deployment, &record, &version);
         if !record.world.has_module() {
             deployment.expression_failures.reset();
             deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
             if self.db.quarantine.everything().is_none()
-                && let Err(why) = self.start_built_in(&deployment, &record, &version)
+                && let Err(why) = launcher.start_built_in()
             {
                 tracing::error!(deployment = %name, why, "deployment failed");
                 deployment.set_module_status(ModuleStatus::Failed(why));
@@ -202,7 +200,7 @@ impl Supervisor {
                     && record.state == DesiredState::Running
                     && may_run
                 {
-                    self.start_lanes(&deployment, &record, &version, &guest);
+                    launcher.start_consumer(&guest);
                 }
             }
             Err(error) => {
@@ -210,50 +208,6 @@ impl Supervisor {
                 deployment.set_module_status(ModuleStatus::Failed(error.to_string()));
             }
         }
-    }
-
-    fn start_lanes(
-        &self,
-        deployment: &Deployment,
-        record: &DeploymentRecord,
-        version: &VersionRecord,
-        guest: &Guest,
-    ) {
-        let (stop, stopped) = watch::channel(false);
-        let mut lanes =
-            Lanes { stop: Some(stop), cancel: guest.cancel.clone(), ..Lanes::default() };
-        let catalog = self.db.views.catalog();
-        let name = deployment.name.to_string();
-        let pauses = self.lane_services.pauses.clone();
-        let breaker = Arc::new(CircuitBreaker::new(name, record.active_version, pauses));
-        for (id, cursor) in self.db.views.lanes_of(record.id) {
-            let Some(topic) = catalog.topic_name(id.source.topic) else { continue };
-            let consumer = Consumer::new(
-                &deployment.name,
-                record.active_version,
-                version,
-                topic,
-                id.source.index,
-                guest,
-            );
-            let context = self.lane_context(deployment, record, consumer, &breaker);
-            let status = Arc::<Mutex<LaneStatus>>::default();
-            lanes.statuses.insert(id, Arc::clone(&status));
-            if let Some(why) = self.halted(&deployment.name, topic, id, &cursor) {
-                let mut status = status.lock();
-                *status = LaneStatus::corrupt(why, None);
-                continue;
-            }
-            let (redrives, requests) = mpsc::channel(REDRIVES_MAX);
-            lanes.redrives.insert(id, redrives);
-            let db = Arc::clone(&self.db);
-            let lane =
-                Lane::new(db, Arc::new(context), id, cursor, stopped.clone(), requests, status);
-            let span = tracing::info_span!("lane", deployment = %deployment.name, %topic, partition = id.source.index);
-            lanes.tasks.push(tokio::spawn(lane.run().instrument(span)));
-        }
-        self.start_requests(deployment, record, version, &stopped, &mut lanes);
-        deployment.set_lanes(lanes);
     }
 
     /// Stops all lanes, with a timeout. Uncommitted work is discarded and costs no attempt.
@@ -273,30 +227,30 @@ impl Supervisor {
     }
 
     /// Returns a deployment's active version, or its state if it is not ready.
-    pub(crate) fn ready(
+    fn ready(
         &self,
         catalog: &Catalog,
         name: &DeploymentName,
-    ) -> Result<Arc<ActiveVersion>, String> {
+    ) -> Result<Arc<ActiveVersion>, NotReady> {
         match self.status(catalog, name)? {
             ModuleStatus::Ready(active) => Ok(active),
-            _ => Err("not a module".to_owned()),
+            _ => Err(NotReady::OtherKind("module")),
         }
     }
 
     /// Returns a deployment's module status, or its state if it is not ready.
-    fn status(&self, catalog: &Catalog, name: &DeploymentName) -> Result<ModuleStatus, String> {
+    fn status(&self, catalog: &Catalog, name: &DeploymentName) -> Result<ModuleStatus, NotReady> {
         if let Some(why) = self.db.quarantine.everything() {
-            return Err(format!("paused: {why}"));
+            return Err(NotReady::Quarantined(why.to_owned()));
         }
         if let Some(record) = catalog.deployment(name)
             && let DesiredState::Paused { .. } = record.state
         {
-            return Err("paused".to_owned());
+            return Err(NotReady::Paused);
         }
         match self.get(name).map(|deployment| deployment.module_status()) {
-            Some(ModuleStatus::Failed(reason)) => Err(format!("failed: {reason}")),
-            Some(ModuleStatus::Compiling) | None => Err("compiling".to_owned()),
+            Some(ModuleStatus::Failed(reason)) => Err(NotReady::Failed(reason)),
+            Some(ModuleStatus::Compiling) | None => Err(NotReady::Compiling),
             Some(ready) => Ok(ready),
         }
     }
@@ -316,66 +270,15 @@ impl Supervisor {
             if !version.settings.on.contains(topic) {
                 continue;
             }
-            let active = self
-                .ready(catalog, name)
-                .map_err(|state| Error::RouterNotReady { deployment: name.clone(), state })?;
+            let active = self.ready(catalog, name).map_err(|state| Error::RouterNotReady {
+                deployment: name.clone(),
+                state: state.to_string(),
+            })?;
             routers.push(Router { deployment: name.clone(), active });
         }
         Ok(routers)
     }
-}
 
-impl Supervisor {
-    /// Returns the reason a lane must stay halted because internal records are lost, if any.
-    pub(crate) fn halted(
-        &self,
-        name: &DeploymentName,
-        topic: &TopicName,
-        id: LaneId,
-        cursor: &LaneCursor,
-    ) -> Option<String> {
-        let suspect = self.db.quarantine.lane(id).map(str::to_owned);
-        let unknown =
-            || cursor.is_unknown().then(|| lost_cursor_message(name, topic, id.source.index));
-        let why = suspect.or_else(unknown)?;
-        tracing::error!(deployment = %name, %topic, partition = id.source.index, why, "the lane is halted");
-        Some(why)
-    }
-
-    fn lane_context(
-        &self,
-        deployment: &Deployment,
-        record: &DeploymentRecord,
-        consumer: Consumer,
-        breaker: &Arc<CircuitBreaker>,
-    ) -> LaneContext {
-        let consumer = Consumer {
-            log: Arc::clone(&deployment.log),
-            before_call: self.lane_services.before_call.clone(),
-            tracer: self.lane_services.tracer.clone(),
-            ..consumer
-        };
-        LaneContext {
-            consumer,
-            run_records: RUN_RECORDS_MAX,
-            workers: Arc::clone(&self.workers),
-            clock: self.db.clock.clone(),
-            in_flight: Arc::clone(&self.lane_services.in_flight),
-            breaker: Arc::clone(breaker),
-            slots: Arc::clone(&deployment.slots),
-            deployment_store: deployment.deployment_store(record.id),
-        }
-    }
-}
-
-/// The halt reason for a lane whose cursor was lost, after the loss was accepted.
-fn lost_cursor_message(name: &DeploymentName, topic: &TopicName, partition: u32) -> String {
-    format!(
-        "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {name} --topic {topic} --partition {partition} --to POSITION`"
-    )
-}
-
-impl Supervisor {
     /// A filter for the records of a topic.
     pub(crate) fn open_filter(
         &self,
@@ -403,7 +306,9 @@ impl Supervisor {
         if catalog.deployment(name).is_none() {
             return Err(self.db.quarantine.no_deployment(name));
         }
-        self.ready(&catalog, name)
-            .map_err(|state| Error::FilterNotReady { deployment: name.clone(), state })
+        self.ready(&catalog, name).map_err(|state| Error::FilterNotReady {
+            deployment: name.clone(),
+            state: state.to_string(),
+        })
     }
 }

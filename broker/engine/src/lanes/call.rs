@@ -5,54 +5,42 @@ use std::sync::Arc;
 
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
-    Backoff, DeadLetter, DeploymentName, Envelope, FailureReason, Idempotency, LogLevel, Message,
-    ModuleDigest, NoIdempotencyKey, Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
+    Backoff, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel, Message, NoIdempotencyKey,
+    Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
 };
 use logmill_state::clock::Clock;
-use logmill_state::delivery::{
-    AttemptResult, DeadLetterOrigin, DeliveryPolicy, FailedRecord, RecordWrite,
-};
-use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
-use logmill_state::seed::{mix, seed};
+use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite};
+use logmill_state::internal::{FailedAttempts, VersionRecord};
+use logmill_state::seed::mix;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 
 use super::breaker::CircuitBreaker;
 use super::run::Blocker;
+use super::spec::LaneSpec;
 use super::store::{CallStore, ClaimCheck};
 use crate::egress::key_of;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
-use crate::modules::log::ModuleLog;
 use crate::modules::outputs::Grants;
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
-use crate::spans::Tracer;
 
 /// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
 /// Context shared by all calls of a consumer version on one partition.
 pub(crate) struct Consumer {
-    pub(crate) deployment: DeploymentName,
-    pub(crate) version: u32,
-    pub(crate) digest: ModuleDigest,
+    pub(crate) spec: LaneSpec,
     /// When the version was deployed. Passed to `init` as the current time.
     pub(crate) created_ts: Timestamp,
-    pub(crate) topic: TopicName,
-    pub(crate) partition: u32,
-    pub(crate) policy: DeliveryPolicy,
     pub(crate) grants: Grants,
-    pub(crate) dlq: TopicName,
     pub(crate) handlers: Arc<dyn HandlerFactory>,
-    pub(crate) log: Arc<ModuleLog>,
     /// Runs before each call of the module, and may replace it.
     pub(crate) before_call: Option<BeforeCall>,
-    /// Receives a span for each call.
-    pub(crate) tracer: Option<Arc<dyn Tracer>>,
     /// The source of a record's idempotency key.
     pub(crate) idempotency: Idempotency,
     /// How long a claimed key is kept.
@@ -143,6 +131,10 @@ pub(crate) enum CallOutcome {
 }
 
 impl CallOutcome {
+    pub(super) fn failure(&self) -> Option<&Failure> {
+        if let Self::Failed(failure, _) = self { Some(failure) } else { None }
+    }
+
     /// Converts to an [`AttemptResult`], timestamping a failure with `now`.
     pub(crate) fn result(&self, now: impl FnOnce() -> Timestamp) -> AttemptResult {
         match self {
@@ -160,29 +152,14 @@ impl CallOutcome {
 
 impl Consumer {
     /// Creates the context for a deployment version on a partition.
-    pub(crate) fn new(
-        name: &DeploymentName,
-        number: u32,
-        version: &VersionRecord,
-        topic: &TopicName,
-        partition: u32,
-        guest: &Guest,
-    ) -> Self {
+    pub(crate) fn new(spec: LaneSpec, version: &VersionRecord, guest: &Guest) -> Self {
         let settings = &version.settings;
         Self {
-            deployment: name.clone(),
-            version: number,
-            digest: version.digest,
+            spec,
             created_ts: version.created_ts,
-            topic: topic.clone(),
-            partition,
-            policy: DeliveryPolicy::new(settings, seed(name, topic, partition)),
             grants: Grants::from_settings(settings),
-            dlq: settings.dlq.clone(),
             handlers: Arc::new(guest.clone()),
-            log: Arc::clone(&guest.log),
             before_call: None,
-            tracer: None,
             idempotency: settings.idempotency.clone(),
             window_ms: settings.idempotency_window_ms,
             max_state_bytes: guest.limits.max_state_bytes,
@@ -200,8 +177,8 @@ impl Consumer {
         now: Timestamp,
     ) -> Call<'a> {
         let message = Message {
-            topic: self.topic.clone(),
-            partition: self.partition,
+            topic: self.spec.topic.clone(),
+            partition: self.spec.partition,
             offset: Some(offset),
             record,
             append_ts: Some(envelope.append_ts),
@@ -226,7 +203,7 @@ impl Consumer {
                 "dropped: {}: record passed through more than {HOPS_MAX} modules; check for a loop",
                 FailureReason::Hops
             );
-            self.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
+            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
             return Ok(CallOutcome::TooManyHops);
         }
         if let Some(failure) = failure {
@@ -242,20 +219,20 @@ impl Consumer {
         };
         if let Ok(Verdict::Retry(retry)) = &result {
             let text = format!("retry requested: {}", retry.reason);
-            self.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
+            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
         }
         if let Ok(Verdict::DeadLetter(reason)) = &result {
             let text = format!("rejected: {reason}");
-            self.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
+            self.spec.log.write(call.now, LogLevel::Warn, Some(&call.message), &text);
         }
         if let Err(failure) = &result {
-            let text = format!("attempt failed: {}: {}", failure.reason, failure.detail);
-            self.log.write(call.now, LogLevel::Error, Some(&call.message), &text);
+            let text = format!("attempt failed: {failure}");
+            self.spec.log.write(call.now, LogLevel::Error, Some(&call.message), &text);
         }
         match self.outcome(result, call) {
             CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => {
                 Err(Blocker::StateFull {
-                    deployment: self.deployment.clone(),
+                    deployment: self.spec.deployment.clone(),
                     bytes_max: self.max_state_bytes,
                 })
             }
@@ -273,7 +250,8 @@ impl Consumer {
         let now = call.now;
         let message = &call.message;
         let seed = self.call_seed(call);
-        let mut log = |level: LogLevel, text: &str| self.log.write(now, level, Some(message), text);
+        let mut log =
+            |level: LogLevel, text: &str| self.spec.log.write(now, level, Some(message), text);
         let instance = match handler {
             Some(instance) => instance,
             None => {
@@ -309,7 +287,7 @@ impl Consumer {
 
     fn init_seed(&self) -> Seed {
         match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(0, self.version.into(), 0)),
+            true => Seed::Insecure(mix(0, self.spec.version.into(), 0)),
             false => self.seed_key.for_init(self.created_ts),
         }
     }
@@ -317,8 +295,10 @@ impl Consumer {
     fn call_seed(&self, Call { offset, message, .. }: &Call<'_>) -> Seed {
         let appended = message.append_ts.unwrap_or_default();
         match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(self.policy.seed, offset.0, message.attempt)),
-            false => self.seed_key.for_call(self.policy.seed, offset.0, appended, message.attempt),
+            true => Seed::Insecure(mix(self.spec.policy.seed, offset.0, message.attempt)),
+            false => {
+                self.seed_key.for_call(self.spec.policy.seed, offset.0, appended, message.attempt)
+            }
         }
     }
 
@@ -361,43 +341,21 @@ impl Consumer {
         failure: &Failure,
         failed: &FailedAttempts,
     ) -> RecordWrite {
-        let origin = DeadLetterOrigin {
-            deployment: &self.deployment,
-            version: self.version,
-            digest: self.digest,
-            topic: &self.topic,
-            partition: self.partition,
-            dlq: &self.dlq,
-        };
         let failed_record = FailedRecord {
             offset: call.offset,
             append_ts: call.message.append_ts,
             hops: call.hops(),
             record: call.dead_letter.as_ref().unwrap_or(&call.message.record),
         };
-        origin.dead_letter(failed_record, failure, failed)
+        self.spec.dead_letter_origin().dead_letter(failed_record, failure, failed)
     }
 }
 
 impl LaneContext {
     /// Returns the module's output and dead-letter topics that do not exist.
     pub(crate) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
-        let topics = self.grants.topics().chain([&self.dlq]);
+        let topics = self.grants.topics().chain([&self.spec.dlq]);
         topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
-    }
-
-    /// Logs that a redriven record was lost because its dead letter was deleted.
-    pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition) {
-        let dead_letter = position.offset;
-        let now = self.clock.now();
-        let text = format!(
-            "offset {offset} was redriven and is lost: its dead letter, offset {dead_letter}, was removed before it was handled"
-        );
-        self.log.write(now, LogLevel::Error, None, &text);
-        let deployment = &self.deployment;
-        let topic = &self.topic;
-        let partition = self.partition;
-        tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
     }
 }
 

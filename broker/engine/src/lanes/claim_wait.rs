@@ -8,7 +8,7 @@ use logmill_state::seed::mix;
 use super::Lane;
 use super::store::ClaimWait;
 use crate::lanes::claims::{Claims, Fingerprint};
-use crate::limits::{CLAIMS_MAX, EXPIRE_EVERY, LANE_RETRY_WAIT};
+use crate::limits::{CLAIMS_MAX, EXPIRE_EVERY};
 
 /// Caps the random backoff at 2^n milliseconds.
 const BACKOFF_BITS_MAX: u32 = 6;
@@ -19,19 +19,18 @@ impl Lane {
         let why = match wait {
             ClaimWait::Key(key) => return self.wait_for_key(key).await,
             ClaimWait::Read { record, position } => {
-                let read = tokio::select! {
-                    read = self.store.read_claim(record, position) => read,
-                    _ = self.stop.wait_for(|stop| *stop) => return,
+                let read = self.store.read_claim(record, position);
+                let Some(Err(error)) = self.driver.stop.run_until_cancelled(read).await else {
+                    return;
                 };
-                let Err(error) = read else { return };
                 format!("failed to read the claim of a key: {error}")
             }
             ClaimWait::Room => format!(
                 "claim limit reached: {CLAIMS_MAX} keys within the idempotency-window; wait for claims to expire, or shorten the window"
             ),
         };
-        self.report(0, Some(why));
-        self.wait(LANE_RETRY_WAIT).await;
+        self.driver.status.report(Some(why));
+        self.driver.wait_to_retry().await;
     }
 
     /// Waits until no other lane holds a key. This lane holds none meanwhile, so there is no deadlock.
@@ -39,20 +38,16 @@ impl Lane {
     /// Two lanes that claim two keys in opposite orders would livelock if both resumed at once, so
     /// each adds an exponential backoff with jitter.
     async fn wait_for_key(&mut self, key: Fingerprint) {
-        self.report(0, None);
-        let next = self.delivery.cursor().next;
-        let random = mix(self.context.policy.seed, next.0, self.claim_waits);
+        self.driver.status.report(None);
+        let next = self.driver.delivery.cursor().next;
+        let random = mix(self.context.spec.policy.seed, next.0, self.claim_waits);
         let backoff_ms = random % (1 << self.claim_waits.min(BACKOFF_BITS_MAX));
         self.claim_waits += 1;
-        let claims = &self.store.claims;
         let is_free = async {
-            claims.wait_until_free(key, self.id.source).await;
+            self.store.claims.wait_until_free(key, self.driver.id.source).await;
             tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
         };
-        tokio::select! {
-            () = is_free => {}
-            _ = self.stop.wait_for(|stop| *stop) => {}
-        }
+        self.driver.stop.run_until_cancelled(is_free).await;
     }
 }
 

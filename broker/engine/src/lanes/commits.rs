@@ -10,10 +10,10 @@
 //! else that moves a cursor starts a new generation. While a commit is pending, a lane only handles
 //! records: it does not stop, halt or wait for anything else.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use logmill_model::{CommitClass, FailureReason, LaneId, PartitionId, Record, TopicId};
-use logmill_state::delivery::DeliveryChanges;
 use logmill_state::internal::StateRecord;
 use logmill_state::views::batches::batches;
 use logmill_state::{Append, Commit, Committed, Rejection};
@@ -21,18 +21,12 @@ use logmill_wasm::Failure;
 use metrics::{counter, histogram};
 
 use super::run::{Blocker, RunResult};
-use super::store::WriteSet;
-use super::{Lane, Next};
+use super::store::{StateAhead, WriteSet};
+use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;
-use crate::lanes::pipeline::{CommitPipeline, Completion};
+use crate::lanes::pipeline::Completion;
 
-/// Run results that are not durable yet. The lane's `Delivery` already includes them.
-pub(super) struct Commits {
-    pub(super) unsent: Option<(RunResult, DeliveryChanges)>,
-    pub(super) pipeline: CommitPipeline<InFlightCommit>,
-}
-
-pub(super) struct InFlightCommit {
+pub(crate) struct InFlightCommit {
     class: CommitClass,
     /// The index of its first append of claims.
     claims_at: Option<usize>,
@@ -40,28 +34,29 @@ pub(super) struct InFlightCommit {
     revision: u64,
 }
 
-impl Commits {
-    pub(super) fn is_empty(&self) -> bool {
-        self.unsent.is_none() && self.pipeline.is_empty()
-    }
-}
-
 impl Lane {
+    /// Whether any run's result is not durable yet.
+    pub(super) fn has_pending_commits(&self) -> bool {
+        self.unsent.is_some() || !self.driver.commits.is_empty()
+    }
+
     /// Commits the result of a run and the changes of the `Delivery`. Waits for the outcome, unless the next
     /// run may start before it.
-    pub(super) async fn commit(&mut self, result: RunResult) -> Next {
-        if let Err(next) = self.send_commit().await {
-            return next;
-        }
+    pub(super) async fn commit(&mut self, mut result: RunResult) -> Flow {
+        self.send_commit().await?;
         let may_run_ahead = self.may_run_ahead(&result);
+        let blocker = result.blocker.take();
         self.store.ahead.push(&result.write_set.state, result.write_set.state_bytes);
-        self.commits.unsent = Some((result, self.delivery.commit()));
-        let finished = match may_run_ahead {
-            true if self.has_next_run() && self.commits.pipeline.has_room() => Ok(Next::Continue),
-            true => self.send_commit().await.map(|()| Next::Continue),
-            false => self.finish_commits().await,
-        };
-        finished.unwrap_or_else(|next| next)
+        self.unsent = Some((result, self.driver.delivery.commit()));
+        if !may_run_ahead {
+            self.finish_commits().await?;
+        } else if !(self.has_next_run() && self.driver.commits.has_room()) {
+            self.send_commit().await?;
+        }
+        match blocker {
+            Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
+            _ => Continue(()),
+        }
     }
 
     /// Whether the next run may start before this result is durable. That run sees what this one
@@ -75,10 +70,10 @@ impl Lane {
             && self.poison.is_empty()
     }
 
-    /// Builds and proposes the unsent commit. Fails if it or an earlier one was rejected.
-    pub(super) async fn send_commit(&mut self) -> Result<(), Next> {
-        let Some((mut result, changes)) = self.commits.unsent.take() else { return Ok(()) };
-        while !self.commits.pipeline.has_room() {
+    /// Builds and proposes the unsent commit. Breaks if it or an earlier one was rejected.
+    pub(super) async fn send_commit(&mut self) -> Flow {
+        let Some((mut result, changes)) = self.unsent.take() else { return Continue(()) };
+        while !self.driver.commits.has_room() {
             self.next_outcome().await?;
         }
         let commit = self.build(&mut result);
@@ -91,24 +86,23 @@ impl Lane {
             result,
             revision: changes.after.revision,
         };
-        self.commits
-            .pipeline
-            .propose(commit, changes, decisions, payload)
-            .await
-            .map_err(|_| Next::End)
+        match self.driver.commits.propose(commit, changes, decisions, payload).await {
+            Ok(()) => Continue(()),
+            Err(_) => Break(Interrupt::Shutdown),
+        }
     }
 
     fn build(&self, result: &mut RunResult) -> Commit {
         let outputs = std::mem::take(&mut result.outputs);
         let has_writes = outputs.batches() > 0 || !result.write_set.state.is_empty();
         let class = if has_writes { CommitClass::Produce } else { CommitClass::Progress };
-        let mut appends: Vec<Append> = outputs.into_appends(&self.db.schedule_ids).collect();
+        let mut appends: Vec<Append> = outputs.into_appends(&self.driver.db.schedule_ids).collect();
         appends.extend(self.append_write_set(&result.write_set));
         Commit { appends, class, ..Commit::default() }
     }
 
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {
-        let LaneId { deployment, source } = self.id;
+        let LaneId { deployment, source } = self.driver.id;
         let state = write_set.state.iter().map(|(key, value)| {
             StateRecord { source, key: key.clone(), value: value.clone() }.encode()
         });
@@ -118,44 +112,44 @@ impl Lane {
         all
     }
 
-    /// Sends the unsent result and waits for the next outcome. If a commit was rejected, reloads
-    /// the last durable state and fails.
-    pub(super) async fn finish_commit(&mut self) -> Result<Next, Next> {
+    /// Sends the unsent result and waits for the next outcome.
+    pub(super) async fn finish_commit(&mut self) -> Flow {
         self.send_commit().await?;
         self.next_outcome().await
     }
 
     /// Sends the unsent result and waits for all outcomes.
-    pub(super) async fn finish_commits(&mut self) -> Result<Next, Next> {
+    pub(super) async fn finish_commits(&mut self) -> Flow {
         self.send_commit().await?;
         self.outcomes().await
     }
 
     /// Waits for the outcomes of all commits in flight.
-    pub(super) async fn outcomes(&mut self) -> Result<Next, Next> {
-        let mut next = Next::Continue;
-        while !self.commits.pipeline.is_empty() {
-            next = self.next_outcome().await?;
+    pub(super) async fn outcomes(&mut self) -> Flow {
+        while !self.driver.commits.is_empty() {
+            self.next_outcome().await?;
         }
-        Ok(next)
+        Continue(())
     }
 
-    async fn next_outcome(&mut self) -> Result<Next, Next> {
-        match self.commits.pipeline.next().await {
-            None => Ok(Next::Continue),
-            Some(Completion::Committed(first, committed)) => Ok(self.complete(first, &committed)),
-            Some(Completion::Stopped) => Err(Next::End),
+    /// Waits for the oldest commit. If it was rejected, returns to the durable state and breaks.
+    async fn next_outcome(&mut self) -> Flow {
+        match self.driver.next_completion().await {
+            None => {}
+            Some(Completion::Committed(first, committed)) => self.complete(first, &committed),
+            Some(Completion::Stopped) => return Break(Interrupt::Shutdown),
             Some(Completion::Rejected { rejection, first, .. }) => {
-                self.commits.unsent = None;
-                self.load();
-                Err(self.handle_rejection(rejection, &first))
+                self.unsent = None;
+                self.store.ahead = StateAhead::default();
+                return Break(self.handle_rejection(rejection, &first));
             }
         }
+        Continue(())
     }
 
-    fn complete(&mut self, commit: InFlightCommit, committed: &Committed) -> Next {
+    fn complete(&mut self, commit: InFlightCommit, committed: &Committed) {
         let InFlightCommit { claims_at, result, revision, .. } = commit;
-        let labels = [("deployment", self.context.deployment.to_string())];
+        let labels = [("deployment", self.context.spec.deployment.to_string())];
         counter!("logmill_lane_calls_total", &labels).increment(result.times.calls);
         if let Some(call) = result.times.first_call {
             histogram!("logmill_lane_call_seconds", &labels).record(call);
@@ -172,15 +166,11 @@ impl Lane {
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;
-        match result.blocker {
-            Some(Blocker::Claim(wait)) => Next::WaitForClaim(wait),
-            _ => Next::Continue,
-        }
     }
 
-    fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Next {
+    fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
         match rejection {
-            Rejection::DiskFull => Next::WaitForSpace(commit.class),
+            Rejection::DiskFull => Interrupt::WaitForSpace(commit.class),
             Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => {
                 if commit.result.records > 1 {
                     // Halve the run until the record with too many outputs is isolated.
@@ -191,9 +181,9 @@ impl Lane {
                     let failure = Failure { reason, detail, instance_lost: false };
                     self.failed = commit.result.last.map(|offset| (offset, failure));
                 }
-                Next::Continue
+                Interrupt::Restart
             }
-            rejection => Next::Wait(self.db.views.to_error(rejection).to_string()),
+            rejection => Interrupt::Wait(self.driver.db.views.to_error(rejection).to_string()),
         }
     }
 }

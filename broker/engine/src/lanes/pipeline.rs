@@ -50,7 +50,7 @@ pub(crate) enum Completion<T> {
 }
 
 impl<T> CommitPipeline<T> {
-    pub(crate) fn new(db: &Arc<Database>, lane: LaneId, deployment: &DeploymentName) -> Self {
+    pub(super) fn new(db: &Arc<Database>, lane: LaneId, deployment: &DeploymentName) -> Self {
         Self {
             db: Arc::clone(db),
             lane,
@@ -103,7 +103,7 @@ impl<T> CommitPipeline<T> {
     }
 
     /// Waits until the oldest commit has its outcome; forever if there is none. Cancel safe.
-    pub(crate) async fn ready(&mut self) {
+    pub(super) async fn ready(&mut self) {
         match self.in_flight.front_mut() {
             Some(InFlight { outcome: Some(_), .. }) => {}
             Some(InFlight { handle, outcome, .. }) => *outcome = Some(handle.await),
@@ -112,7 +112,7 @@ impl<T> CommitPipeline<T> {
     }
 
     /// Waits for the oldest commit and removes it; None if there is none. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<Completion<T>> {
+    pub(super) async fn next(&mut self) -> Option<Completion<T>> {
         self.in_flight.front()?;
         self.ready().await;
         let mut first = self.in_flight.pop_front()?;
@@ -175,7 +175,7 @@ impl<T> CommitPipeline<T> {
 }
 
 /// Writes the changes of a `Delivery` to `_cursors`.
-pub(crate) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
+pub(super) fn append_cursor(lane: LaneId, changes: &DeliveryChanges) -> Append {
     let records: Vec<Record> = changes.records(lane).map(|record| record.encode()).collect();
     let batch =
         RecordBatch::from_records(&records).expect("a run has few records, and they are small");

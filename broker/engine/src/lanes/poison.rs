@@ -6,15 +6,16 @@
 //! exceeds the attempt limit.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow::Continue;
 use std::ops::Range;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{FailureReason, Offset, RecordBatch};
+use logmill_model::{FailureReason, Offset};
 use logmill_state::delivery::{AttemptResult, RecordInfo};
 use logmill_wasm::Failure;
 
 use super::run::{RunResult, record_info};
-use super::{Lane, Next};
+use super::source::decode;
+use super::{Flow, Lane};
 use crate::limits::READ_BYTES_MAX;
 use crate::modules::in_flight::InFlightRanges;
 
@@ -55,11 +56,11 @@ impl PoisonCheck {
 
 impl Lane {
     /// Parks the records that may have crashed the process, so that each can be isolated. Returns
-    /// `None` if there are none, or the lane has not reached them.
-    pub(super) async fn park_candidates(&mut self) -> Option<Next> {
+    /// `false` if there are none, or the lane has not reached them.
+    pub(super) async fn park_candidates(&mut self) -> Flow<bool> {
         let before = self.poison.candidates.len();
         for range in &self.poison.ranges {
-            self.poison.candidates.extend(self.delivery.parked_in(range));
+            self.poison.candidates.extend(self.driver.delivery.parked_in(range));
         }
         if let Some(first) = self.poison.candidates.first()
             && self.poison.candidates.len() > before
@@ -67,30 +68,30 @@ impl Lane {
             let records = self.poison.candidates.len();
             tracing::warn!(%first, records, "the process crashed with these records in flight; retrying each in isolation");
         }
-        let next = self.delivery.cursor().next;
+        let next = self.driver.delivery.cursor().next;
         self.poison.ranges.retain(|range| range.end > next);
-        let range = self.poison.ranges.first().filter(|range| range.start <= next)?.clone();
-        let (found, end) = match self.read_candidates(next..range.end).await {
-            Ok(found) => found,
-            Err(next) => return Some(next),
+        let Some(range) = self.poison.ranges.first().filter(|range| range.start <= next) else {
+            return Continue(false);
         };
+        let (found, end) = self.read_candidates(next..range.end).await?;
         for (offset, info) in found {
-            self.delivery.settle(offset, AttemptResult::Released, || info);
+            self.driver.delivery.settle(offset, AttemptResult::Released, || info);
         }
-        self.delivery.skip_to(end);
+        self.driver.delivery.skip_to(end);
         // Once this is durable, the next call finds them parked, and removes the range.
         self.poison.ranges[0].end = end;
-        Some(self.commit_delivery().await)
+        self.commit_delivery().await?;
+        Continue(true)
     }
 
     /// Reads the new records in a range, and returns them with their end offset.
     async fn read_candidates(
         &mut self,
         range: Range<Offset>,
-    ) -> Result<(Vec<(Offset, RecordInfo)>, Offset), Next> {
+    ) -> Flow<(Vec<(Offset, RecordInfo)>, Offset)> {
         let mut found = Vec::new();
         let mut next = range.start;
-        let end = range.end.min(self.db.log.end_offset(self.id.source));
+        let end = range.end.min(self.driver.source.end());
         while next < end {
             let batches = self.read_at(next, READ_BYTES_MAX).await?;
             if batches.is_empty() {
@@ -98,65 +99,58 @@ impl Lane {
             }
             for stored in batches {
                 // The run that reaches an unreadable batch reports it.
-                let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else {
-                    return Ok((found, next));
-                };
-                let base = stored.envelope.base_offset;
-                let records = records.to_records();
-                let records =
-                    records.map(|(delta, record)| (RecordBatch::offset_at(base, delta), record));
-                let records = records.filter(|(offset, _)| (next..end).contains(offset));
-                found
-                    .extend(records.map(|(offset, record)| (offset, record_info(offset, &record))));
+                let Ok(mut records) = decode(&stored) else { return Continue((found, next)) };
+                records.retain(|(offset, _)| (next..end).contains(offset));
+                found.extend(records.iter().map(|(at, record)| (*at, record_info(*at, record))));
                 next = stored.envelope.end_offset().min(end);
             }
         }
-        Ok((found, next))
+        Continue((found, next))
     }
 
     /// Commits `Delivery` changes made outside a run.
-    async fn commit_delivery(&mut self) -> Next {
-        if !self.delivery.has_changes() {
-            return Next::Continue;
+    async fn commit_delivery(&mut self) -> Flow {
+        if !self.driver.delivery.has_changes() {
+            return Continue(());
         }
         self.commit(RunResult::default()).await
     }
 
-    /// Handles the first due record that must be isolated, if any.
-    pub(super) async fn handle_isolated(&mut self, due: &BTreeSet<Offset>) -> Option<Next> {
-        let now = self.db.clock.now();
-        let mut candidates = due.intersection(&self.poison.candidates);
-        let offset = *candidates.find(|offset| self.delivery.is_due(**offset, now))?;
+    /// Returns the first due record that must be isolated, if any.
+    pub(super) fn next_candidate(&self, due: &BTreeSet<Offset>) -> Option<Offset> {
+        let mut candidates = due.intersection(&self.poison.candidates).copied();
+        candidates.find(|offset| self.driver.delivery.is_due(*offset, self.driver.db.clock.now()))
+    }
+
+    /// Handles a parked record in isolation, after counting a crash for it.
+    pub(super) async fn handle_isolated(&mut self, offset: Offset) -> Flow {
         if self.poison.counted == Some(offset) {
-            return Some(self.run_alone(offset).await);
+            return self.run_alone(offset).await;
         }
-        let crashes = self.delivery.parked_record(offset)?.crashes.saturating_add(1);
-        if crashes > self.context.policy.max_attempts {
+        let parked = self.driver.delivery.parked_record(offset);
+        let crashes = parked.map_or(0, |parked| parked.crashes).saturating_add(1);
+        if crashes > self.driver.spec.policy.max_attempts {
             let detail = format!("the broker crashed {crashes} times with this record in flight");
             let failure = Failure { reason: FailureReason::Crash, detail, instance_lost: false };
             self.failed = Some((offset, failure));
-            return Some(self.run_alone(offset).await);
+        } else {
+            self.driver.delivery.count_crash(offset);
+            // Must be durable before the call, to survive a crash.
+            self.commit_delivery().await?;
+            self.poison.counted = Some(offset);
         }
-        self.delivery.count_crash(offset);
-        // Must be durable before the call, to survive a crash.
-        let next = self.commit_delivery().await;
-        let Next::Continue = next else { return Some(next) };
-        self.poison.counted = Some(offset);
-        Some(self.run_alone(offset).await)
+        self.run_alone(offset).await
     }
 
-    async fn run_alone(&mut self, offset: Offset) -> Next {
-        let revision = self.delivery.cursor().revision;
-        let batches = match self.read_due(BTreeSet::from([offset])).await {
-            Ok(batches) => batches,
-            Err(next) => return next,
-        };
-        let next = self.handle_batches(batches).await;
+    async fn run_alone(&mut self, offset: Offset) -> Flow {
+        let revision = self.driver.delivery.cursor().revision;
+        let batches = self.read_due(BTreeSet::from([offset])).await?;
+        let flow = self.handle_batches(batches).await;
         // Otherwise it was not handled, or its commit was rejected.
-        if self.delivery.cursor().revision != revision {
+        if self.driver.delivery.cursor().revision != revision {
             self.poison.candidates.remove(&offset);
             self.poison.counted = None;
         }
-        next
+        flow
     }
 }

@@ -1,51 +1,42 @@
 //! Recovers the state and the claims of a lane before it starts.
 
-use logmill_state::database::Database;
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use logmill_state::views::keyed_state::StateChanges;
 
 use super::Lane;
 use crate::Error;
-use crate::lanes::claims::Claims;
-use crate::lanes::deployment_store::DeploymentStore;
-use crate::limits::LANE_RETRY_WAIT;
 
 impl Lane {
-    /// Returns `false` if the lane is stopped first.
-    pub(super) async fn recover(&mut self) -> bool {
-        while !self.is_stopped() {
-            let deployment_store = &self.context.deployment_store;
-            let claims = &self.store.claims;
-            let recovered = tokio::select! {
-                recovered = recover(deployment_store, claims, &self.db) => recovered,
-                _ = self.stop.wait_for(|stop| *stop) => return false,
+    /// Breaks if the lane is stopped first.
+    pub(super) async fn recover(&mut self) -> ControlFlow<()> {
+        loop {
+            let recovery = async {
+                self.context.deployment_store.recover(&self.driver.db).await?;
+                self.store.claims.recover(&self.driver.db).await
             };
-            match recovered {
-                Ok(()) => {
-                    let revision = self.delivery.cursor().revision;
-                    self.store.state.apply(StateChanges::new(), revision);
-                    return true;
+            match self.driver.stop.run_until_cancelled(recovery).await {
+                None => return Break(()),
+                Some(Ok(())) => {
+                    self.publish_revision();
+                    return Continue(());
                 }
                 // An accepted loss takes effect only after a restart.
-                Err(Error::Quarantined(why)) => {
-                    self.report_corrupt(why, None);
-                    self.wait_for_stop().await;
+                Some(Err(Error::Quarantined(why))) => {
+                    self.driver.status.report_corrupt(why, None);
+                    self.driver.halt().await;
                 }
-                Err(error) => {
-                    self.report(0, Some(error.to_string()));
-                    self.reject_redrives();
-                    self.wait(LANE_RETRY_WAIT).await;
+                Some(Err(error)) => {
+                    self.driver.status.report(Some(error.to_string()));
+                    self.driver.redrives.reject_pending();
+                    self.driver.wait_to_retry().await;
                 }
             }
         }
-        false
     }
-}
 
-async fn recover(
-    deployment_store: &DeploymentStore,
-    claims: &Claims,
-    db: &Database,
-) -> Result<(), Error> {
-    deployment_store.recover(db).await?;
-    claims.recover(db).await
+    /// Marks the state as current for the cursor's revision, which must be durable.
+    pub(super) fn publish_revision(&self) {
+        self.store.state.apply(StateChanges::new(), self.driver.delivery.cursor().revision);
+    }
 }

@@ -9,19 +9,17 @@ use logmill_model::{CommitClass, LaneId};
 use logmill_state::Commit;
 use logmill_state::database::Database;
 use logmill_state::delivery::{Delivery, RedriveCandidate, RedriveOutcome};
-use logmill_state::views::keyed_state::StateChanges;
 use logmill_wire::DeadLetterStatus;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::pipeline::append_cursor;
-use super::{Lane, Next};
 use crate::Error;
 
 /// A request to a running lane.
 #[derive(Debug)]
 pub(crate) struct Redrive {
-    candidates: Vec<RedriveCandidate>,
-    reply: oneshot::Sender<Result<Vec<RedriveOutcome>, Error>>,
+    pub(super) candidates: Vec<RedriveCandidate>,
+    pub(super) reply: oneshot::Sender<Result<Vec<RedriveOutcome>, Error>>,
 }
 
 impl Redrive {
@@ -32,12 +30,51 @@ impl Redrive {
         let (reply, replied) = oneshot::channel();
         (Self { candidates, reply }, replied)
     }
+}
 
-    /// Returns the dead letters and the sender for their outcomes.
-    pub(crate) fn into_parts(
-        self,
-    ) -> (Vec<RedriveCandidate>, oneshot::Sender<Result<Vec<RedriveOutcome>, Error>>) {
-        (self.candidates, self.reply)
+/// The pending redrive requests of a lane.
+pub(crate) struct RedriveInbox {
+    requests: mpsc::Receiver<Redrive>,
+    /// A request that was received but not yet taken.
+    next: Option<Redrive>,
+}
+
+impl RedriveInbox {
+    pub(super) fn new(requests: mpsc::Receiver<Redrive>) -> Self {
+        Self { requests, next: None }
+    }
+
+    pub(super) fn has_request(&mut self) -> bool {
+        self.next = self.next.take().or_else(|| self.requests.try_recv().ok());
+        self.next.is_some()
+    }
+
+    /// Waits until there is a request. Cancel safe.
+    pub(super) async fn ready(&mut self) {
+        if self.next.is_none() {
+            let Some(request) = self.requests.recv().await else {
+                return std::future::pending().await;
+            };
+            self.next = Some(request);
+        }
+    }
+
+    /// Takes the request that is ready, unless its caller has disconnected.
+    pub(super) fn take(&mut self) -> Option<Redrive> {
+        self.next.take().filter(|request| !request.reply.is_closed())
+    }
+
+    /// Drops pending requests; the callers may retry.
+    pub(super) fn reject_pending(&mut self) {
+        while self.has_request() {
+            self.next = None;
+        }
+    }
+
+    /// Rejects pending and future requests, so that callers do not wait for a reply.
+    pub(super) fn close(&mut self) {
+        self.requests.close();
+        self.reject_pending();
     }
 }
 
@@ -69,35 +106,4 @@ pub(crate) async fn redrive(
     };
     db.commit(commit).await?;
     Ok(outcomes)
-}
-
-impl Lane {
-    /// Drops pending requests; the callers may retry.
-    pub(super) fn reject_redrives(&mut self) {
-        while self.redrives.try_recv().is_ok() {}
-    }
-
-    /// Redrives dead letters between two runs.
-    pub(super) async fn accept_redrive(&mut self, request: Redrive) -> Next {
-        let Redrive { candidates, reply } = request;
-        if reply.is_closed() {
-            return Next::Continue;
-        }
-        let outcomes = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
-        let next = match &outcomes {
-            Ok(_) => {
-                let revision = self.delivery.cursor().revision;
-                self.store.state.apply(StateChanges::new(), revision);
-                Next::Continue
-            }
-            Err(Error::Unknown | Error::ShuttingDown) => Next::End,
-            Err(_) => {
-                self.load();
-                Next::Continue
-            }
-        };
-        // A caller that has disconnected learns the outcome when it retries.
-        let _ = reply.send(outcomes);
-        next
-    }
 }

@@ -6,6 +6,7 @@
 mod blocker;
 mod budget;
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,19 +25,18 @@ use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
 use logmill_wire::Decision;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::breaker::FailureStreak;
 use super::call::{Call, CallOutcome, LaneContext};
 use super::read::{Batches, DueBatch};
 use super::store::{RunStore, WriteSet};
-use super::traced::TracedCall;
+use super::traced::TracedAttempt;
 use crate::egress::request_key::Origin;
 use crate::limits::{BROKEN_RECORDS_MAX, IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::handler::Handler;
 use crate::modules::in_flight::{InFlightRanges, Slot};
 use crate::modules::outputs::{BatchAccumulator, OutputsHash};
-use budget::Next;
 
 pub(crate) use blocker::Blocker;
 pub(crate) use budget::RunBudget;
@@ -114,9 +114,8 @@ impl QueuedRun {
     }
 
     /// Waits until the lane is stopped, then takes the run back, unless it has started.
-    pub(super) async fn take_back(&self, stop: &mut watch::Receiver<bool>) -> Option<Run> {
-        // An error means the deployment is gone, which also stops the lane.
-        let _ = stop.wait_for(|stop| *stop).await;
+    pub(super) async fn take_back(&self, stop: &CancellationToken) -> Option<Run> {
+        stop.cancelled().await;
         self.take().map(|(run, _)| run)
     }
 }
@@ -127,11 +126,12 @@ impl Run {
         self.budget.started = Instant::now();
         let context = Arc::clone(&self.context);
         let now = context.clock.now();
-        self.result.decisions = Some(DecisionsRecord::new(self.lane.source, context.version, now));
+        self.result.decisions =
+            Some(DecisionsRecord::new(self.lane.source, context.spec.version, now));
         let slot = context.in_flight.slot(self.lane);
         let Batches { due, missing, new } = batches;
         missing.into_iter().for_each(|offset| self.remove_missing(offset));
-        if self.handle_due(due, now, slot.as_ref()) == Next::Continue {
+        if self.handle_due(due, now, slot.as_ref()).is_continue() {
             self.handle_new(&new, now, slot.as_ref());
         }
         self.result.write_set = self.store.take();
@@ -139,7 +139,12 @@ impl Run {
         self
     }
 
-    fn handle_due(&mut self, due: Vec<DueBatch>, now: Timestamp, slot: Option<&Slot<'_>>) -> Next {
+    fn handle_due(
+        &mut self,
+        due: Vec<DueBatch>,
+        now: Timestamp,
+        slot: Option<&Slot<'_>>,
+    ) -> ControlFlow<()> {
         let offsets = || due.iter().flat_map(|batch| batch.records.values());
         if let (Some(slot), Some(first), Some(last)) = (slot, offsets().min(), offsets().max()) {
             slot.note(&InFlightRanges { left: *first..last.next(), ..InFlightRanges::default() });
@@ -149,7 +154,7 @@ impl Run {
             if !wanted.values().any(|offset| self.delivery.is_due(*offset, now)) {
                 continue;
             }
-            let Some(records) = self.decompress(&stored) else { return Next::End };
+            let Some(records) = self.decompress(&stored) else { return Break(()) };
             for record in &records {
                 if wanted.is_empty() {
                     break;
@@ -166,13 +171,11 @@ impl Run {
                     call.retry(now, (**failed).clone());
                 }
                 let call = if parked.place.is_some() { call.into_redriven() } else { call };
-                if self.handle(&call) == Next::End {
-                    return Next::End;
-                }
+                self.handle(&call)?;
             }
             wanted.into_values().for_each(|offset| self.remove_missing(offset));
         }
-        Next::Continue
+        Continue(())
     }
 
     fn handle_new(&mut self, batches: &[StoredBatch], now: Timestamp, slot: Option<&Slot<'_>>) {
@@ -202,7 +205,7 @@ impl Run {
                 }
                 prefetched -= 1;
                 let record = record.to_record(records.bytes());
-                let next = match self.delivery.admit(offset, || record_info(offset, &record)) {
+                let flow = match self.delivery.admit(offset, || record_info(offset, &record)) {
                     Admission::Now => self.handle(&self.context.first_attempt(
                         offset,
                         &stored.envelope,
@@ -215,7 +218,7 @@ impl Run {
                     }
                     Admission::Full => return,
                 };
-                if next == Next::End {
+                if flow.is_break() {
                     return;
                 }
             }
@@ -258,11 +261,11 @@ impl Run {
 
     fn remove_missing(&mut self, offset: Offset) {
         if let Some(dead_letter) = self.delivery.remove_missing(offset) {
-            self.context.report_lost(offset, dead_letter);
+            self.context.spec.report_lost(offset, dead_letter, self.context.clock.now());
         }
     }
 
-    fn handle(&mut self, call: &Call<'_>) -> Next {
+    fn handle(&mut self, call: &Call<'_>) -> ControlFlow<()> {
         let failure = self.failed.take_if(|(at, _)| *at == call.offset).map(|(_, failure)| failure);
         let failure = failure.or_else(|| {
             let append_ts = call.envelope.append_ts;
@@ -271,7 +274,13 @@ impl Run {
             failure.filter(|_| call.dead_letter.is_none())
         });
         let started = self.result.times.first_call.is_none().then(Instant::now);
-        let traced = TracedCall::begin(&self.context, call);
+        let traced = TracedAttempt::begin(
+            &self.context.spec,
+            &self.context.clock,
+            &call.message.record,
+            call.offset,
+            call.message.attempt,
+        );
         let outcome = match self.context.call(&mut self.handler, &self.store, call, failure) {
             Ok(CallOutcome::Failed(Failure { reason: FailureReason::Expired, .. }, _))
                 if self.expiry.drops() =>
@@ -283,7 +292,7 @@ impl Run {
         };
         let duration = started.map(|started| started.elapsed());
         if let Some(traced) = &traced {
-            traced.end(&self.context, call, &outcome);
+            traced.end(&self.context.spec, outcome.failure());
         }
         let result = outcome.result(|| self.context.clock.now());
         if let Some(blocker) = self.find_blocker(call.offset, &outcome, result) {
@@ -301,8 +310,8 @@ impl Run {
         outcome: CallOutcome,
         settlement: Settlement,
         duration: Option<Duration>,
-        traced: Option<TracedCall>,
-    ) -> Next {
+        traced: Option<TracedAttempt>,
+    ) -> ControlFlow<()> {
         let mut attempt = call.message.attempt;
         let (decision, writes) = match (outcome, settlement) {
             (CallOutcome::Done(mut outputs), _) => {
@@ -342,7 +351,7 @@ impl Run {
         result.records += 1;
         self.budget.bytes += self.store.settle(decision);
         if result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
-            return Next::End;
+            return Break(());
         }
         self.budget.after(result)
     }
@@ -352,7 +361,7 @@ impl Run {
         &mut self,
         offset: Offset,
         writes: &[RecordWrite],
-        traced: Option<&TracedCall>,
+        traced: Option<&TracedAttempt>,
     ) -> Option<u32> {
         self.written.clear();
         for write in writes {
@@ -369,10 +378,10 @@ impl Run {
     }
 
     /// Ends the run before the current record, releasing its claims without counting an attempt.
-    fn end_before(&mut self, blocker: Blocker) -> Next {
+    fn end_before(&mut self, blocker: Blocker) -> ControlFlow<()> {
         self.store.forget();
         self.result.blocker = Some(blocker);
-        Next::End
+        Break(())
     }
 }
 

@@ -1,8 +1,9 @@
 //! Lane status, as reported to operators.
 
-use logmill_wire::LostOffsets;
+use std::sync::Arc;
 
-use super::Lane;
+use logmill_wire::LostOffsets;
+use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LaneStatus {
@@ -15,40 +16,48 @@ pub(crate) struct LaneStatus {
     pub(crate) lost: Option<LostOffsets>,
 }
 
-impl LaneStatus {
-    /// The status of a lane that is halted by unreadable data.
-    pub(crate) fn corrupt(why: String, lost: Option<LostOffsets>) -> Self {
-        Self { in_flight: 0, waiting: Some(why), is_corrupt: true, is_halted: false, lost }
-    }
-}
+/// The status of a lane, which the lane updates and its supervisor reads.
+#[derive(Clone, Default)]
+pub(crate) struct SharedStatus(Arc<Mutex<LaneStatus>>);
 
-impl Lane {
-    pub(super) fn report_in_flight(&self, in_flight: u64) {
-        self.status.lock().in_flight = in_flight;
+impl SharedStatus {
+    pub(crate) fn get(&self) -> LaneStatus {
+        self.0.lock().clone()
     }
 
-    /// Updates the lane's status, and logs the wait reason if it has changed.
-    pub(super) fn report(&self, in_flight: u64, waiting: Option<String>) {
-        let mut status = self.status.lock();
+    pub(super) fn set_in_flight(&self, in_flight: u64) {
+        self.0.lock().in_flight = in_flight;
+    }
+
+    /// Sets the wait reason without logging it.
+    pub(crate) fn set_waiting(&self, waiting: Option<String>) {
+        self.0.lock().waiting = waiting;
+    }
+
+    /// Resets the status to a wait reason, and logs the reason if it has changed.
+    pub(crate) fn report(&self, waiting: Option<String>) {
+        let mut status = self.0.lock();
         if let Some(why) = &waiting
             && status.waiting != waiting
         {
             tracing::warn!(why, "the lane is waiting");
         }
-        *status = LaneStatus { in_flight, waiting, ..LaneStatus::default() };
+        *status = LaneStatus { waiting, ..LaneStatus::default() };
     }
 
     pub(super) fn report_halted(&self, why: String) {
         tracing::error!(why, "the lane is halted");
-        *self.status.lock() =
+        *self.0.lock() =
             LaneStatus { waiting: Some(why), is_halted: true, ..LaneStatus::default() };
     }
 
-    pub(super) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {
-        let mut status = self.status.lock();
+    /// Reports that unreadable data halts the lane.
+    pub(crate) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {
+        let mut status = self.0.lock();
         if !status.is_corrupt {
             tracing::error!(why, "the lane is halted");
         }
-        *status = LaneStatus::corrupt(why, lost);
+        *status =
+            LaneStatus { waiting: Some(why), is_corrupt: true, lost, ..LaneStatus::default() };
     }
 }

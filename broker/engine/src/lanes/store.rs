@@ -100,9 +100,8 @@ impl LaneStore {
     }
 
     pub(crate) fn run(&self) -> RunStore {
-        let db = Arc::clone(&self.db);
         let read_claims = Arc::clone(&self.read_claims);
-        let claimants = Claimants::new(db, self.id.deployment, read_claims);
+        let claimants = Claimants::new(Arc::clone(&self.db), self.id.deployment, read_claims);
         let topic = self.topic.clone();
         let source = self.id.source;
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);

@@ -16,26 +16,35 @@ mod state;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{MemoryStore, StoredBatch};
 use logmill_model::{
-    Backoff, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason, Idempotency, Message,
-    ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId, Record, RecordBatch,
-    RetryRequest, TopicId, TopicName, Verdict, World,
+    Backoff, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason, Idempotency, LaneId,
+    Message, ModuleDigest, ModuleLimits, Order, Output, OutputGrant, PartitionId, Record,
+    RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
 };
-use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::database::Database;
+use logmill_state::delivery::{Delivery, DeliveryPolicy, ParkedLimits};
 use logmill_state::internal::{
     CatalogRecord, CursorsRecord, DeploymentRecord, ParkedRecord, SegmentsRecord, StartRecord,
     TopicRecord,
 };
 use logmill_state::testing::{Disk, wait};
+use logmill_state::views::cursors::LaneCursor;
 use logmill_state::{Append, Commit};
 use logmill_wasm::{CallContext, Called, CancelFlag};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::breaker::{CircuitBreaker, PauseRequest};
 use super::call::Consumer;
+use super::driver::LaneChannels;
+use super::redrive::Redrive;
+use super::spec::LaneSpec;
+use super::status::SharedStatus;
 use super::*;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::HandlerFactory;
@@ -111,8 +120,9 @@ fn every_outcome(offset: u64, attempt: u32) -> Result<Verdict, Failure> {
 struct Bench {
     db: Arc<Database>,
     workers: Arc<Workers>,
-    stop: watch::Sender<bool>,
-    status: Arc<Mutex<LaneStatus>>,
+    /// Stops the lanes when it is canceled or dropped.
+    stop: Mutex<DropGuard>,
+    status: SharedStatus,
     /// The redrive sender of the most recently created lane.
     redrives: Mutex<Option<mpsc::Sender<Redrive>>>,
     log: Arc<ModuleLog>,
@@ -135,8 +145,8 @@ impl Bench {
         let (opened, recovered_state) = disk.open_log().unwrap();
         let started = Database::start(opened, recovered_state, clock, Duration::MAX, None);
         let logmill_state::database::Started { db, .. } = started;
-        let stop = watch::channel(false).0;
-        let status = Arc::default();
+        let stop = Mutex::new(CancellationToken::new().drop_guard());
+        let status = SharedStatus::default();
         let redrives = Mutex::default();
         let log = Arc::default();
         let parked_limits = ParkedLimits { records: 10_000, bytes: 1 << 20 };
@@ -228,20 +238,23 @@ impl Bench {
 
     fn lane_at(&self, lane: LaneId, topic: &str, handlers: Arc<dyn HandlerFactory>) -> Lane {
         let name = |text: &str| text.parse::<TopicName>().unwrap();
-        let consumer = Consumer {
+        let spec = LaneSpec {
             deployment: "scripted".parse().unwrap(),
             version: 1,
             digest: ModuleDigest([0; 32]),
-            created_ts: logmill_model::Timestamp(0),
             topic: name(topic),
             partition: lane.source.index,
             policy: self.policy(),
-            grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
             dlq: name("dead"),
-            handlers,
             log: Arc::clone(&self.log),
-            before_call: None,
             tracer: None,
+        };
+        let consumer = Consumer {
+            spec: spec.clone(),
+            created_ts: logmill_model::Timestamp(0),
+            grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
+            handlers,
+            before_call: None,
             idempotency: self.idempotency.clone(),
             window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
@@ -261,16 +274,22 @@ impl Bench {
         let cursor = self.db.views.cursor(lane).unwrap();
         let (redrives, requests) = mpsc::channel(1);
         *self.redrives.lock() = Some(redrives);
-        let status = Arc::clone(&self.status);
-        Lane::new(
-            Arc::clone(&self.db),
-            Arc::new(context),
-            lane,
-            cursor,
-            self.stop.subscribe(),
-            requests,
-            status,
-        )
+        let stop = self.stop.lock().token().clone();
+        let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
+        Lane::new(LaneDriver::new(Arc::clone(&self.db), lane, spec, &cursor, channels), context)
+    }
+
+    /// Stops all lanes, including those created before the next [`allow_lanes`](Self::allow_lanes).
+    fn stop_lanes(&self) {
+        self.stop.lock().token().cancel();
+    }
+
+    /// Lets lanes that are created from now on run.
+    fn allow_lanes(&self) {
+        let mut stop = self.stop.lock();
+        if stop.token().is_cancelled() {
+            *stop = CancellationToken::new().drop_guard();
+        }
     }
 
     fn policy(&self) -> DeliveryPolicy {
@@ -297,7 +316,7 @@ impl Bench {
             while !is_done(self.db.views.cursor(LANE).unwrap()) {
                 cursors.changed().await.unwrap();
             }
-            self.stop.send_replace(true);
+            self.stop_lanes();
             std::future::pending::<()>().await
         };
         soon(async {
@@ -307,7 +326,7 @@ impl Bench {
             }
         })
         .await;
-        self.stop.send_replace(false);
+        self.allow_lanes();
     }
 
     fn read(&self, partition: PartitionId) -> Vec<Record> {
@@ -463,7 +482,7 @@ async fn a_restart_keeps_the_count_of_attempts() {
     let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(later)).run());
     soon(cursors.wait_for(|end| *end == Offset(3))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
     let bench = Bench::open(&storage);
@@ -554,7 +573,7 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
     let lane = tokio::spawn(bench.lane(&module).run());
     let why = soon(async {
         loop {
-            if let Some(why) = bench.status.lock().waiting.clone() {
+            if let Some(why) = bench.status.get().waiting {
                 break why;
             }
             tokio::task::yield_now().await;
@@ -566,7 +585,7 @@ async fn a_lane_without_its_dead_letter_topic_waits_until_it_is_created() {
     bench.create("dead", TopicId(40)).await;
     let mut ends = bench.db.views.watch(PartitionId::new(TopicId(40), 0));
     soon(ends.wait_for(|end| *end == Offset(1))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -583,7 +602,7 @@ async fn a_failed_init_does_not_count_as_an_attempt() {
     module.init_fails.store(true, Ordering::Relaxed);
     let lane = tokio::spawn(bench.lane(&module).run());
     soon(async {
-        while bench.status.lock().waiting.is_none() {
+        while bench.status.get().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })
@@ -592,7 +611,7 @@ async fn a_failed_init_does_not_count_as_an_attempt() {
     let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     soon(cursors.wait_for(|end| *end == Offset(2))).await.unwrap();
     assert_eq!(bench.db.views.cursor(LANE).unwrap().record.counts.done, 1);
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -632,19 +651,19 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!(bench.db.lost(LANE, &cursor), Some(lost));
     let moved = Delivery::move_cursor(&cursor, |delivery| delivery.skip_lost(lost));
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(0));
 
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     let idle = module(later);
     let lane = tokio::spawn(bench.lane(&idle).run());
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     assert_eq!(idle.instances.load(Ordering::Relaxed), 0);
     assert_eq!(bench.db.views.cursor(LANE).unwrap(), cursor, "it skips nothing by itself");
     let moved: Vec<Record> = moved.records(LANE).map(|record| record.encode()).collect();

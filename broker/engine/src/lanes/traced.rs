@@ -1,60 +1,61 @@
-//! Traces a module call as a span and propagates the trace to its outputs.
+//! Traces an attempt at a record as a span, and propagates the trace to its outputs.
 
 use std::time::Instant;
 
-use logmill_model::Timestamp;
+use logmill_model::{Offset, Record, Timestamp};
+use logmill_state::clock::Clock;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::mix;
+use logmill_wasm::Failure;
 
-use super::call::{Call, CallOutcome, LaneContext};
+use super::spec::LaneSpec;
 use crate::spans::{HEADER, Span, TraceParent, Work};
 
-/// An attempt that is traced.
-pub(super) struct TracedCall {
+/// A module call or a lease that is traced.
+pub(crate) struct TracedAttempt {
     parent: TraceParent,
     /// Deterministic, so an attempt repeated after a crash gets the same ID.
     id: u64,
-    started: (Timestamp, Instant),
+    offset: Offset,
+    attempt: u32,
+    started_ts: Timestamp,
+    started: Instant,
 }
 
-impl TracedCall {
+impl TracedAttempt {
     /// Starts a span if tracing is enabled and the record belongs to a trace.
     #[inline]
-    pub(super) fn begin(context: &LaneContext, call: &Call<'_>) -> Option<Self> {
-        context.tracer.as_ref()?;
-        let parent = TraceParent::parse(call.message.record.header(HEADER)?)?;
-        let seed = context.policy.seed ^ u64::from(context.version);
-        let id = mix(seed, call.offset.0, call.message.attempt);
-        let started = (context.clock.now(), Instant::now());
-        Some(Self { parent, id: id.max(1), started })
+    pub(crate) fn begin(
+        spec: &LaneSpec,
+        clock: &Clock,
+        record: &Record,
+        offset: Offset,
+        attempt: u32,
+    ) -> Option<Self> {
+        spec.tracer.as_ref()?;
+        let parent = TraceParent::parse(record.header(HEADER)?)?;
+        let id = mix(spec.policy.seed ^ u64::from(spec.version), offset.0, attempt).max(1);
+        Some(Self { parent, id, offset, attempt, started_ts: clock.now(), started: Instant::now() })
     }
 
     /// Reports the span.
-    pub(super) fn end(&self, context: &LaneContext, call: &Call<'_>, outcome: &CallOutcome) {
-        let Some(tracer) = context.tracer.as_ref().filter(|_| self.parent.is_sampled) else {
-            return;
-        };
-        let failure = match outcome {
-            CallOutcome::Failed(failure, _) => {
-                Some(format!("{}: {}", failure.reason, failure.detail))
-            }
-            _ => None,
-        };
+    pub(crate) fn end(&self, spec: &LaneSpec, failure: Option<&Failure>) {
+        let Some(tracer) = spec.tracer.as_ref().filter(|_| self.parent.is_sampled) else { return };
         tracer.report(Span {
             trace: self.parent.trace,
             parent: self.parent.span,
             id: self.id,
             work: Work::Attempt {
-                deployment: context.deployment.clone(),
-                version: context.version,
-                attempt: call.message.attempt,
+                deployment: spec.deployment.clone(),
+                version: spec.version,
+                attempt: self.attempt,
             },
-            topic: context.topic.clone(),
-            partition: context.partition,
-            offset: Some(call.offset),
-            failure,
-            started: self.started.0,
-            duration: self.started.1.elapsed(),
+            topic: spec.topic.clone(),
+            partition: spec.partition,
+            offset: Some(self.offset),
+            failure: failure.map(Failure::to_string),
+            started: self.started_ts,
+            duration: self.started.elapsed(),
         });
     }
 

@@ -59,3 +59,20 @@ pub(crate) struct Router {
     pub(crate) deployment: DeploymentName,
     pub(crate) active: Arc<ActiveVersion>,
 }
+
+/// The state of a deployment that cannot handle records. Completes "the deployment is …".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotReady {
+    #[error("compiling")]
+    Compiling,
+    #[error("paused")]
+    Paused,
+    #[error("paused: {0}")]
+    Quarantined(String),
+    #[error("failed: {0}")]
+    Failed(String),
+    #[error("not a {0}")]
+    OtherKind(&'static str),
+    #[error("shutting down")]
+    ShuttingDown,
+}

@@ -28,8 +28,8 @@ impl ModuleRequests {
     /// If the sender cannot run, for example because a secret is unreadable.
     pub(crate) fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, String> {
         let access = HttpAccess::new(grants)?;
-        check_hosts(&access, &*outbox.client()?)?;
         let client = outbox.client()?;
+        check_hosts(&access, &*client)?;
         let secrets = grants.secrets.iter().map(|(name, source)| {
             let read = client.read_secret(source);
             let secret = read.map_err(|why| format!("secret {name} not readable: {why}"))?;

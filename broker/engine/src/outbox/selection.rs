@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::Error;
 use crate::limits::FILTER_TIME_MAX;
 use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
-use crate::modules::active_version::ActiveVersion;
+use crate::modules::active_version::{ActiveVersion, NotReady};
 use crate::modules::filter::Filter;
 use crate::modules::pool::Pool;
 use crate::queues::QueuedRecord;
@@ -29,7 +29,8 @@ pub(crate) struct FilterHost {
 }
 
 /// Returns the active version of a filter, or the state that it is in instead.
-type FindFilter = Box<dyn Fn(&DeploymentName) -> Result<Arc<ActiveVersion>, String> + Send + Sync>;
+type FindFilter =
+    Box<dyn Fn(&DeploymentName) -> Result<Arc<ActiveVersion>, NotReady> + Send + Sync>;
 
 /// Selects a webhook's records on one partition.
 pub(crate) struct Selection {

@@ -12,10 +12,10 @@ use logmill_model::FailureReason;
 use logmill_state::clock::Clock;
 use logmill_state::delivery::AttemptResult;
 use logmill_wire::SettleOutcome;
-use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use super::gate::Gate;
 use super::module_requests::{ModuleRequests, reply};
@@ -24,8 +24,8 @@ use super::selection::{Selection, Skipped};
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox};
 use crate::egress::access::Rejected;
-use crate::lanes::LaneStatus;
-use crate::limits::{LANE_RETRY_WAIT, SEND_LEASE_MS, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
+use crate::lanes::status::SharedStatus;
+use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
 use crate::outbox::request_key::KeyScope;
 use crate::queues::{Leased, QueueRequest, QueuedRecord, Receive, SettledRecord};
 
@@ -58,8 +58,8 @@ pub(crate) struct SenderLane {
     pub(crate) keys: KeyScope,
     pub(crate) requests: mpsc::Sender<QueueRequest>,
     /// Notified when a drained lane has records again.
-    pub(crate) available: Arc<watch::Sender<()>>,
-    pub(crate) status: Arc<Mutex<LaneStatus>>,
+    pub(crate) available: watch::Sender<()>,
+    pub(crate) status: SharedStatus,
     /// None: all records are sent.
     pub(crate) selection: Option<Selection>,
 }
@@ -86,12 +86,12 @@ impl Sender {
     }
 
     /// Sends the lane's records until the deployment is stopped.
-    pub(crate) async fn run(self: Arc<Self>, lane: SenderLane, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(self: Arc<Self>, lane: SenderLane, stop: CancellationToken) {
         let (report, reports) = mpsc::channel(SENDS_MAX);
         tokio::select! {
             () = self.take(&lane, report) => {}
             () = settle(&lane.requests, reports) => {}
-            _ = stop.wait_for(|stop| *stop) => {}
+            () = stop.cancelled() => {}
         }
     }
 
@@ -156,17 +156,13 @@ impl Sender {
                 let breaker = webhook.gate.breaker();
                 (breaker.wait_ms(self.clock.now()), breaker.is_closed())
             };
-            let report = |waiting| {
-                let mut status = lane.status.lock();
-                status.waiting = waiting;
-            };
             if wait_ms == 0 {
                 if is_reported {
-                    report(None);
+                    lane.status.set_waiting(None);
                 }
                 return !is_closed;
             }
-            report(Some(webhook.gate.describe()));
+            lane.status.set_waiting(Some(webhook.gate.describe()));
             is_reported = true;
             tokio::time::sleep(Duration::from_millis(wait_ms).min(WAIT_MAX)).await;
         }
@@ -244,11 +240,9 @@ impl Sender {
 }
 
 /// Leases the available records, possibly none. Returns `None` if the lane has stopped.
-async fn receive(requests: &mpsc::Sender<QueueRequest>, max: usize) -> Option<Leased> {
+async fn receive(requests: &mpsc::Sender<QueueRequest>, records_max: usize) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
-    let records_max = max;
-    let bytes_max = SENDING_BYTES_MAX;
-    let receive = Receive { records_max, bytes_max, lease_ms: Some(SEND_LEASE_MS), reply };
+    let receive = Receive { records_max, bytes_max: SENDING_BYTES_MAX, lease_ms: None, reply };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;
     replied.await.ok()
 }

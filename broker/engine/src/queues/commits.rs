@@ -9,14 +9,14 @@ use logmill_wire::SettleOutcome;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Leased;
 use super::lane::QueueLane;
+use super::{LeaseHolder, Leased};
 use crate::lanes::pipeline::Completion;
 use crate::limits::LANE_RETRY_WAIT;
 
 /// The replies that wait for a commit.
 #[derive(Default)]
-pub(super) struct Replies {
+pub(crate) struct Replies {
     has_dead_letters: bool,
     pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
     pub(super) answered: Vec<(oneshot::Sender<Vec<SettleOutcome>>, Vec<SettleOutcome>)>,
@@ -52,7 +52,7 @@ impl QueueLane {
     /// Proposes the changes since the last commit. Breaks at shutdown.
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
         // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
-        if self.context.has_sender
+        if self.leasing.holder == LeaseHolder::Sender
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
             && self.decisions.is_none()
@@ -60,46 +60,46 @@ impl QueueLane {
             return Continue(());
         }
         let next = std::mem::take(&mut self.next_commit);
-        if !self.delivery.has_changes() {
-            next.reply(self.db.clock.now());
+        if !self.driver.delivery.has_changes() {
+            next.reply(self.driver.db.clock.now());
             return Continue(());
         }
-        let changes = self.delivery.commit();
+        let changes = self.driver.delivery.commit();
         let dead_letters = std::mem::take(&mut self.writes);
         let has_dead_letters = dead_letters.batches() > 0;
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };
-        let appends = dead_letters.into_appends(&self.db.schedule_ids).collect();
+        let appends = dead_letters.into_appends(&self.driver.db.schedule_ids).collect();
         let commit = Commit { appends, class, ..Commit::default() };
         let replies = Replies { has_dead_letters, ..next };
-        self.commits
-            .propose(commit, changes, self.decisions.take(), replies)
+        let decisions = self.decisions.take();
+        self.driver
+            .commits
+            .propose(commit, changes, decisions, replies)
             .await
             .map_or(Break(()), Continue)
     }
 
     /// Handles the outcome of the first commit in flight. Breaks at shutdown.
     pub(super) async fn next_outcome(&mut self) -> ControlFlow<()> {
-        match self.commits.next().await {
+        match self.driver.next_completion().await {
             None => Continue(()),
             Some(Completion::Committed(first, _)) => {
-                let unsent = first.reply(self.db.clock.now());
+                let unsent = first.reply(self.driver.db.clock.now());
                 unsent.into_iter().for_each(|leased| self.release(leased));
                 Continue(())
             }
             Some(Completion::Rejected { rejection, first, later }) => {
                 let next = std::mem::take(&mut self.next_commit);
-                let why = self.db.views.to_error(rejection).to_string();
+                let why = self.driver.db.views.to_error(rejection).to_string();
                 if first.has_dead_letters {
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
                 } else {
                     self.pause_for(why.clone());
                 }
-                self.load();
-                [first]
-                    .into_iter()
-                    .chain(later)
-                    .chain([next])
-                    .for_each(|replies| replies.fail(&why));
+                self.discard_changes();
+                for replies in [first].into_iter().chain(later).chain([next]) {
+                    replies.fail(&why);
+                }
                 Continue(())
             }
             Some(Completion::Stopped) => Break(()),
@@ -108,7 +108,7 @@ impl QueueLane {
 
     /// Waits for all outcomes. Breaks at shutdown.
     pub(super) async fn outcomes(&mut self) -> ControlFlow<()> {
-        while !self.commits.is_empty() {
+        while !self.driver.commits.is_empty() {
             self.next_outcome().await?;
         }
         Continue(())
@@ -117,7 +117,7 @@ impl QueueLane {
     /// Releases records that reached no worker, without counting an attempt.
     pub(super) fn release(&mut self, Leased { id, records, .. }: Leased) {
         for record in records {
-            self.delivery.settle_leased(id, record.offset, AttemptResult::Released);
+            self.driver.delivery.settle_leased(id, record.offset, AttemptResult::Released);
         }
     }
 }

@@ -10,15 +10,16 @@ impl QueueLane {
     /// Removes expired records from a lease. If a dead letter cannot be written now, it is retried
     /// when the lease expires.
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
-        let catalog = self.db.views.catalog();
-        let Some(topic) = catalog.topic(&self.topic) else { return leased };
+        let catalog = self.driver.db.views.catalog();
+        let Some(topic) = catalog.topic(&self.driver.spec.topic) else { return leased };
         let policy = ExpiryPolicy::new(topic);
-        let now = self.db.clock.now();
+        let now = self.driver.db.clock.now();
         let records = std::mem::take(&mut leased.records);
         for record in records {
             let QueuedRecord { offset, append_ts, record: content, .. } = &record;
             let is_redriven = || {
-                self.delivery
+                self.driver
+                    .delivery
                     .leased_record(leased.id, *offset)
                     .is_some_and(|parked| parked.place.is_some())
             };
@@ -34,7 +35,7 @@ impl QueueLane {
                     AttemptResult::Failed { reason, at: now, after_ms: None }
                 }
             };
-            let _ = self.settle(leased.id, *offset, result, failure.detail).await;
+            self.settle(leased.id, *offset, result, failure.detail).await;
         }
         leased
     }

@@ -14,6 +14,7 @@ use logmill_wire::{Decision, DeployRequest, TracedVerdict};
 use super::runner::{Handled, Runner};
 use super::store::{ReplayStore, Source};
 use crate::lanes::call::Consumer;
+use crate::lanes::spec::LaneSpec;
 use crate::limits::HOPS_MAX;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
@@ -92,7 +93,8 @@ impl ModuleTest {
             let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
             let source = Source { topic: topic.clone(), partition };
             let store = ReplayStore::new(Default::default(), source, None, window_ms);
-            let consumer = Consumer::new(name, 1, &version, &topic, 0, &guest);
+            let spec = LaneSpec::new(name, 1, &version, &topic, 0, &guest.log);
+            let consumer = Consumer::new(spec, &version, &guest);
             Kind::Consumer(Box::new(Runner::new(consumer, store)))
         } else {
             let grants = Grants::new(&settings.out);
@@ -147,7 +149,7 @@ impl ModuleTest {
         let failed = Error::DeploymentRejected;
         match &mut self.kind {
             Kind::Consumer(runner) => {
-                runner.consumer.topic.clone_from(topic);
+                runner.consumer.spec.topic.clone_from(topic);
                 let batch = RecordBatch::from_records([&record])?;
                 let envelope = envelope(offset, now, hops, &batch);
                 let handled = runner.handle(offset, &envelope, record, &|_, due| Some(due));

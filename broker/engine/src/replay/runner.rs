@@ -90,7 +90,7 @@ impl Runner {
                     let result = AttemptResult::Failed { reason, at: call.now, after_ms };
                     let failed = call.failed.take().map(Box::new);
                     let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
-                    let policy = &self.consumer.policy;
+                    let policy = &self.consumer.spec.policy;
                     let (failed, is_last) =
                         policy.fail(offset, Some(&before), result).expect("the attempt failed");
                     if is_last {

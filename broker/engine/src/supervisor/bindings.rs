@@ -9,6 +9,7 @@ use logmill_state::views::catalog::Catalog;
 use super::Supervisor;
 use crate::Error;
 use crate::matching::bindings::{Binding, Bindings};
+use crate::modules::active_version::NotReady;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 impl Supervisor {
@@ -35,7 +36,8 @@ impl Supervisor {
                 match self.status(catalog, name) {
                     Ok(ModuleStatus::Binding(binding)) => ready.push((name.clone(), binding)),
                     status => {
-                        let state = status.err().unwrap_or_else(|| "not a binding".to_owned());
+                        let state =
+                            status.err().unwrap_or(NotReady::OtherKind("binding")).to_string();
                         return Err(Error::RouterNotReady { deployment: name.clone(), state });
                     }
                 }

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use logmill_model::{DeploymentId, DeploymentName, LaneId, Timestamp};
 use logmill_wasm::CancelFlag;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
+use tokio_util::sync::DropGuard;
 
-use crate::lanes::LaneStatus;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::redrive::Redrive;
+use crate::lanes::status::{LaneStatus, SharedStatus};
 use crate::limits::RUNS_MAX;
 use crate::matching::FailureCounter;
 use crate::matching::bindings::Binding;
@@ -46,16 +47,17 @@ pub(crate) struct Deployment {
 
 /// The lanes of a running deployment.
 #[derive(Default)]
-pub(crate) struct Lanes {
-    pub(crate) stop: Option<watch::Sender<bool>>,
+pub(super) struct Lanes {
+    /// Stops the lanes when it is dropped.
+    pub(super) stop: Option<DropGuard>,
     /// Cancels the calls of their instances.
-    pub(crate) cancel: CancelFlag,
-    pub(crate) tasks: Vec<JoinHandle<()>>,
-    pub(crate) statuses: BTreeMap<LaneId, Arc<Mutex<LaneStatus>>>,
+    pub(super) cancel: CancelFlag,
+    pub(super) tasks: Vec<JoinHandle<()>>,
+    pub(super) statuses: BTreeMap<LaneId, SharedStatus>,
     /// Sends redrive requests to the running lanes.
-    pub(crate) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
+    pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
     /// Set if the deployment is a queue.
-    pub(crate) queue: Option<Arc<Queue>>,
+    pub(super) queue: Option<Arc<Queue>>,
 }
 
 impl Deployment {
@@ -79,14 +81,12 @@ impl Deployment {
         *self.module_status.lock() = module_status;
     }
 
-    pub(crate) fn set_lanes(&self, lanes: Lanes) {
+    pub(super) fn set_lanes(&self, lanes: Lanes) {
         *self.lanes.lock() = lanes;
     }
 
     pub(crate) fn lane_status(&self, lane: LaneId) -> Option<LaneStatus> {
-        let lanes = self.lanes.lock();
-        let status = lanes.statuses.get(&lane)?;
-        Some(status.lock().clone())
+        self.lanes.lock().statuses.get(&lane).map(SharedStatus::get)
     }
 
     /// The state of its lanes. A later deployment of the same name has another id, and gets a new store.
@@ -138,9 +138,7 @@ impl Deployment {
     /// Signals the lanes to stop, and returns their tasks.
     pub(super) fn begin_stop(&self) -> Vec<JoinHandle<()>> {
         let stopped = std::mem::take(&mut *self.lanes.lock());
-        if let Some(stop) = &stopped.stop {
-            stop.send_replace(true);
-        }
+        drop(stopped.stop);
         if let Some(queue) = &stopped.queue {
             // Wake waiting workers so that they notice the stop.
             queue.available.send_replace(());

@@ -56,7 +56,7 @@ impl Run {
                 (is_written, missing.cloned().map(Blocker::NoTopic))
             }
             _ if self.delivery.is_last(offset, result) => {
-                let missing = Some(&self.context.dlq).filter(is_missing);
+                let missing = Some(&self.context.spec.dlq).filter(is_missing);
                 (true, missing.cloned().map(Blocker::NoDeadLetterTopic))
             }
             _ => (false, None),

@@ -1,5 +1,6 @@
 //! A run's budget of time, records, bytes and batches.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Instant;
 
 use super::RunResult;
@@ -17,24 +18,18 @@ pub(crate) struct RunBudget {
     pub(super) decompressed: usize,
 }
 
-#[derive(PartialEq, Eq)]
-pub(super) enum Next {
-    Continue,
-    End,
-}
-
 impl RunBudget {
     pub(crate) fn new(records_max: usize, pool: Pool) -> Self {
         Self { pool, started: Instant::now(), records_max, bytes: 0, decompressed: 0 }
     }
 
-    pub(super) fn after(&self, result: &RunResult) -> Next {
+    pub(super) fn after(&self, result: &RunResult) -> ControlFlow<()> {
         let time = self.started.elapsed();
         let is_exhausted = result.records >= self.records_max
             || self.bytes + result.outputs.bytes() >= RUN_BYTES_MAX
             || result.outputs.batches() >= RUN_BATCHES_MAX
             || time >= RUN_TIME_MAX
             || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
-        if is_exhausted { Next::End } else { Next::Continue }
+        if is_exhausted { Break(()) } else { Continue(()) }
     }
 }

@@ -48,7 +48,7 @@ async fn held() -> (MemoryStore, Bench, Arc<Scripted>) {
 async fn finish(bench: &Bench, lane: tokio::task::JoinHandle<()>, outputs: u64) {
     let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(outputs))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
 }
 
@@ -122,7 +122,7 @@ async fn a_lane_that_is_stopped_finishes_its_commits_first() {
     let (storage, bench, module) = held().await;
     let lane = tokio::spawn(bench.lane(&module).run());
     handled_ahead(&module).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     storage.log.release();
     soon(lane).await.unwrap();
     let seen = module.seen.lock().len() as u64;
@@ -268,7 +268,7 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     storage.log.release();
     let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(2 * RUN_RECORDS as u64))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     let claims = bench.deployment_store.claims(bench.window_ms);
     let mut other = HeldKeys::none(claims, DEAD);

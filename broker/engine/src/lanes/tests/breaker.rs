@@ -13,7 +13,7 @@ async fn a_module_that_fails_on_every_record_is_paused_after_twenty_dead_letters
     assert!(pause.reason.contains("20 records in a row"), "{}", pause.reason);
     let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!((cursor.low_watermark(), cursor.record.counts.dead_lettered), (Offset(20), 20));
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.read(DEAD).len(), 20);
     bench.close().await;

@@ -27,14 +27,14 @@ async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committe
     });
     let lane = tokio::spawn(bench.lane_of(Arc::clone(&handlers)).run());
     until(|| calls.load(Ordering::Relaxed) == 3).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     cancel.cancel();
     soon(lane).await.unwrap();
     let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!((cursor.record.next, cursor.parked()), (Offset(2), 0));
     assert_eq!(cursor.record.counts, Counts { done: 2, outputs: 2, ..Counts::default() });
 
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     bench.run_lane(bench.lane_of(handlers), 4).await;
     assert_eq!(bench.read(OUT).len(), 4);
     assert_eq!(calls.load(Ordering::Relaxed), 5);
@@ -62,12 +62,12 @@ async fn a_stopped_lane_does_not_wait_for_a_worker() {
     until(|| busy.load(Ordering::Relaxed) == cores).await;
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let lane = tokio::spawn(bench.lane(&module).run());
-    until(|| bench.status.lock().in_flight > 0).await;
-    bench.stop.send_replace(true);
+    until(|| bench.status.get().in_flight > 0).await;
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(module.seen.lock().len(), 0);
     drop(others);
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     bench.run(&module, 1).await;
     bench.close().await;
 }

@@ -129,13 +129,13 @@ impl Bench {
                 result = lanes.join_next() => result.unwrap().unwrap(),
                 () = at_end => {}
             }
-            self.stop.send_replace(true);
+            self.stop_lanes();
             while let Some(result) = lanes.join_next().await {
                 result.unwrap();
             }
         })
         .await;
-        self.stop.send_replace(false);
+        self.allow_lanes();
         ends()
     }
 
@@ -255,7 +255,7 @@ async fn a_record_whose_key_is_claimed_in_flight_waits_for_the_outcome() {
             }
         })
         .await;
-        bench.stop.send_replace(true);
+        bench.stop_lanes();
         soon(async { (one.await.unwrap(), other.await.unwrap()) }).await;
         assert_eq!(bench.outputs(), expected);
         assert_eq!((bench.counts_of(OTHER).done, bench.counts_of(OTHER).retried), (1, 0));
@@ -362,19 +362,19 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     let module = claiming(|_, message| Ok(emit(text(message))));
     let lane = tokio::spawn(bench.lane_of(module).run());
     soon(async {
-        while bench.status.lock().waiting.is_none() {
+        while bench.status.get().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    let waiting = bench.status.lock().waiting.clone().unwrap();
+    let waiting = bench.status.get().waiting.unwrap();
     assert!(waiting.contains("claim limit reached"), "{waiting}");
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
     mock_clock.advance(WINDOW_MS);
     let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(5))).await.unwrap();
     assert_eq!(bench.outputs(), ["a", "b", "c", "d", "a"]);
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -398,7 +398,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
     let lane = tokio::spawn(bench.lane_of(Arc::clone(&module)).run());
     let why = is_corrupt(&bench).await;
     assert!(why.contains("repair --accept-loss"), "{why}");
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
     let storage_of_repair: Arc<dyn logmill_log::storage::Storage> = Arc::new(storage.clone());

@@ -93,7 +93,7 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
         Ok(Verdict::Done(vec![]))
     });
     let lane = tokio::spawn(bench.lane(&module).run());
-    let waiting = || bench.status.lock().waiting.clone();
+    let waiting = || bench.status.get().waiting;
     soon(async {
         while waiting().is_none() {
             tokio::task::yield_now().await;
@@ -106,7 +106,7 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
         Offset(2),
         "earlier records are done"
     );
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }

@@ -102,7 +102,7 @@ async fn a_key_that_keeps_failing_blocks_no_other() {
     let lane = tokio::spawn(bench.lane(&module(poisoned)).run());
     let mut ends = bench.db.views.watch(OUT);
     soon(ends.wait_for(|end| *end == Offset(healthy as u64))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     let cursor = bench.db.views.cursor(LANE).unwrap();
     assert_eq!(cursor.parked_records.len() + healthy, INPUTS as usize);
@@ -131,17 +131,17 @@ async fn a_lane_at_its_limit_of_parked_records_reports_it_and_waits() {
     let module = module(fails);
     let lane = tokio::spawn(bench.lane(&module).run());
     soon(async {
-        while bench.status.lock().waiting.is_none() {
+        while bench.status.get().waiting.is_none() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    let waiting = bench.status.lock().waiting.clone().unwrap();
+    let waiting = bench.status.get().waiting.unwrap();
     assert!(waiting.contains("4 records") && waiting.contains("parked"), "{waiting}");
     assert_eq!(bench.db.views.cursor(LANE).unwrap().record.next, Offset(4));
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     bench.run(&module, INPUTS).await;
     check(&bench, INPUTS);
     bench.close().await;
@@ -161,9 +161,9 @@ async fn records_parked_by_key_are_settled_first_after_a_change_to_the_order_of_
     let mut cursors = bench.db.views.watch(PartitionId::CURSORS);
     let lane = tokio::spawn(bench.lane(&module(once)).run());
     soon(cursors.wait_for(|end| *end > Offset(2))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
-    bench.stop.send_replace(false);
+    bench.allow_lanes();
     assert!(!bench.db.views.cursor(LANE).unwrap().parked_records.is_empty());
     let mut bench = bench;
     bench.order = Order::Partition;
@@ -186,7 +186,7 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     let lane = tokio::spawn(bench.lane(&module(later)).run());
     let parked = || bench.db.views.cursor(LANE).map_or(0, |cursor| cursor.parked_records.len());
     soon(cursors.wait_for(|_| parked() == 20)).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(parked(), 20);
     let append = async |record: CursorsRecord| {

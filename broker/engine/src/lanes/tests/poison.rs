@@ -31,7 +31,7 @@ async fn waits_as(bench: &Bench, why: &str) {
 
 async fn check_dead_letter(bench: &Bench, lane: tokio::task::JoinHandle<()>, module: &Scripted) {
     until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(2)).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     let dead_letters: Vec<_> =
         bench.read(DEAD).iter().map(|record| DeadLetter::from_record(record).unwrap()).collect();

@@ -342,7 +342,7 @@ async fn an_idle_lane_wakes_up_for_a_redrive() {
         soon(ends.wait_for(|end| *end == Offset(30))).await.unwrap();
         let again = soon(bench.send_redrive(&dead_letters)).await.unwrap();
         assert!(again.iter().all(|outcome| *outcome == RedriveOutcome::NotOpen), "{again:?}");
-        bench.stop.send_replace(true);
+        bench.stop_lanes();
         soon(lane).await.unwrap();
         assert_eq!(outputs(&bench).split_off(20), (0..10).map(|i| i * 3).collect::<Vec<_>>());
         bench.close().await;
@@ -366,7 +366,7 @@ async fn a_redrive_repeats_no_call_of_a_running_lane() {
     }
     let live = 9 * dead_letters.len() as u64;
     soon(ends.wait_for(|end| *end == Offset(INPUTS + live))).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(module.seen.lock().len() as u64, live + dead_letters.len() as u64);
     bench.close().await;
@@ -388,7 +388,7 @@ async fn a_lane_that_waits_for_the_disk_rejects_redrives() {
     storage.set_capacity(None);
     soon(async { while let Err(Error::DiskFull) = bench.send_redrive(&dead_letters).await {} })
         .await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.open_dead_letters(), []);
     bench.close().await;
@@ -422,7 +422,7 @@ async fn each_redriven_record_has_one_more_outcome_across_power_cuts() {
                 let redrives = bench.redrives.lock().clone().unwrap();
                 let _ = redrives.send(redrive).await;
                 let _ = soon(reply).await;
-                bench.stop.send_replace(true);
+                bench.stop_lanes();
                 soon(lane).await.unwrap();
             }
             bench.close().await;

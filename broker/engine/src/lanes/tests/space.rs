@@ -30,7 +30,7 @@ impl Bench {
     }
 
     pub(super) fn waits(&self) -> Option<String> {
-        self.status.lock().waiting.clone()
+        self.status.get().waiting
     }
 }
 
@@ -71,7 +71,7 @@ async fn on_a_full_disk_lanes_continue_up_to_the_first_output() {
     let counts = bench.db.views.cursor(LANE).unwrap().record.counts;
     assert_eq!((counts.dropped, counts.done, counts.dead_lettered), (28, 1, 1));
     bench.propose(CommitClass::Produce).await.unwrap();
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -95,7 +95,7 @@ async fn on_a_critical_disk_only_commits_that_free_space_are_accepted_and_no_mod
 
     storage.set_capacity(None);
     until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -108,7 +108,7 @@ async fn a_lane_that_waits_for_the_disk_can_be_stopped() {
     bench.fill(&storage, CommitClass::Progress).await;
     let lane = tokio::spawn(bench.lane(&module(rare_outputs)).run());
     until(|| bench.waits().is_some()).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     bench.close().await;
 }
@@ -135,7 +135,7 @@ async fn outputs_are_written_once_when_the_broker_is_killed_while_the_disk_is_fu
         let lane = tokio::spawn(bench.lane(&module).run());
         storage.set_capacity(None);
         until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
-        bench.stop.send_replace(true);
+        bench.stop_lanes();
         soon(lane).await.unwrap();
         assert_eq!(bench.db.log.end_offset(OUT).0, filled + 30, "seed {seed}");
         assert_eq!(bench.read(DEAD).len(), 20, "seed {seed}");
@@ -176,7 +176,7 @@ async fn changes_of_state_wait_for_a_full_disk_as_outputs_do() {
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(10));
     storage.set_capacity(None);
     until(|| bench.db.views.cursor(LANE).unwrap().low_watermark() == Offset(INPUTS)).await;
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.deployment_store.lane(SOURCE).read().after(None).count() as u64, INPUTS - 10);
     bench.close().await;

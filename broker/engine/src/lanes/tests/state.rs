@@ -128,12 +128,12 @@ pub(super) fn damage(storage: &FaultyStorage, bytes: &[u8]) {
 /// Waits until the lane is halted, and returns the reason.
 pub(super) async fn is_corrupt(bench: &Bench) -> String {
     soon(async {
-        while !bench.status.lock().is_corrupt {
+        while !bench.status.get().is_corrupt {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    bench.status.lock().waiting.clone().unwrap()
+    bench.status.get().waiting.unwrap()
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn a_lane_that_may_have_lost_state_is_halted_until_the_loss_is_accepted() 
     let lane = tokio::spawn(counting(&bench, 0).run());
     let why = is_corrupt(&bench).await;
     assert!(why.contains("repair --accept-loss"), "{why}");
-    bench.stop.send_replace(true);
+    bench.stop_lanes();
     soon(lane).await.unwrap();
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(INPUTS));
     bench.close().await;

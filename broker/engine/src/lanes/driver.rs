@@ -1,0 +1,214 @@
+//! The part of a lane that modules, queues and webhooks share.
+//!
+//! The driver owns the lane's [`Delivery`] and keeps it consistent with the durable cursor. It also
+//! serves redrives, reports the lane's status, and waits. It never handles a record: a module's
+//! lane calls the module, and a queue's lane leases the record to a worker.
+
+use std::future::pending;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_model::{CommitClass, LaneId, Offset};
+use logmill_state::database::Database;
+use logmill_state::delivery::Delivery;
+use logmill_state::internal::RecordPosition;
+use logmill_state::views::cursors::LaneCursor;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::pipeline::{CommitPipeline, Completion};
+use super::redrive::{Redrive, RedriveInbox, redrive};
+use super::source::SourceReader;
+use super::spec::LaneSpec;
+use super::status::SharedStatus;
+use crate::Error;
+use crate::limits::LANE_RETRY_WAIT;
+
+/// `T` is the data that the lane needs to complete a commit.
+pub(crate) struct LaneDriver<T> {
+    pub(crate) db: Arc<Database>,
+    pub(crate) id: LaneId,
+    pub(crate) spec: LaneSpec,
+    /// Includes all changes, durable or not.
+    pub(crate) delivery: Delivery,
+    pub(crate) source: SourceReader,
+    pub(crate) commits: CommitPipeline<T>,
+    pub(crate) redrives: RedriveInbox,
+    pub(crate) status: SharedStatus,
+    pub(crate) stop: CancellationToken,
+    ends: watch::Receiver<Offset>,
+}
+
+/// A lane's connections to its supervisor.
+pub(crate) struct LaneChannels {
+    pub(crate) redrives: mpsc::Receiver<Redrive>,
+    pub(crate) status: SharedStatus,
+    pub(crate) stop: CancellationToken,
+}
+
+/// An event that wakes a lane, in order of priority.
+pub(crate) enum Event<E> {
+    /// The oldest commit has its outcome.
+    Outcome,
+    /// An event that is specific to the kind of lane.
+    Own(E),
+    Redrive,
+    Stop,
+    SourceDeleted,
+    /// Records may be available, or the timer has fired.
+    Due,
+}
+
+/// The effect of a redrive request on the lane's [`Delivery`].
+pub(crate) enum Redriven {
+    /// Its changes, if any, are durable.
+    Committed,
+    /// The commit failed, and the durable state was reloaded.
+    Reloaded,
+}
+
+impl<T> LaneDriver<T> {
+    pub(crate) fn new(
+        db: Arc<Database>,
+        id: LaneId,
+        spec: LaneSpec,
+        cursor: &LaneCursor,
+        channels: LaneChannels,
+    ) -> Self {
+        Self {
+            ends: db.views.watch(id.source),
+            delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
+            source: SourceReader::new(&db, id.source),
+            commits: CommitPipeline::new(&db, id, &spec.deployment),
+            redrives: RedriveInbox::new(channels.redrives),
+            status: channels.status,
+            stop: channels.stop,
+            db,
+            id,
+            spec,
+        }
+    }
+
+    /// Whether retention has deleted an unsettled record.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.delivery.low_watermark() < self.source.start()
+    }
+
+    /// Whether a new record may be handled, or a parked one is due.
+    pub(crate) fn has_available(&self) -> bool {
+        let has_new = self.delivery.has_room() && self.delivery.cursor().next < self.source.end();
+        has_new || self.next_due() == Some(Duration::ZERO)
+    }
+
+    /// The time until the next parked record is due.
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        let due = self.delivery.next_due()?;
+        Some(Duration::from_millis(self.db.clock.now().ms_until(due)))
+    }
+
+    /// The position of a parked record's dead letter, if the record was redriven.
+    pub(crate) fn dead_letter_of(&self, offset: Offset) -> Option<RecordPosition> {
+        self.delivery.parked_record(offset)?.place.as_deref().copied()
+    }
+
+    /// Reloads the state of the last durable commit.
+    pub(crate) fn reload(&mut self) {
+        if let Some(cursor) = self.db.views.cursor(self.id) {
+            self.delivery = Delivery::load(self.spec.policy.clone(), &cursor, self.db.clock.now());
+        }
+    }
+
+    /// Waits for the oldest commit, if there is one, and reloads if it was rejected. Cancel safe.
+    pub(crate) async fn next_completion(&mut self) -> Option<Completion<T>> {
+        let completion = self.commits.next().await;
+        if let Some(Completion::Rejected { .. }) = completion {
+            self.reload();
+        }
+        completion
+    }
+
+    /// Serves the next redrive request. No commit may be in flight. Breaks at shutdown.
+    pub(crate) async fn accept_redrive(&mut self) -> ControlFlow<(), Redriven> {
+        let Some(Redrive { candidates, reply }) = self.redrives.take() else {
+            return Continue(Redriven::Committed);
+        };
+        let outcomes = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
+        let flow = match &outcomes {
+            Ok(_) => Continue(Redriven::Committed),
+            Err(Error::Unknown | Error::ShuttingDown) => Break(()),
+            Err(_) => {
+                self.reload();
+                Continue(Redriven::Reloaded)
+            }
+        };
+        // A caller that has disconnected learns the outcome when it retries.
+        let _ = reply.send(outcomes);
+        flow
+    }
+
+    /// Waits for the next event. New records count only if the lane `wants_records` and has room
+    /// for them.
+    pub(crate) async fn next_event<E>(
+        &mut self,
+        wants_records: bool,
+        timer: Option<Duration>,
+        own: impl Future<Output = E>,
+    ) -> Event<E> {
+        let wants_records = wants_records && self.delivery.has_room();
+        let next = self.delivery.cursor().next;
+        let timer = async {
+            match timer {
+                Some(time) => sleep(time).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.commits.ready() => Event::Outcome,
+            event = own => Event::Own(event),
+            () = self.redrives.ready() => Event::Redrive,
+            () = self.stop.cancelled() => Event::Stop,
+            end = self.ends.wait_for(|end| wants_records && *end > next) => match end {
+                Ok(_) => Event::Due,
+                Err(_) => Event::SourceDeleted,
+            },
+            () = timer => Event::Due,
+        }
+    }
+
+    /// Waits until it is time to retry, or the lane is stopped.
+    pub(crate) async fn wait_to_retry(&mut self) {
+        self.stop.run_until_cancelled(sleep(LANE_RETRY_WAIT)).await;
+    }
+
+    /// Waits until the disk has room for a commit, a redrive is requested, or the lane is stopped.
+    pub(crate) async fn wait_for_space(&mut self, class: CommitClass) {
+        self.status.report(Some("disk full".to_owned()));
+        tokio::select! {
+            () = self.db.wait_for_space(class) => {}
+            () = self.redrives.ready() => {}
+            () = self.stop.cancelled() => {}
+        }
+    }
+
+    /// Rejects all redrives, and waits until the lane is stopped.
+    pub(crate) async fn halt(&mut self) {
+        self.redrives.close();
+        self.stop.cancelled().await;
+    }
+
+    /// Halts a lost lane. An operator must move its cursor, which starts a new lane.
+    pub(crate) async fn halt_lost(&mut self) {
+        let to = self.source.start();
+        tracing::error!(next = %self.delivery.cursor().next, %to, "the lane is lost: retention deleted an unprocessed record");
+        self.status.report(None);
+        self.halt().await;
+    }
+
+    pub(crate) async fn halt_deleted(&mut self) {
+        self.status.report(Some(format!("topic {} was deleted", self.spec.topic)));
+        self.halt().await;
+    }
+}

@@ -1,0 +1,73 @@
+//! The identity and delivery settings of a lane, whatever handles its records.
+
+use std::sync::Arc;
+
+use logmill_model::{DeploymentName, LogLevel, ModuleDigest, Offset, Timestamp, TopicName};
+use logmill_state::delivery::{DeadLetterOrigin, DeliveryPolicy};
+use logmill_state::internal::{RecordPosition, VersionRecord};
+use logmill_state::seed::seed;
+
+use crate::modules::log::ModuleLog;
+use crate::spans::Tracer;
+
+/// A deployment version on one partition.
+#[derive(Clone)]
+pub(crate) struct LaneSpec {
+    pub(crate) deployment: DeploymentName,
+    pub(crate) version: u32,
+    /// The module that dead letters name.
+    pub(crate) digest: ModuleDigest,
+    pub(crate) topic: TopicName,
+    pub(crate) partition: u32,
+    pub(crate) policy: DeliveryPolicy,
+    pub(crate) dlq: TopicName,
+    pub(crate) log: Arc<ModuleLog>,
+    /// Receives a span for each attempt.
+    pub(crate) tracer: Option<Arc<dyn Tracer>>,
+}
+
+impl LaneSpec {
+    /// Creates a spec without a tracer.
+    pub(crate) fn new(
+        name: &DeploymentName,
+        number: u32,
+        version: &VersionRecord,
+        topic: &TopicName,
+        partition: u32,
+        log: &Arc<ModuleLog>,
+    ) -> Self {
+        Self {
+            deployment: name.clone(),
+            version: number,
+            digest: version.digest,
+            topic: topic.clone(),
+            partition,
+            policy: DeliveryPolicy::new(&version.settings, seed(name, topic, partition)),
+            dlq: version.settings.dlq.clone(),
+            log: Arc::clone(log),
+            tracer: None,
+        }
+    }
+
+    pub(crate) fn dead_letter_origin(&self) -> DeadLetterOrigin<'_> {
+        DeadLetterOrigin {
+            deployment: &self.deployment,
+            version: self.version,
+            digest: self.digest,
+            topic: &self.topic,
+            partition: self.partition,
+            dlq: &self.dlq,
+        }
+    }
+
+    /// Logs that a redriven record was lost because its dead letter was deleted.
+    pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition, now: Timestamp) {
+        let dead_letter = position.offset;
+        let text = format!(
+            "offset {offset} was redriven and is lost: its dead letter, offset {dead_letter}, was removed before it was handled"
+        );
+        self.log.write(now, LogLevel::Error, None, &text);
+        let Self { deployment, topic, partition, .. } = self;
+        tracing::error!(%deployment, %topic, partition, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
+    }
+}

@@ -1,0 +1,265 @@
+//! Starts the lanes of a deployment: those of a module, a queue or a webhook.
+
+use std::sync::Arc;
+
+use logmill_model::{
+    Backoff, BuiltIn, DesiredState, LaneId, ModuleDigest, Order, TopicName, WebhookSettings,
+};
+use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
+use logmill_state::limits::PARKED_BYTES_MAX;
+use logmill_state::views::cursors::LaneCursor;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
+
+use super::Supervisor;
+use super::deployment::{Deployment, Lanes};
+use crate::lanes::Lane;
+use crate::lanes::breaker::CircuitBreaker;
+use crate::lanes::call::{Consumer, LaneContext};
+use crate::lanes::driver::{LaneChannels, LaneDriver};
+use crate::lanes::spec::LaneSpec;
+use crate::lanes::status::SharedStatus;
+use crate::limits::{
+    PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS,
+    RUN_RECORDS_MAX, SEND_LEASE_MS,
+};
+use crate::modules::active_version::NotReady;
+use crate::modules::handler::Guest;
+use crate::outbox::module_requests::ModuleRequests;
+use crate::outbox::request_key::KeyScope;
+use crate::outbox::selection::{FilterHost, Selection};
+use crate::outbox::sender::{Requests, Sender, SenderLane};
+use crate::outbox::webhook::Webhook;
+use crate::queues::lane::QueueLane;
+use crate::queues::{LeaseHolder, Leasing, Queue, QueueRequest};
+
+/// Starts the lanes of one deployment version. If it is dropped early, they stop.
+pub(super) struct Launcher<'a> {
+    supervisor: &'a Supervisor,
+    deployment: &'a Deployment,
+    record: &'a DeploymentRecord,
+    version: &'a VersionRecord,
+    stop: CancellationToken,
+    lanes: Lanes,
+}
+
+/// A lane to start.
+struct PlannedLane {
+    id: LaneId,
+    cursor: LaneCursor,
+    spec: LaneSpec,
+    status: SharedStatus,
+    span: Span,
+}
+
+impl<'a> Launcher<'a> {
+    pub(super) fn new(
+        supervisor: &'a Supervisor,
+        deployment: &'a Deployment,
+        record: &'a DeploymentRecord,
+        version: &'a VersionRecord,
+    ) -> Self {
+        let stop = CancellationToken::new();
+        let lanes = Lanes { stop: Some(stop.clone().drop_guard()), ..Lanes::default() };
+        Self { supervisor, deployment, record, version, stop, lanes }
+    }
+
+    /// Starts the lanes of a consumer module.
+    pub(super) fn start_consumer(mut self, guest: &Guest) {
+        let Supervisor { db, workers, lane_services, .. } = self.supervisor;
+        let name = self.deployment.name.to_string();
+        let pauses = lane_services.pauses.clone();
+        let breaker = Arc::new(CircuitBreaker::new(name, self.record.active_version, pauses));
+        for lane in self.plan_sources() {
+            let Some(driver) = self.driver(&lane) else { continue };
+            let context = LaneContext {
+                consumer: Consumer {
+                    before_call: lane_services.before_call.clone(),
+                    ..Consumer::new(lane.spec, self.version, guest)
+                },
+                run_records: RUN_RECORDS_MAX,
+                workers: Arc::clone(workers),
+                clock: db.clock.clone(),
+                in_flight: Arc::clone(&lane_services.in_flight),
+                breaker: Arc::clone(&breaker),
+                slots: Arc::clone(&self.deployment.slots),
+                deployment_store: self.deployment.deployment_store(self.record.id),
+            };
+            self.spawn(&lane.span, Lane::new(driver, context).run());
+        }
+        self.start_requests();
+        self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
+    }
+
+    /// Starts a deployment that has no module.
+    ///
+    /// # Errors
+    /// The reason it cannot run.
+    pub(super) fn start_built_in(mut self) -> Result<(), String> {
+        match &self.version.settings.built_in {
+            Some(BuiltIn::Queue { lease_ms }) => self.start_queue(*lease_ms),
+            Some(BuiltIn::Webhook(settings)) => self.start_webhook(settings)?,
+            Some(BuiltIn::Binding(_)) | None => {}
+        }
+        self.deployment.set_lanes(self.lanes);
+        Ok(())
+    }
+
+    /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
+    fn start_queue(&mut self, lease_ms: u64) {
+        let Some(key) = self.record.lease_key else { return };
+        let leasing = self.leasing(LeaseHolder::Clients, lease_ms);
+        let mut queue = Queue::new(key, leasing.available.clone(), self.supervisor.db.clock.now());
+        for lane in self.plan_sources() {
+            let requests = self.start_leased(&lane, leasing.clone());
+            queue.lanes.extend(requests.map(|requests| (lane.id, requests)));
+        }
+        self.lanes.queue = Some(Arc::new(queue));
+    }
+
+    fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), String> {
+        let outbox = &self.supervisor.lane_services.outbox;
+        let webhook = Webhook::new(&self.deployment.name, settings, outbox)?;
+        let sender = self.sender(Requests::Webhook(webhook))?;
+        for lane in self.plan_sources() {
+            let source = (lane.spec.topic.clone(), lane.spec.partition);
+            let failures = &self.deployment.expression_failures;
+            let selection = Selection::new(self.filter_host(), settings, source, failures)?;
+            self.start_sending(&lane, &sender, selection);
+        }
+        Ok(())
+    }
+
+    /// Starts the lane that sends the HTTP requests of a consumer's module.
+    fn start_requests(&mut self) {
+        let Supervisor { db, lane_services, .. } = self.supervisor;
+        let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
+        let mut lane = self.plan(id, cursor, &TopicName::requests());
+        let (first_ms, max_ms) = REQUEST_BACKOFF_MS;
+        lane.spec.digest = ModuleDigest::NONE;
+        lane.spec.policy = DeliveryPolicy {
+            max_attempts: REQUEST_ATTEMPTS_MAX,
+            backoff: Backoff::Exponential { first_ms, max_ms },
+            seed: lane.spec.policy.seed,
+            order: Order::Key,
+            limits: ParkedLimits { records: PARKED_RECORDS_MAX as u64, bytes: PARKED_BYTES_MAX },
+        };
+        let requests = ModuleRequests::new(&self.version.settings.http, &lane_services.outbox);
+        match requests.and_then(|requests| self.sender(Requests::Module(requests))) {
+            Ok(sender) => self.start_sending(&lane, &sender, None),
+            Err(why) => {
+                tracing::error!(deployment = %self.deployment.name, why, "cannot send the deployment's HTTP requests");
+                lane.status.set_waiting(Some(why));
+            }
+        }
+    }
+
+    /// Starts a lane and its sender.
+    fn start_sending(
+        &mut self,
+        lane: &PlannedLane,
+        sender: &Arc<Sender>,
+        selection: Option<Selection>,
+    ) {
+        let leasing = self.leasing(LeaseHolder::Sender, SEND_LEASE_MS);
+        let available = leasing.available.clone();
+        let Some(requests) = self.start_leased(lane, leasing) else { return };
+        let upgrade_ts = self.record.upgrade.map(|upgrade| upgrade.time);
+        let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts, upgrade_ts };
+        let status = lane.status.clone();
+        let connection = SenderLane { keys, requests, available, status, selection };
+        self.spawn(&lane.span, Arc::clone(sender).run(connection, self.stop.child_token()));
+    }
+
+    /// Starts a lane that leases records. Returns `None` if it is halted.
+    fn start_leased(
+        &mut self,
+        lane: &PlannedLane,
+        leasing: Leasing,
+    ) -> Option<mpsc::Sender<QueueRequest>> {
+        let driver = self.driver(lane)?;
+        let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
+        self.spawn(&lane.span, QueueLane::new(driver, leasing, requests).run());
+        Some(request)
+    }
+
+    /// Plans a lane for each partition of the deployment's sources.
+    fn plan_sources(&mut self) -> Vec<PlannedLane> {
+        let views = &self.supervisor.db.views;
+        let catalog = views.catalog();
+        let lanes = views.lanes_of(self.record.id).into_iter();
+        lanes
+            .filter_map(|(id, cursor)| {
+                Some(self.plan(id, cursor, catalog.topic_name(id.source.topic)?))
+            })
+            .collect()
+    }
+
+    /// Plans a lane and registers its status.
+    fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> PlannedLane {
+        let Deployment { name, log, .. } = self.deployment;
+        let partition = id.source.index;
+        let spec = LaneSpec {
+            tracer: self.supervisor.lane_services.tracer.clone(),
+            ..LaneSpec::new(name, self.record.active_version, self.version, topic, partition, log)
+        };
+        let status = self.lanes.statuses.entry(id).or_default().clone();
+        let span = tracing::info_span!("lane", deployment = %name, %topic, partition);
+        PlannedLane { id, cursor, spec, status, span }
+    }
+
+    /// Creates a lane's driver. Returns `None` if the lane must stay halted because internal
+    /// records are lost.
+    fn driver<T>(&mut self, lane: &PlannedLane) -> Option<LaneDriver<T>> {
+        let PlannedLane { id, cursor, spec, status, span } = lane;
+        let db = &self.supervisor.db;
+        let suspect = db.quarantine.lane(*id).map(str::to_owned);
+        if let Some(why) =
+            suspect.or_else(|| cursor.is_unknown().then(|| lost_cursor_message(spec)))
+        {
+            span.in_scope(|| status.report_corrupt(why, None));
+            return None;
+        }
+        let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);
+        self.lanes.redrives.insert(*id, redrive);
+        let channels =
+            LaneChannels { redrives, status: status.clone(), stop: self.stop.child_token() };
+        Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
+    }
+
+    fn spawn(&mut self, span: &Span, task: impl Future<Output = ()> + Send + 'static) {
+        self.lanes.tasks.push(tokio::spawn(task.instrument(span.clone())));
+    }
+
+    fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
+        let is_paused = self.record.state != DesiredState::Running;
+        Leasing { holder, lease_ms, is_paused, available: watch::Sender::new(()) }
+    }
+
+    fn sender(&self, requests: Requests) -> Result<Arc<Sender>, String> {
+        let key = self.record.lease_key.ok_or("its key is missing; deploy it again")?;
+        let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
+        Sender::new(outbox, self.supervisor.db.clock.clone(), key, requests).map(Arc::new)
+    }
+
+    fn filter_host(&self) -> FilterHost {
+        let supervisor = self.supervisor.this.clone();
+        FilterHost {
+            clock: self.supervisor.db.clock.clone(),
+            pool: self.supervisor.workers.front_pool.clone(),
+            find_filter: Box::new(move |name| {
+                let supervisor = supervisor.upgrade().ok_or(NotReady::ShuttingDown)?;
+                supervisor.ready(&supervisor.db.views.catalog(), name)
+            }),
+        }
+    }
+}
+
+/// The halt reason for a lane whose cursor was lost, after the loss was accepted.
+fn lost_cursor_message(LaneSpec { deployment, topic, partition, .. }: &LaneSpec) -> String {
+    format!(
+        "corrupt: its cursor is lost, and no older one is known; set a position with `logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
+    )
+}
