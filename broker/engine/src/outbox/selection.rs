@@ -11,6 +11,7 @@ use logmill_state::delivery::AttemptResult;
 use parking_lot::Mutex;
 
 use crate::Error;
+use crate::lanes::spec::LaneSpec;
 use crate::limits::FILTER_TIME_MAX;
 use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
 use crate::modules::active_version::{ActiveVersion, NotReady};
@@ -38,7 +39,8 @@ pub(crate) struct Selection {
     expression: Option<Arc<Expression>>,
     /// The filter, if it has one.
     name: Option<DeploymentName>,
-    source: (TopicName, u32),
+    topic: TopicName,
+    partition: u32,
     /// None before its first call.
     filter: Arc<Mutex<Option<Filter>>>,
 }
@@ -46,46 +48,56 @@ pub(crate) struct Selection {
 /// The result and detail for a record that is not sent.
 pub(super) type Skipped = (AttemptResult, String);
 
+/// A record with the reason to skip it, or `None` if it is to be sent.
+type Selected = (QueuedRecord, Option<Skipped>);
+
 impl Selection {
     pub(crate) fn new(
         host: FilterHost,
-        WebhookSettings { expression, filter: name, .. }: &WebhookSettings,
-        source: (TopicName, u32),
+        WebhookSettings { expression, filter, .. }: &WebhookSettings,
+        LaneSpec { topic, partition, .. }: &LaneSpec,
         failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, String> {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
-        let expression =
-            expression.map(|expression| Arc::new(expression.with_failure_counter(failures)));
-        let name = name.clone();
-        let filter = Arc::default();
-        let is_needed = name.is_some() || expression.is_some();
-        Ok(is_needed.then_some(Self { host, expression, name, source, filter }))
+        Ok((filter.is_some() || expression.is_some()).then(|| Self {
+            host,
+            expression: expression.map(|parsed| Arc::new(parsed.with_failure_counter(failures))),
+            name: filter.clone(),
+            topic: topic.clone(),
+            partition: *partition,
+            filter: Arc::default(),
+        }))
     }
 
-    /// Pairs each record with the reason to skip it, or `None` if it is to be sent.
-    pub(super) async fn select(
-        &self,
-        records: Vec<QueuedRecord>,
-    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
+    pub(super) async fn select(&self, records: Vec<QueuedRecord>) -> Vec<Selected> {
         let compared = self.apply_expression(records).await;
         let Some(name) = &self.name else { return compared };
-        let (matching, mut others): (Vec<_>, Vec<_>) =
+        let (matching, mut selected): (Vec<_>, Vec<_>) =
             compared.into_iter().partition(|(_, skipped)| skipped.is_none());
-        let matching = matching.into_iter().map(|(record, _)| record).collect();
-        others.extend(self.apply_filter(name, matching).await);
-        others
+        let mut rest: Vec<_> = matching.into_iter().map(|(record, _)| record).collect();
+        while !rest.is_empty() {
+            match (self.host.find_filter)(name) {
+                Ok(active) => {
+                    let (done, later) = self.apply_filter(name, active, rest).await;
+                    selected.extend(done);
+                    rest = later;
+                }
+                Err(state) => {
+                    let skipped =
+                        postponed(self.host.clock.now(), format!("filter {name} is {state}"));
+                    selected.extend(rest.drain(..).map(|record| (record, Some(skipped.clone()))));
+                }
+            }
+        }
+        selected
     }
 
     /// Drops the records that do not match the expression.
-    async fn apply_expression(
-        &self,
-        records: Vec<QueuedRecord>,
-    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
-        let unchanged = |record| (record, None);
+    async fn apply_expression(&self, records: Vec<QueuedRecord>) -> Vec<Selected> {
         let Some(expression) = self.expression.clone() else {
-            return records.into_iter().map(unchanged).collect();
+            return records.into_iter().map(|record| (record, None)).collect();
         };
-        let topic = self.source.0.clone();
+        let topic = self.topic.clone();
         let now = self.host.clock.now();
         let compare = move || {
             let compared = records.into_iter().map(|record| {
@@ -98,48 +110,18 @@ impl Selection {
         self.host.pool.run(None, compare).await.unwrap_or_default()
     }
 
+    /// Filters records for a bounded time, and also returns the rest.
     async fn apply_filter(
         &self,
         name: &DeploymentName,
-        mut records: Vec<QueuedRecord>,
-    ) -> Vec<(QueuedRecord, Option<Skipped>)> {
-        let mut selected = Vec::with_capacity(records.len());
-        while !records.is_empty() {
-            match self.filter_some(name, records).await {
-                Ok((done, rest)) => {
-                    selected.extend(done);
-                    records = rest;
-                }
-                Err((rest, why)) => {
-                    let postponed = |record| (record, Some(why.clone()));
-                    selected.extend(rest.into_iter().map(postponed));
-                    break;
-                }
-            }
-        }
-        selected
-    }
-
-    /// Filters records for a bounded time and returns the rest. Fails if the filter cannot run.
-    async fn filter_some(
-        &self,
-        name: &DeploymentName,
+        active: Arc<ActiveVersion>,
         records: Vec<QueuedRecord>,
-    ) -> Result<
-        (Vec<(QueuedRecord, Option<Skipped>)>, Vec<QueuedRecord>),
-        (Vec<QueuedRecord>, Skipped),
-    > {
+    ) -> (Vec<Selected>, Vec<QueuedRecord>) {
         let name = name.clone();
         let now = self.host.clock.now();
-        let active = match (self.host.find_filter)(&name) {
-            Ok(active) => active,
-            Err(state) => {
-                let result = AttemptResult::Postponed { at: now, after_ms: NO_FILTER_MS };
-                return Err((records, (result, format!("filter {name} is {state}"))));
-            }
-        };
         let filter = Arc::clone(&self.filter);
-        let source = self.source.clone();
+        let topic = self.topic.clone();
+        let partition = self.partition;
         let clock = self.host.clock.clone();
         let payer = Some(name.clone());
         let job = move || {
@@ -151,7 +133,7 @@ impl Selection {
             let mut done = Vec::new();
             let mut records = records.into_iter();
             for record in records.by_ref() {
-                let skipped = decide(filter, &source.0, source.1, &record, now);
+                let skipped = decide(filter, &topic, partition, &record, now);
                 done.push((record, skipped));
                 if started.elapsed() > FILTER_TIME_MAX {
                     break;
@@ -160,7 +142,7 @@ impl Selection {
             (done, records.collect())
         };
         // Fails only during shutdown.
-        Ok(self.host.pool.run(payer, job).await.unwrap_or_default())
+        self.host.pool.run(payer, job).await.unwrap_or_default()
     }
 }
 
@@ -177,8 +159,7 @@ fn compare(
         Ok(false) => Some((AttemptResult::Dropped, String::new())),
         Err(TooSlow) => {
             let reason = FailureReason::Deadline;
-            let after_ms = None;
-            let result = AttemptResult::Failed { reason, at: now, after_ms };
+            let result = AttemptResult::Failed { reason, at: now, after_ms: None };
             Some((result, "the expression takes too long for this record".to_owned()))
         }
     }
@@ -207,9 +188,11 @@ fn decide(
             let result = AttemptResult::Failed { reason, at: now, after_ms: None };
             Some((result, format!("the filter failed: {detail}")))
         }
-        Err(error) => {
-            let result = AttemptResult::Postponed { at: now, after_ms: NO_FILTER_MS };
-            Some((result, error.to_string()))
-        }
+        Err(error) => Some(postponed(now, error.to_string())),
     }
+}
+
+/// Postpones a record while the filter is unavailable.
+fn postponed(now: Timestamp, why: String) -> Skipped {
+    (AttemptResult::Postponed { at: now, after_ms: NO_FILTER_MS }, why)
 }

@@ -124,9 +124,8 @@ impl<'a> Launcher<'a> {
         let webhook = Webhook::new(&self.deployment.name, settings, outbox)?;
         let sender = self.sender(Requests::Webhook(webhook))?;
         for lane in self.plan_sources() {
-            let source = (lane.spec.topic.clone(), lane.spec.partition);
             let failures = &self.deployment.expression_failures;
-            let selection = Selection::new(self.filter_host(), settings, source, failures)?;
+            let selection = Selection::new(self.filter_host(), settings, &lane.spec, failures)?;
             self.start_sending(&lane, &sender, selection);
         }
         Ok(())
