@@ -56,10 +56,9 @@ impl AuditLog {
                 query.max
             )));
         }
-        let db = &self.db;
-        let mut offsets = db.log.ends(PartitionId::AUDIT);
+        let mut offsets = self.db.log.ends(PartitionId::AUDIT);
         if let Some(from) = query.from {
-            offsets.start = db.log.offset_at(PartitionId::AUDIT, from).await?;
+            offsets.start = self.db.log.offset_at(PartitionId::AUDIT, from).await?;
         }
         let mut entries = Vec::new();
         let mut superseded = HashSet::new();
@@ -81,11 +80,10 @@ impl AuditLog {
     }
 
     async fn read(&self, mut next: Offset, end: Offset) -> Result<Vec<AuditRecord>, Error> {
-        let db = &self.db;
         let mut records = Vec::new();
         while next < end {
-            let from = db.log.after_accepted(PartitionId::AUDIT, next);
-            let batches = db.read(PartitionId::AUDIT, from, READ_BYTES).await?;
+            let from = self.db.log.after_accepted(PartitionId::AUDIT, next);
+            let batches = self.db.read(PartitionId::AUDIT, from, READ_BYTES).await?;
             next = batches.last().map_or(end, |last| last.envelope.end_offset());
             for stored in batches.iter().filter(|stored| stored.envelope.base_offset < end) {
                 for record in stored.batch.plain().iter().flatten() {

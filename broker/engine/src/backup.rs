@@ -37,6 +37,27 @@ impl Backups {
             total_bytes: self.total_bytes.load(Relaxed),
         })
     }
+
+    /// Copies everything that is durable now to a directory of this machine, and verifies it. Files of an
+    /// earlier backup in the same directory are not copied again.
+    ///
+    /// # Errors
+    /// [`Error::Backup`] if the directory holds other files, or another backup is running. [`Error::Log`] if
+    /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
+    /// incomplete, and the next one continues it.
+    pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
+        // The guard lives until the copy finishes, even if the caller is canceled.
+        let running = Running::begin(Arc::clone(self))?;
+        let request = BackupRequest {
+            to,
+            objects: module_objects::DIRECTORY,
+            has_object: |name| digest_of(name).is_some(),
+            is_intact,
+            created: self.db.clock.now(),
+            on_progress: Box::new(move |done, total| running.report_progress(done, total)),
+        };
+        Ok(self.db.log.back_up(request).await?)
+    }
 }
 
 /// A guard that marks a backup as running until it is dropped.
@@ -64,28 +85,5 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.running.store(false, Relaxed);
-    }
-}
-
-impl Backups {
-    /// Copies everything that is durable now to a directory of this machine, and verifies it. Files of an
-    /// earlier backup in the same directory are not copied again.
-    ///
-    /// # Errors
-    /// [`Error::Backup`] if the directory holds other files, or another backup is running. [`Error::Log`] if
-    /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
-    /// incomplete, and the next one continues it.
-    pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
-        // The guard lives until the copy finishes, even if the caller is canceled.
-        let running = Running::begin(Arc::clone(self))?;
-        let request = BackupRequest {
-            to,
-            objects: module_objects::DIRECTORY,
-            has_object: |name| digest_of(name).is_some(),
-            is_intact,
-            created: self.db.clock.now(),
-            on_progress: Box::new(move |done, total| running.report_progress(done, total)),
-        };
-        Ok(self.db.log.back_up(request).await?)
     }
 }

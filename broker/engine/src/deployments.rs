@@ -331,18 +331,7 @@ impl Deployments {
         }
         deleted.map(drop)
     }
-}
 
-/// Completes a change even if its caller is canceled, because lanes that were stopped for the
-/// change must be restarted.
-async fn run_to_completion<T: Send + 'static>(
-    change: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> Result<T, Error> {
-    let done = tokio::spawn(change).await;
-    done.map_err(|_| Error::Panicked("a change of a deployment panicked"))?
-}
-
-impl Deployments {
     /// Checks that a deployment belongs here: it exists, or one of its topics does.
     fn require_deployment<'a>(
         &self,
@@ -361,6 +350,15 @@ impl Deployments {
         };
         Err(Error::OtherShard { name: placed.to_string(), shard })
     }
+}
+
+/// Completes a change even if its caller is canceled, because lanes that were stopped for the
+/// change must be restarted.
+async fn run_to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    let done = tokio::spawn(change).await;
+    done.map_err(|_| Error::Panicked("a change of a deployment panicked"))?
 }
 
 #[cfg(test)]

@@ -171,15 +171,7 @@ impl Groups {
         let active = groups.iter().filter(|(_, group)| !group.members().is_empty());
         active.map(|(name, _)| name.clone()).collect()
     }
-}
 
-impl Group {
-    pub(crate) fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock()
-    }
-}
-
-impl Groups {
     /// Reports the partitions that a member owns and returns its current assignment, waiting for a
     /// change. A member that does not poll again within the session timeout is removed.
     ///
@@ -306,15 +298,14 @@ impl Groups {
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
-        let db = &self.db;
-        if let Some(why) = db.quarantine.groups() {
+        if let Some(why) = self.db.quarantine.groups() {
             return Err(Error::Quarantined(why.to_owned()));
         }
         drop(self.get(name)?.commits.write().await);
-        let catalog = db.views.catalog();
+        let catalog = self.db.views.catalog();
         let ids: Option<Vec<PartitionId>> = partitions
             .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());
-        let groups = db.views.groups();
+        let groups = self.db.views.groups();
         let offsets = groups.by_name.get(name).into_iter().flatten();
         let wanted = offsets.filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.contains(id)));
         let named = wanted.filter_map(|(id, committed)| {
@@ -326,6 +317,12 @@ impl Groups {
             })
         });
         Ok(named.collect())
+    }
+}
+
+impl Group {
+    pub(crate) fn members(&self) -> MutexGuard<'_, Members> {
+        self.members.lock()
     }
 }
 

@@ -6,7 +6,7 @@
 //! idempotency key.
 
 mod breaker;
-pub(crate) mod gate;
+mod gate;
 pub(crate) mod module_requests;
 mod outcome;
 pub(crate) mod request_key;
@@ -91,9 +91,9 @@ pub enum HttpError {
 pub(crate) struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
     secrets: Secrets,
-    pub(super) hosts: Hosts,
+    hosts: Hosts,
     /// A permit for each KiB of records that are being sent.
-    pub(super) memory: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
 }
 
 impl Outbox {

@@ -120,13 +120,12 @@ impl Tokens {
         name: &TokenName,
         plan: impl Fn(&TokensView) -> Result<Option<TokenRecord>, Error>,
     ) -> Result<(), Error> {
-        let db = &self.db;
-        if let Some(why) = db.quarantine.tokens() {
+        if let Some(why) = self.db.quarantine.tokens() {
             return Err(Error::Quarantined(why.to_owned()));
         }
         let mut conflict = Error::ShuttingDown;
         for _ in 0..CATALOG_TRIES_MAX {
-            let tokens = db.views.tokens();
+            let tokens = self.db.views.tokens();
             let token = plan(&tokens)?;
             token.iter().try_for_each(|token| check(&token.rights))?;
             let batch = RecordBatch::from_records([&TokensRecord(name.clone(), token).encode()])?;
@@ -136,7 +135,7 @@ impl Tokens {
                 preconditions: vec![end],
                 class: CommitClass::Housekeeping,
             };
-            match db.commit(commit).await {
+            match self.db.commit(commit).await {
                 Ok(_) => return Ok(()),
                 // A concurrent change won.
                 Err(error @ Error::Rejected(_)) => conflict = error,
@@ -157,16 +156,15 @@ impl Tokens {
     /// while part of `_tokens` is lost, since any token may have been revoked.
     #[must_use]
     pub fn grant(&self, hash: Option<&[u8; 32]>) -> Option<Token> {
-        let db = &self.db;
-        if db.quarantine.tokens().is_some() {
+        if self.db.quarantine.tokens().is_some() {
             return None;
         }
-        let tokens = db.views.tokens();
+        let tokens = self.db.views.tokens();
         let Some((name, token)) = tokens.find(hash) else {
             let is_allowed = hash.is_none() && self.allows_anonymous.load(Ordering::Relaxed);
             return is_allowed.then(|| Token::transient(TokenName::anonymous(), Rights::all()));
         };
-        let is_valid = token.expires_ts.is_none_or(|end| db.clock.now() < end);
+        let is_valid = token.expires_ts.is_none_or(|end| self.db.clock.now() < end);
         is_valid.then(|| Token { name: name.clone(), token: Arc::clone(token) })
     }
 
@@ -194,8 +192,7 @@ impl Tokens {
 
     /// Waits until a token was revoked or replaced, or has expired.
     pub async fn token_invalidated(&self, grant: &Token) {
-        let db = &self.db;
-        let mut changes = db.views.watch(PartitionId::TOKENS);
+        let mut changes = self.db.views.watch(PartitionId::TOKENS);
         loop {
             changes.mark_unchanged();
             if !self.is_valid(grant) {

@@ -217,9 +217,7 @@ impl Topics {
     pub fn id(&self, name: &TopicName) -> Result<u64, Error> {
         Ok(self.db.topic(name)?.identity())
     }
-}
 
-impl Topics {
     /// Checks that a new topic belongs in this shard. If its name is still placed in another shard,
     /// only that shard knows whether the topic exists. Creates the requested shard if necessary.
     ///

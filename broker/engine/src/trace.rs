@@ -38,7 +38,7 @@ impl Traces {
         partition: u32,
         offset: Offset,
     ) -> Result<Trace, Error> {
-        let db = Arc::clone(&self.db);
+        let db = &self.db;
         let source = db.partition(topic, partition)?;
         let start = db.log.start_offset(source);
         let end = db.log.end_offset(source);
@@ -53,7 +53,7 @@ impl Traces {
             let lane = LaneId { deployment: record.id, source };
             waiting.extend(db.views.cursor(lane).and_then(|cursor| cursor.waiting(name, offset)));
         }
-        let search = Search { db: &db, catalog: &catalog, source, offset };
+        let search = Search { db, catalog: &catalog, source, offset };
         let (attempts, is_whole) = search.run(&consumers).await?;
         let sources = self.sources(source, offset).await?;
         Ok(Trace { sources, attempts, waiting, is_whole })
@@ -124,19 +124,18 @@ impl Traces {
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Corrupt`].
     pub async fn decisions(&self, query: &DecisionQuery) -> Result<DecisionsPage, Error> {
-        let db = &self.db;
         let name = &query.name;
-        let catalog = db.views.catalog();
+        let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
         let Some(partition) = partition.filter(|_| deployment.world.has_lanes()) else {
             return Ok(DecisionsPage::default());
         };
         let next = match query.next {
-            Some(next) => next.max(db.log.start_offset(partition)),
-            None => db.position(partition, query.from).await?,
+            Some(next) => next.max(self.db.log.start_offset(partition)),
+            None => self.db.position(partition, query.from).await?,
         };
-        let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = self.db.read(partition, next, TRACE_READ_BYTES).await?;
         let mut page = DecisionsPage::default();
         for stored in &batches {
             let ts = stored.envelope.append_ts;

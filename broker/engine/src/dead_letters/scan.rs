@@ -83,13 +83,12 @@ impl DeadLetters {
 
     /// The number of open dead letters in a topic.
     pub(crate) fn count_open_in(&self, catalog: &Catalog, topic: &TopicName) -> u64 {
-        let db = &self.db;
         let partitions = catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids());
         let open = partitions.map(|id| {
-            let start = db.log.start_offset(id);
-            let end = db.log.end_offset(id);
-            let readable = db.log.outside_losses(id, start..end).into_iter();
-            let dead_letters = db.views.dead_letters();
+            let start = self.db.log.start_offset(id);
+            let end = self.db.log.end_offset(id);
+            let readable = self.db.log.outside_losses(id, start..end).into_iter();
+            let dead_letters = self.db.views.dead_letters();
             let open = readable.map(|range| {
                 let marked = dead_letters.marked(id, range.start, range.end);
                 range.start.distance_to(range.end).saturating_sub(marked)

@@ -148,26 +148,7 @@ impl Deployments {
         let log = std::sync::Arc::clone(&self.supervisor.get(name).ok_or_else(unknown)?.log);
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
     }
-}
 
-/// Why a lane waits for a failed record, as text for the user.
-fn retry_reason(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String {
-    let FailedAttempts { attempts, retry_at, .. } = failed;
-    let ms = now.ms_until(*retry_at);
-    format!(
-        "offset {offset} failed {attempts} times, next attempt in {ms} ms; see the module's log"
-    )
-}
-
-/// Why a lane is lost, as text for the user.
-fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> String {
-    format!(
-        "retention removed the lane's next records, {from} to {to} (exclusive); \
-         `logmill module resume {name} --skip-lost` continues at {to}"
-    )
-}
-
-impl Deployments {
     /// The topics that a deployment reads and writes, including its dead-letter topic.
     #[must_use]
     pub fn topics_with_dlq(&self, name: &DeploymentName) -> Vec<TopicName> {
@@ -196,4 +177,21 @@ impl Deployments {
         let Some(version) = catalog.active_version(name) else { return Vec::new() };
         version.settings.sources_and_outputs().cloned().collect()
     }
+}
+
+/// Why a lane waits for a failed record, as text for the user.
+fn retry_reason(offset: Offset, failed: &FailedAttempts, now: Timestamp) -> String {
+    let FailedAttempts { attempts, retry_at, .. } = failed;
+    let ms = now.ms_until(*retry_at);
+    format!(
+        "offset {offset} failed {attempts} times, next attempt in {ms} ms; see the module's log"
+    )
+}
+
+/// Why a lane is lost, as text for the user.
+fn lost_reason(name: &DeploymentName, LostOffsets { from, to }: LostOffsets) -> String {
+    format!(
+        "retention removed the lane's next records, {from} to {to} (exclusive); \
+         `logmill module resume {name} --skip-lost` continues at {to}"
+    )
 }

@@ -17,13 +17,12 @@ impl Deployments {
     /// Whether retention has removed records that a deployment still needs.
     #[must_use]
     pub fn has_lost_lanes(&self, name: &DeploymentName) -> bool {
-        let db = &self.db;
-        let catalog = db.views.catalog();
+        let catalog = self.db.views.catalog();
         let Some(record) = catalog.deployment(name) else { return false };
-        let mut lanes = db.views.lanes_of(record.id).into_iter();
+        let mut lanes = self.db.views.lanes_of(record.id).into_iter();
         lanes.any(|(lane, cursor)| {
-            let is_untrimmed = db.log.start_offset(lane.source) == Offset::ZERO;
-            !is_untrimmed && db.lost(lane, &cursor).is_some()
+            let is_untrimmed = self.db.log.start_offset(lane.source) == Offset::ZERO;
+            !is_untrimmed && self.db.lost(lane, &cursor).is_some()
         })
     }
 

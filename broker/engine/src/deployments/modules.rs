@@ -28,9 +28,7 @@ impl Deployments {
         modules.keep(module.description().digest, bytes).await?;
         Ok(module.description().clone())
     }
-}
 
-impl Deployments {
     /// Removes the modules that no version uses. Does nothing while a change is in progress, which
     /// may be about to use one.
     pub(crate) async fn remove_unused_modules(&self) {

@@ -11,7 +11,7 @@ use crate::limits::BROKEN_RECORDS_MAX;
 
 /// Number of consecutive records dead-lettered for a trap, deadline or memory failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct FailureStreak {
+pub(super) struct FailureStreak {
     length: u32,
     /// Whether the streak was reset, and so does not extend an earlier one.
     is_new: bool,
@@ -73,7 +73,7 @@ impl CircuitBreaker {
     }
 
     /// Records the streak of a committed run.
-    pub(crate) fn add(&self, run: FailureStreak) {
+    pub(super) fn add(&self, run: FailureStreak) {
         // Cannot fail: the closure always returns `Some`.
         let _ = self
             .streak
@@ -86,7 +86,7 @@ impl CircuitBreaker {
     }
 
     /// Requests that the deployment be paused. Only the first call sends the request.
-    pub(crate) async fn request_pause(&self, dlq: &str) {
+    pub(super) async fn request_pause(&self, dlq: &str) {
         if self.is_pause_requested.swap(true, Ordering::Relaxed) {
             return;
         }

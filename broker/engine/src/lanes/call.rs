@@ -90,7 +90,7 @@ pub(crate) struct Call<'a> {
 
 impl Call<'_> {
     /// Converts a call on a redriven dead letter so that the module gets the original record.
-    pub(crate) fn into_redriven(mut self) -> Self {
+    pub(super) fn into_redriven(mut self) -> Self {
         let original = DeadLetter::original(&self.message.record);
         let dead_letter = std::mem::replace(&mut self.message.record, original);
         // Dead letters written by older brokers lack the source append time.
@@ -353,7 +353,7 @@ impl Consumer {
 
 impl LaneContext {
     /// Returns the module's output and dead-letter topics that do not exist.
-    pub(crate) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
+    pub(super) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
         let topics = self.grants.topics().chain([&self.spec.dlq]);
         topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
     }

@@ -137,7 +137,7 @@ impl Claims {
     /// Prefetches keys that will be claimed soon. With millions of claims, each lookup waits for
     /// main memory. Here the lookups of a run overlap, and the claims that follow hit the CPU's
     /// caches.
-    pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
+    pub(super) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
         let keys: Vec<Fingerprint> = keys.map(Fingerprint::from_key).collect();
         for chunk in keys.chunks(LOOK_AHEAD_MAX) {
             let known = self.known.lock();
@@ -177,7 +177,7 @@ impl Claims {
     }
 
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
-    pub(crate) async fn wait_until_free(&self, key: Fingerprint, source: PartitionId) {
+    pub(super) async fn wait_until_free(&self, key: Fingerprint, source: PartitionId) {
         let is_free = |_: &()| {
             self.known
                 .lock()

@@ -77,7 +77,7 @@ impl DeploymentStore {
 
     /// Replaces its claims.
     #[cfg(test)]
-    pub(crate) fn set_claims(&self, claims: Arc<Claims>) {
+    pub(super) fn set_claims(&self, claims: Arc<Claims>) {
         *self.claims.lock() = Some(claims);
     }
 

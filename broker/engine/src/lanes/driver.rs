@@ -179,12 +179,12 @@ impl<T> LaneDriver<T> {
     }
 
     /// Waits until it is time to retry, or the lane is stopped.
-    pub(crate) async fn wait_to_retry(&mut self) {
+    pub(super) async fn wait_to_retry(&mut self) {
         self.stop.run_until_cancelled(sleep(LANE_RETRY_WAIT)).await;
     }
 
     /// Waits until the disk has room for a commit, a redrive is requested, or the lane is stopped.
-    pub(crate) async fn wait_for_space(&mut self, class: CommitClass) {
+    pub(super) async fn wait_for_space(&mut self, class: CommitClass) {
         self.status.report(Some("disk full".to_owned()));
         tokio::select! {
             () = self.db.wait_for_space(class) => {}

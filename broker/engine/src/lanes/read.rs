@@ -16,23 +16,23 @@ use crate::limits::READ_BYTES_MAX;
 
 /// The records of a run.
 #[derive(Default)]
-pub(crate) struct Batches {
-    pub(crate) due: Vec<DueBatch>,
+pub(super) struct Batches {
+    pub(super) due: Vec<DueBatch>,
     /// Parked records that are due and no longer exist.
-    pub(crate) missing: Vec<Offset>,
-    pub(crate) new: Vec<StoredBatch>,
+    pub(super) missing: Vec<Offset>,
+    pub(super) new: Vec<StoredBatch>,
 }
 
 /// A batch with parked records that are due.
-pub(crate) struct DueBatch {
-    pub(crate) stored: StoredBatch,
+pub(super) struct DueBatch {
+    pub(super) stored: StoredBatch,
     /// Maps offsets in the batch's partition to source offsets. They differ for dead letters.
-    pub(crate) records: BTreeMap<Offset, Offset>,
+    pub(super) records: BTreeMap<Offset, Offset>,
 }
 
 impl Batches {
     /// Returns the number of records, capped at `max`.
-    pub(crate) fn records(&self, max: u64) -> u64 {
+    pub(super) fn records(&self, max: u64) -> u64 {
         let due: usize = self.due.iter().map(|batch| batch.records.len()).sum();
         let new: u64 = self.new.iter().map(|stored| u64::from(stored.envelope.records)).sum();
         (due as u64 + new).min(max)

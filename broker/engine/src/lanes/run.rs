@@ -39,32 +39,32 @@ use crate::modules::in_flight::{InFlightRanges, Slot};
 use crate::modules::outputs::{BatchAccumulator, OutputsHash};
 
 pub(crate) use blocker::Blocker;
-pub(crate) use budget::RunBudget;
+pub(super) use budget::RunBudget;
 
-pub(crate) struct Run {
-    pub(crate) lane: LaneId,
-    pub(crate) context: Arc<LaneContext>,
-    pub(crate) catalog: Arc<CatalogCopy>,
+pub(super) struct Run {
+    pub(super) lane: LaneId,
+    pub(super) context: Arc<LaneContext>,
+    pub(super) catalog: Arc<CatalogCopy>,
     /// Writable topics that do not exist.
-    pub(crate) missing_topics: Vec<TopicName>,
+    pub(super) missing_topics: Vec<TopicName>,
     /// None when there is no instance yet, or when the last one was lost.
-    pub(crate) handler: Option<Box<dyn Handler>>,
-    pub(crate) delivery: Delivery,
-    pub(crate) store: RunStore,
+    pub(super) handler: Option<Box<dyn Handler>>,
+    pub(super) delivery: Delivery,
+    pub(super) store: RunStore,
     /// A record whose attempt has already failed. It is settled without a call.
-    pub(crate) failed: Option<(Offset, Failure)>,
+    pub(super) failed: Option<(Offset, Failure)>,
     /// The run ends before this new record, which must be isolated.
-    pub(crate) end: Option<Offset>,
+    pub(super) end: Option<Offset>,
     /// On a full disk, the run ends before the first record that writes anything.
-    pub(crate) disk_level: DiskLevel,
+    pub(super) disk_level: DiskLevel,
     /// Whether the limit on delayed records has been reached.
-    pub(crate) is_delay_full: bool,
-    pub(crate) expiry: ExpiryPolicy,
-    pub(crate) budget: RunBudget,
+    pub(super) is_delay_full: bool,
+    pub(super) expiry: ExpiryPolicy,
+    pub(super) budget: RunBudget,
     /// The partitions that the current record has written to.
-    pub(crate) written: Vec<PartitionId>,
-    pub(crate) hash: OutputsHash,
-    pub(crate) result: RunResult,
+    pub(super) written: Vec<PartitionId>,
+    pub(super) hash: OutputsHash,
+    pub(super) result: RunResult,
 }
 
 /// A run that waits for a worker.
@@ -73,29 +73,29 @@ pub(super) struct QueuedRun(Arc<Mutex<Option<(Run, Batches)>>>);
 
 /// A run's contribution to its commit, besides the changes to its [`Delivery`].
 #[derive(Default)]
-pub(crate) struct RunResult {
+pub(super) struct RunResult {
     /// The outputs and dead letters.
-    pub(crate) outputs: BatchAccumulator,
+    pub(super) outputs: BatchAccumulator,
     /// The changes of the module's state, and the claims.
-    pub(crate) write_set: WriteSet,
+    pub(super) write_set: WriteSet,
     /// The outcome of each attempt; None if nothing was handled.
-    pub(crate) decisions: Option<DecisionsRecord>,
+    pub(super) decisions: Option<DecisionsRecord>,
     /// How many records were handled or parked.
-    pub(crate) records: usize,
-    pub(crate) last: Option<Offset>,
-    pub(crate) times: Times,
-    pub(crate) failures: FailureStreak,
+    pub(super) records: usize,
+    pub(super) last: Option<Offset>,
+    pub(super) times: Times,
+    pub(super) failures: FailureStreak,
     /// Why the run ended early, if the next one would end at once.
-    pub(crate) blocker: Option<Blocker>,
+    pub(super) blocker: Option<Blocker>,
 }
 
 /// Call counts and timings for metrics.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Times {
-    pub(crate) calls: u64,
+pub(super) struct Times {
+    pub(super) calls: u64,
     /// Duration of the first call, as a sample: timing every call is too expensive.
-    pub(crate) first_call: Option<Duration>,
-    pub(crate) run: Duration,
+    pub(super) first_call: Option<Duration>,
+    pub(super) run: Duration,
 }
 
 impl QueuedRun {
@@ -121,7 +121,7 @@ impl QueuedRun {
 }
 
 impl Run {
-    pub(crate) fn execute(mut self, batches: Batches) -> Self {
+    pub(super) fn execute(mut self, batches: Batches) -> Self {
         // Exclude the time spent waiting for a worker.
         self.budget.started = Instant::now();
         let context = Arc::clone(&self.context);

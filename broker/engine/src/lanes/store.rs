@@ -110,7 +110,7 @@ impl LaneStore {
     }
 
     /// Reads a claim that the call of a record needs.
-    pub(crate) async fn read_claim(
+    pub(super) async fn read_claim(
         &mut self,
         record: Offset,
         position: Offset,
@@ -148,7 +148,7 @@ impl CallStore for RunStore {
 
 impl RunStore {
     /// Prefetches the idempotency keys of the next records.
-    pub(crate) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
+    pub(super) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
         let claims = Arc::clone(self.lock().claims.deployment_claims());
         claims.look_ahead(keys, now);
     }
@@ -161,7 +161,7 @@ impl RunStore {
     }
 
     /// Whether the record has changed the state.
-    pub(crate) fn has_changed_state(&self) -> bool {
+    pub(super) fn has_changed_state(&self) -> bool {
         self.lock().state.is_changed()
     }
 

@@ -104,6 +104,23 @@ impl Grants {
             })
             .collect()
     }
+
+    /// Validates an HTTP request and converts it to a record keyed by its host.
+    fn request(&self, index: usize, record: &Record) -> Result<RecordWrite, Failure> {
+        let invalid =
+            |what| output_failure(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
+        let mut request = HttpOutput::from_record(record).map_err(invalid)?;
+        let url =
+            self.http.check(&request).map_err(|(reason, detail)| output_failure(reason, detail))?;
+        if let Some(name) = &request.reply_to {
+            request.reply_to = Some(self.resolve(Some(name))?.to_string());
+        }
+        let Output { value, headers, .. } = request.into_output();
+        let key = Some(host_of(&url).into());
+        let record = Record { key, value, headers, create_ts: record.create_ts };
+        check(index, &record)?;
+        Ok(RecordWrite { topic: TopicName::requests(), record, hops: 0, deliver_at: None })
+    }
 }
 
 fn invalid(index: usize, what: String) -> Failure {
@@ -124,25 +141,6 @@ fn take_delay(
     let time =
         deliver.time(now).map_err(|error| invalid(index, format!("is rejected: {error}")))?;
     Ok(Some(time).filter(|time| *time > now))
-}
-
-impl Grants {
-    /// Validates an HTTP request and converts it to a record keyed by its host.
-    fn request(&self, index: usize, record: &Record) -> Result<RecordWrite, Failure> {
-        let invalid =
-            |what| output_failure(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
-        let mut request = HttpOutput::from_record(record).map_err(invalid)?;
-        let url =
-            self.http.check(&request).map_err(|(reason, detail)| output_failure(reason, detail))?;
-        if let Some(name) = &request.reply_to {
-            request.reply_to = Some(self.resolve(Some(name))?.to_string());
-        }
-        let Output { value, headers, .. } = request.into_output();
-        let key = Some(host_of(&url).into());
-        let record = Record { key, value, headers, create_ts: record.create_ts };
-        check(index, &record)?;
-        Ok(RecordWrite { topic: TopicName::requests(), record, hops: 0, deliver_at: None })
-    }
 }
 
 fn check(index: usize, record: &Record) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ const PROBE_POLL_MS: u64 = 100;
 
 /// A host's health, as inferred from a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Health {
+pub(super) enum Health {
     Up,
     Down,
     /// The host asked for no requests for this many milliseconds.
@@ -18,7 +18,7 @@ pub(crate) enum Health {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Breaker {
+pub(super) struct Breaker {
     failures: u32,
     state: State,
 }
@@ -35,7 +35,7 @@ enum State {
 
 impl Breaker {
     /// Time until a request may be sent, in milliseconds.
-    pub(crate) fn wait_ms(&self, now: Timestamp) -> u64 {
+    pub(super) fn wait_ms(&self, now: Timestamp) -> u64 {
         match self.state {
             State::Closed => 0,
             State::Open(until) => now.ms_until(until),
@@ -43,12 +43,12 @@ impl Breaker {
         }
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
 
     /// Admits a request, or returns how long it must wait, in milliseconds.
-    pub(crate) fn admit(&mut self, now: Timestamp) -> Result<(), u64> {
+    pub(super) fn admit(&mut self, now: Timestamp) -> Result<(), u64> {
         match self.wait_ms(now) {
             0 if self.is_closed() => Ok(()),
             0 => {
@@ -61,7 +61,7 @@ impl Breaker {
     }
 
     /// Records the result of an admitted request.
-    pub(crate) fn report(&mut self, health: Health, now: Timestamp) {
+    pub(super) fn report(&mut self, health: Health, now: Timestamp) {
         let is_open = matches!(self.state, State::Open(_));
         match health {
             Health::Up => *self = Self::default(),

@@ -14,10 +14,10 @@ use crate::limits::{HOST_REQUESTS_MAX, SENDS_MAX};
 
 /// The permits of each host that a running deployment sends to.
 #[derive(Default)]
-pub(crate) struct Hosts(Mutex<HashMap<String, Weak<Semaphore>>>);
+pub(super) struct Hosts(Mutex<HashMap<String, Weak<Semaphore>>>);
 
 /// Admission control for one deployment's requests to one host.
-pub(crate) struct Gate {
+pub(super) struct Gate {
     /// `HOST:PORT`.
     host: String,
     pub(super) permits: Arc<Semaphore>,
@@ -30,7 +30,7 @@ pub(crate) struct Gate {
 
 impl Hosts {
     /// Creates a gate for `HOST:PORT`.
-    pub(crate) fn gate(&self, host: &str) -> Gate {
+    pub(super) fn gate(&self, host: &str) -> Gate {
         let mut hosts = self.0.lock();
         let known = hosts.get(host).and_then(Weak::upgrade);
         let permits = known.unwrap_or_else(|| {

@@ -46,7 +46,7 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
 }
 
 /// Counts a record whose outcome differs.
-pub(crate) fn count_difference(
+pub(super) fn count_difference(
     counts: &mut ReplayCounts,
     before: Decision,
     after: Decision,

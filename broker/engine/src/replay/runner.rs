@@ -46,7 +46,7 @@ impl Runner {
     }
 
     /// Selects the seeds of the next records. A change drops the instance, as the upgrade did.
-    pub(crate) fn use_legacy_seeds(&mut self, is_legacy: bool) {
+    pub(super) fn use_legacy_seeds(&mut self, is_legacy: bool) {
         if std::mem::replace(&mut self.consumer.uses_legacy_seeds, is_legacy) != is_legacy {
             self.restart();
         }

@@ -142,7 +142,7 @@ impl ReplayStore {
     }
 
     /// Sets whether the next record only changes the copy of the state.
-    pub(crate) fn set_silent(&self, is_silent: bool) {
+    pub(super) fn set_silent(&self, is_silent: bool) {
         self.lock().is_silent = is_silent;
     }
 
@@ -176,12 +176,12 @@ impl ReplayStore {
     }
 
     /// Whether a live replay holds uncommitted keys, which block lanes that need them.
-    pub(crate) fn holds_keys(&self) -> bool {
+    pub(super) fn holds_keys(&self) -> bool {
         matches!(&self.lock().claims.own, OwnClaims::Live(held) if !held.is_empty())
     }
 
     /// Takes the keys that a live replay has to commit.
-    pub(crate) fn take_claims(&self) -> Option<HeldKeys> {
+    pub(super) fn take_claims(&self) -> Option<HeldKeys> {
         let mut buffered = self.lock();
         let source = buffered.claims.source.partition;
         let (claims, _) = buffered.claims.deployment.as_ref()?;

@@ -1,7 +1,5 @@
 //! Creates, lists and deletes cron entries.
 
-use std::sync::Arc;
-
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{BatchBuilder, CommitClass, CronName, RecordBatch, Timestamp, TopicName};
 use logmill_state::internal::{CronRecord, SchedulesRecord};
@@ -22,8 +20,7 @@ impl Schedules {
     /// expression is invalid or never matches; [`Error::Invalid`] if the record is invalid; [`Error::Quarantined`].
     pub async fn create_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.require_schedules()?;
-        let db = Arc::clone(&self.db);
-        db.check_space(CommitClass::Produce)?;
+        self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
         let batch = RecordBatch::from_records([&entry.record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
@@ -35,11 +32,11 @@ impl Schedules {
         }
         let expression = Expression::new(&entry)?;
         let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
-        let next_ts = expression.after(db.clock.now()).ok_or_else(never)?;
-        let ids = &db.schedule_ids;
+        let next_ts = expression.after(self.db.clock.now()).ok_or_else(never)?;
+        let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         {
-            let view = db.views.schedules();
+            let view = self.db.views.schedules();
             if view.crons().contains_key(&entry.name) {
                 let name = &entry.name;
                 let text = format!(
@@ -65,10 +62,9 @@ impl Schedules {
     /// [`Error::ScheduleRejected`] if there is none of this name; [`Error::Quarantined`].
     pub async fn delete_cron(&self, name: &CronName) -> Result<(), Error> {
         self.require_schedules()?;
-        let db = Arc::clone(&self.db);
-        let ids = &db.schedule_ids;
+        let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(name)).await;
-        if !db.views.schedules().crons().contains_key(name) {
+        if !self.db.views.schedules().crons().contains_key(name) {
             let text = format!("cron entry {name} does not exist; `logmill cron ls` lists them");
             return Err(rejected(text));
         }

@@ -26,7 +26,7 @@ impl Schedules {
     /// too long; [`Error::ScheduleRejected`] if too many records are pending; [`Error::DiskFull`], [`Error::Quarantined`].
     pub async fn create(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
-        let db = Arc::clone(&self.db);
+        let db = &self.db;
         self.require_schedules()?;
         db.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
@@ -77,9 +77,8 @@ impl Schedules {
     pub async fn cancel(&self, id: ScheduleId) -> Result<bool, Error> {
         self.require_schedules()?;
         self.require_schedule_shard(id)?;
-        let db = Arc::clone(&self.db);
-        let lock = db.schedule_ids.locks.lock(id).await;
-        if db.views.schedules().get(id).is_none() {
+        let lock = self.db.schedule_ids.locks.lock(id).await;
+        if self.db.views.schedules().get(id).is_none() {
             return Ok(false);
         }
         let record = SchedulesRecord::Deleted(id).encode();
@@ -137,10 +136,9 @@ impl Schedules {
             Error::ScheduleRejected(format!("delayed record {id} {what}"))
         };
         self.require_schedule_shard(id)?;
-        let db = &self.db;
-        let place = db.views.schedules().get(id).ok_or_else(gone)?;
-        let schedule = describe(&db.views.catalog(), &place).ok_or_else(gone)?;
-        let batches = db.read(PartitionId::SCHEDULES, place.offset, 1).await?;
+        let place = self.db.views.schedules().get(id).ok_or_else(gone)?;
+        let schedule = describe(&self.db.views.catalog(), &place).ok_or_else(gone)?;
+        let batches = self.db.read(PartitionId::SCHEDULES, place.offset, 1).await?;
         for stored in &batches {
             let Some(records) = stored.batch.plain() else { continue };
             for (delta, record) in records.to_records() {

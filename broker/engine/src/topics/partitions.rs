@@ -23,9 +23,8 @@ impl Topics {
         if partitions > limits::PARTITIONS_MAX {
             return Err(Error::PartitionCount { asked: partitions });
         }
-        let db = &self.db;
-        let topic = db.topic(name)?;
-        db.init_group_offsets(topic.id, topic.partitions..partitions).await?;
+        let topic = self.db.topic(name)?;
+        self.db.init_group_offsets(topic.id, topic.partitions..partitions).await?;
         let change = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             if partitions < topic.partitions {
@@ -56,7 +55,7 @@ impl Topics {
             }
             Ok((change, consumers))
         };
-        for consumer in db.change_catalog(change).await? {
+        for consumer in self.db.change_catalog(change).await? {
             let _control = self.supervisor.control.lock(&consumer).await;
             self.supervisor.activate(&consumer).await;
         }

@@ -90,10 +90,9 @@ impl Topics {
         partition: u32,
         before: Option<Offset>,
     ) -> Result<Offset, Error> {
-        let db = &self.db;
-        let id = db.partition(topic, partition)?;
-        let start = db.log.start_offset(id);
-        let end = db.log.end_offset(id);
+        let id = self.db.partition(topic, partition)?;
+        let start = self.db.log.start_offset(id);
+        let end = self.db.log.end_offset(id);
         let before = before.unwrap_or(end);
         if before > end {
             return Err(Error::OffsetOutOfRange { asked: before, start, end });
@@ -102,7 +101,7 @@ impl Topics {
             let record = SegmentsRecord::Start(id, Some(StartRecord { offset: before })).encode();
             let append = Append::new(PartitionId::SEGMENTS, RecordBatch::from_records([&record])?);
             let class = CommitClass::Housekeeping;
-            db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
+            self.db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         }
         Ok(before.max(start))
     }

@@ -122,15 +122,14 @@ impl Topics {
         to: &TopicPartition,
         batches: Vec<(Envelope, RecordBatch)>,
     ) -> Result<Offset, Error> {
-        let db = &self.db;
-        let catalog = db.views.catalog();
+        let catalog = self.db.views.catalog();
         let topic = catalog.topic(&to.topic).filter(|topic| topic.partitions > to.partition);
         let topic = topic.filter(|topic| topic.is_arriving());
         let topic = topic
             .ok_or_else(|| rejected(&to.topic, "this shard is not receiving that partition"))?;
         let partition = PartitionId::new(topic.id, to.partition);
         let has_keys = topic.policy.dedupe_window_ms.is_some();
-        let mut end = db.log.end_offset(partition);
+        let mut end = self.db.log.end_offset(partition);
         let newest = batches.last().map_or(Timestamp::ZERO, |(envelope, _)| envelope.append_ts);
         let mut commit = Commit::default();
         for (envelope, batch) in batches {
@@ -152,7 +151,7 @@ impl Topics {
             });
         }
         if !commit.appends.is_empty() {
-            db.commit(commit).await?;
+            self.db.commit(commit).await?;
         }
         Ok(end)
     }
