@@ -6,11 +6,9 @@ use std::num::NonZeroU64;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 
-use crate::{
-    Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum, parse_by_name,
-    serialize_as_text,
-};
+use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum, parse_by_name};
 
 named_enum! {
     /// An action that a token allows on its topics.
@@ -44,7 +42,7 @@ named_enum! {
 parse_by_name!(ResourceKind, "resource", "topic, group, deployment or producer");
 
 /// A right on the names that match a pattern. As text: `RIGHT:KIND:PATTERN`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub struct Grant {
     right: Right,
     kind: ResourceKind,
@@ -79,20 +77,17 @@ impl fmt::Display for Grant {
         write!(f, "{}:{}:{}", self.right, self.kind, self.pattern)
     }
 }
-serialize_as_text!(Grant);
 
 /// Limits on the resources that a token uses. None is unlimited.
+#[skip_serializing_none]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quotas {
     /// Bytes per second and broker, separately for producing and consuming.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<NonZeroU64>,
     /// The number of deployments that the token may manage, per shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deployments: Option<u64>,
     /// The sum of the memory limits of those deployments, in bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module_memory_bytes: Option<u64>,
 }
 

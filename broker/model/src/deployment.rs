@@ -4,11 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::duration::parse_duration;
 use crate::{
     Error, HttpGrants, Idempotency, RecordConditions, StartPosition, TopicName, WebhookSettings,
-    World, named_enum, parse_by_name, serialize_as_text,
+    World, named_enum, parse_by_name,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -235,7 +236,7 @@ pub enum DesiredState {
 ///
 /// Text: `fixed:1s`, `exp:100ms..30s` (doubling, with jitter), `list:1s,10s,1m` (the last one
 /// repeats). Units are `ms`, `s`, `m`, `h`, `d`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub enum Backoff {
     /// A constant wait, in ms.
     Fixed(u64),
@@ -318,8 +319,6 @@ impl fmt::Display for Backoff {
     }
 }
 
-serialize_as_text!(Backoff);
-
 /// Record counts of a lane, or of all lanes of a deployment. They are stored in the lane's cursor
 /// record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -346,12 +345,8 @@ pub struct Counts {
     /// Offsets that retention removed before they were handled, and that an operator skipped.
     pub lost: u64,
     /// Records dropped because their TTL expired.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub expired: u64,
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 impl Counts {

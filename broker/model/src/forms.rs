@@ -51,25 +51,6 @@ macro_rules! parse_by_name {
     };
 }
 
-/// Serializes types as their text, which `Display` prints and `FromStr` parses.
-#[macro_export]
-macro_rules! serialize_as_text {
-    ($($name:ident),*) => {$(
-        impl serde::Serialize for $name {
-            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.serialize_str(&self.to_string())
-            }
-        }
-
-        impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
-                let text = <String as serde::Deserialize>::deserialize(source)?;
-                text.parse().map_err(serde::de::Error::custom)
-            }
-        }
-    )*};
-}
-
 /// Serializes structs as arrays of their fields, since the names would take most of the space.
 #[macro_export]
 macro_rules! serialize_as_array {
@@ -87,4 +68,9 @@ macro_rules! serialize_as_array {
             }
         }
     )*};
+}
+
+/// Whether a value is its type's default, for `skip_serializing_if`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -4,14 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::limits::CLAIM_KEY_BYTES_MAX;
-use crate::{Error, Pointer, Record, RecordRef, serialize_as_text};
+use crate::{Error, Pointer, Record, RecordRef};
 
 /// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///
 /// Text: `header:NAME`, `key`, `json:/POINTER` (into the value), or `none`.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
 pub enum Idempotency {
     /// No key: each record is handled.
     #[default]
@@ -127,8 +128,6 @@ impl fmt::Display for Idempotency {
         }
     }
 }
-
-serialize_as_text!(Idempotency);
 
 #[cfg(test)]
 mod tests {

@@ -3,8 +3,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
-use crate::{Error, serialize_as_text};
+use crate::Error;
 
 macro_rules! quantity {
     ($(#[$doc:meta])* $name:ident) => {
@@ -232,9 +233,7 @@ impl fmt::Display for LaneId {
 }
 
 /// The shard that an entry belongs to; a standalone broker is shard 0.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ShardId(pub u16);
 
@@ -254,6 +253,7 @@ macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident $bytes:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(SerializeDisplay, DeserializeFromStr)]
         pub struct $name(pub [u8; $bytes]);
 
         impl fmt::Display for $name {
@@ -286,7 +286,6 @@ hex_id! {
     /// A module's SHA-256, shown as 64 hexadecimal digits.
     ModuleDigest 32
 }
-serialize_as_text!(ModuleDigest);
 
 impl ModuleDigest {
     /// A placeholder for deployments without a module.

@@ -6,7 +6,6 @@
 
 mod access;
 mod batch;
-pub mod byte_string;
 mod compression;
 mod conditions;
 mod corrupt;
@@ -56,6 +55,7 @@ pub use duration::{format_duration, parse_duration};
 pub use envelope::{ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
 pub use expiry::{TTL_HEADER, expiry};
+pub use forms::is_default;
 pub use header::{Header, HeaderRole};
 pub use http_grants::HttpGrants;
 pub use http_output::{HttpHeaderValue, HttpOutput};

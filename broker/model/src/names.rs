@@ -4,7 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::{Error, HttpOutput, TopicId, limits, serialize_as_text};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
+
+use crate::{Error, HttpOutput, TopicId, limits};
 
 fn is_name(text: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&text.len())
@@ -15,6 +17,7 @@ macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $error:ident, |$text:ident| $valid:expr) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(SerializeDisplay, DeserializeFromStr)]
         pub struct $name(Arc<str>);
 
         impl $name {
@@ -38,7 +41,6 @@ macro_rules! name {
             }
         }
 
-        serialize_as_text!($name);
     };
 }
 

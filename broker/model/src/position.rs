@@ -3,15 +3,17 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde_with::{DeserializeFromStr, SerializeDisplay};
+
 use crate::duration::{format_duration, parse_duration};
-use crate::{Error, Offset, Timestamp, serialize_as_text};
+use crate::{Error, Offset, Timestamp};
 
 /// Where to start reading a partition.
 ///
 /// Text: `earliest`, `latest`, the digits of an offset, `@` and a time, or `-` and a duration. A
 /// time has the form of RFC 3339 and needs a zone, `Z` or such as `+02:00`, so it means the same on
 /// every machine. Units of a duration are `ms`, `s`, `m`, `h`, `d`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub enum StartPosition {
     /// The first existing record.
     Earliest,
@@ -58,8 +60,6 @@ impl fmt::Display for StartPosition {
         }
     }
 }
-
-serialize_as_text!(StartPosition);
 
 #[cfg(test)]
 mod tests {

@@ -4,13 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
-use crate::{Epoch, Error, Header, ShardId, Timestamp, serialize_as_text};
+use crate::{Epoch, Error, Header, ShardId, Timestamp};
 
 /// The id of a delayed record. Never reused, except for the same idempotency key.
 ///
 /// Text: two hexadecimal numbers, such as `7-41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(SerializeDisplay, DeserializeFromStr)]
 pub struct ScheduleId {
     /// The shard in the highest 16 bits, and the epoch or a part of the fingerprint.
     high: u64,
@@ -86,8 +88,6 @@ impl FromStr for ScheduleId {
         Ok(Self { high, low })
     }
 }
-
-serialize_as_text!(ScheduleId);
 
 /// When to deliver a record. A time in the past means immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

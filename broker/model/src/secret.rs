@@ -7,12 +7,10 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::byte_string;
-
 /// A secret. Its `Debug` output is redacted, to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Secret(#[serde(with = "byte_string")] Bytes);
+pub struct Secret(Bytes);
 
 impl Secret {
     /// A secret with these bytes.
@@ -38,7 +36,6 @@ pub struct SealedSecret {
     /// The id of the secrets key that decrypts it.
     pub key_id: String,
     /// The ciphertext. Only the engine knows its layout.
-    #[serde(with = "byte_string")]
     pub sealed: Bytes,
 }
 

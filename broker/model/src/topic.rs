@@ -1,6 +1,7 @@
 //! Topic policies: how long records are kept, and what happens when a partition is full.
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use crate::{Error, named_enum, parse_by_name};
 
@@ -24,7 +25,7 @@ pub struct TopicPolicy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// The policy for a record that expires before a consumer has handled it.
-    #[serde(skip_serializing_if = "OnExpired::is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub on_expired: OnExpired,
     /// How a Kafka client configured compaction. It has no effect on the log.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,12 +59,6 @@ named_enum! {
     }
 }
 parse_by_name!(OnExpired, "on-expired", "drop or dead-letter");
-
-impl OnExpired {
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 named_enum! {
     /// The policy for full partitions.
@@ -183,32 +178,25 @@ fn policy(what: impl Into<String>) -> Error {
 }
 
 /// Changes of a policy; None leaves a setting unchanged.
+#[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PolicyChange {
     /// See [`TopicPolicy::retention_time_ms`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_time_ms: Option<RetentionLimit>,
     /// See [`TopicPolicy::retention_bytes`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<RetentionLimit>,
     /// See [`TopicPolicy::compact`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub compact: Option<bool>,
     /// See [`TopicPolicy::on_full`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub on_full: Option<OnFull>,
     /// See [`TopicPolicy::dedupe_window_ms`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub dedupe_window_ms: Option<DedupeWindow>,
     /// See [`TopicPolicy::ttl_ms`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<RetentionLimit>,
     /// See [`TopicPolicy::on_expired`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub on_expired: Option<OnExpired>,
     /// See [`TopicPolicy::kafka_cleanup`]. Without it, a change of compaction or retention clears that.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
 

@@ -18,6 +18,7 @@ use figment::value::{Dict, Value};
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::{Error, limits};
 use environment::Environment;
@@ -182,10 +183,11 @@ impl Config {
 }
 
 /// The listen address for Kafka clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[derive(SerializeDisplay, DeserializeFromStr)]
 pub enum KafkaAddress {
     /// The Kafka listener is disabled.
+    #[display("off")]
     Off,
     /// Listens on this address.
     At(SocketAddr),
@@ -207,20 +209,6 @@ impl FromStr for KafkaAddress {
                 format!("invalid address {text:?}; use IP:PORT, such as 127.0.0.1:7462, or off")
             }),
         }
-    }
-}
-
-impl TryFrom<String> for KafkaAddress {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<KafkaAddress> for String {
-    fn from(address: KafkaAddress) -> Self {
-        address.address().map_or_else(|| "off".to_owned(), |address| address.to_string())
     }
 }
 

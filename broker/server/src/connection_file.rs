@@ -7,10 +7,12 @@ use logmill_engine::BrokerAddress;
 use logmill_model::ModuleDigest;
 use logmill_service::hash_token;
 use serde::Serialize;
+use serde_with::skip_serializing_none;
 
 use crate::{Error, private_file};
 
 /// The file's contents. Not printable, because the token is a secret.
+#[skip_serializing_none]
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct ConnectionFile {
     /// The QUIC address.
@@ -18,18 +20,15 @@ pub struct ConnectionFile {
     /// The HTTP address.
     pub http: SocketAddr,
     /// The address for Kafka clients, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka: Option<SocketAddr>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
     /// A host name from the operator's certificate. When that certificate is renewed, only this
     /// file gets the new fingerprint, so clients with a copy of the file verify the certificate
     /// authority and this name instead.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub server_name: Option<String>,
     /// The token that the server created; absent with an operator's token file, which holds only
     /// hashes.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     /// The data directory, for programs on the same machine.
     pub data: PathBuf,

@@ -2,19 +2,19 @@
 
 use logmill_model::{Offset, ProducerIdentity, RecordFilter, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use crate::{DeadLetterEdit, TopicPartition};
 
 /// Opens a produce stream.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProduceOpen {
     /// The topic.
     pub topic: TopicName,
     /// The partition, if the stream is for a single one; else each frame has its own.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
     /// The producer, if its batches have sequences.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producer: Option<ProducerIdentity>,
 }
 
@@ -26,6 +26,7 @@ pub struct ProduceOpened {
 }
 
 /// Opens a subscribe stream.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeOpen {
     /// The topic.
@@ -35,13 +36,11 @@ pub struct SubscribeOpen {
     /// The start position.
     pub from: StartPosition,
     /// Selects the records to send.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<RecordFilter>,
     /// Initial credit in bytes of data frames' bodies: see [`Credit`](crate::Credit).
     pub credit: u64,
     /// To resume a subscription: the ID of the topic read so far. The broker rejects a topic with
     /// another ID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
 }
 
@@ -59,15 +58,14 @@ pub struct SubscribeOpened {
 
 /// Opens an upload stream. The bytes of a module, or a dead letter's new value, follow the frame
 /// without frames of their own, then the end of the stream.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
     /// Number of bytes that follow.
     pub length: u64,
     /// The dead letter whose value they replace; None for a module.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit: Option<DeadLetterEdit>,
     /// The partition that they are copied to from another shard, as data frames; None for a module.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<TopicPartition>,
 }
 

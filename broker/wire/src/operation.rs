@@ -36,9 +36,10 @@ pub trait Sharded: Operation {
     fn merge(&self, all: &mut Self::Response, more: Self::Response);
 }
 
-/// Declares a struct with named fields, one unnamed field or none.
+/// Declares a struct with named fields, one unnamed field or none. A None is not serialized.
 macro_rules! parameters {
     ($(#[$meta:meta])* $name:ident { $($fields:tt)* }) => {
+        #[serde_with::skip_serializing_none]
         $(#[$meta])* #[serde(deny_unknown_fields)] pub struct $name { $($fields)* }
     };
     ($(#[$meta:meta])* $name:ident $($field:tt)?) => { $(#[$meta])* pub struct $name $($field)?; };

@@ -30,7 +30,6 @@ operations! {
         #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
         pub policy: TopicPolicy,
         /// The shard of a cluster to create it in; defaults to the connection's shard.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub shard: Option<ShardId>,
     } -> TopicDescription, Admin;
     /// Changes a topic's policy.
@@ -41,7 +40,6 @@ operations! {
         #[serde(default)]
         pub change: PolicyChange,
         /// The new number of partitions; it can only grow.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub partitions: Option<u32>,
         /// Whether to add partitions even though deployments need a key's records in one partition.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -55,7 +53,6 @@ operations! {
         /// The topic name.
         pub topic: TopicName,
         /// The scheme and the secret; absent removes them.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub webhook: Option<(WebhookScheme, Secret)>,
         /// Whether it may replace or remove another secret.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -85,7 +82,6 @@ operations! {
     /// Registers a producer.
     "producer.register" ProducerRegister {
         /// A stable name for re-registering, if any.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub name: Option<ProducerName>,
     } -> ProducerIdentity, Write;
     /// Returns the broker's status.
@@ -138,7 +134,6 @@ operations! {
         /// The deployment.
         pub name: DeploymentName,
         /// The version; defaults to the one before the active one.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub to: Option<u32>,
         /// As [`DeployRequest::confirmed`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -149,13 +144,10 @@ operations! {
         /// The deployment.
         pub name: DeploymentName,
         /// Memory limit per instance, in bytes; absent keeps it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub memory_bytes: Option<u64>,
         /// Time limit per call, in milliseconds; absent keeps it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub deadline_ms: Option<u64>,
         /// Limit on the module state of a lane, in bytes; absent keeps it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub max_state_bytes: Option<u64>,
     } -> logmill_model::ModuleLimits, Admin;
     /// Resets a deployment's cursors.
@@ -204,7 +196,6 @@ operations! {
         /// The deployment.
         pub name: DeploymentName,
         /// Only lines after this sequence; None from the oldest one.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub after: Option<u64>,
         /// Maximum number of lines, up to [`LOG_LINES_MAX`](crate::limits::LOG_LINES_MAX).
         pub max: u32,
@@ -220,7 +211,6 @@ operations! {
         /// The group.
         pub group: GroupName,
         /// The member; absent for a client that doesn't poll.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub member: Option<String>,
         /// The offset of the next record to process in each partition.
         pub offsets: Vec<(TopicPartition, Offset)>,
@@ -256,7 +246,7 @@ operations! {
         #[serde(flatten)]
         pub rights: Rights,
         /// Time to live, in milliseconds; the token never expires if absent.
-        #[serde(rename = "lasts_ms", default, skip_serializing_if = "Option::is_none")]
+        #[serde(rename = "lasts_ms", default)]
         pub ttl_ms: Option<u64>,
         /// Whether to also create an access key for AWS-style request signing.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -290,7 +280,6 @@ operations! {
     /// Lists the next delayed records.
     "schedule.ls" ScheduleLs {
         /// Only those for this topic.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub topic: Option<TopicName>,
         /// Maximum number, up to 1000.
         pub max: u32,
@@ -330,7 +319,6 @@ operations! {
         /// The first offset.
         pub from: Offset,
         /// The offset after the last one; defaults to the durable end.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         pub to: Option<Offset>,
         /// Maximum number of dead letters, up to 1000.
         pub max: u32,

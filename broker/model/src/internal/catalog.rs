@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
@@ -17,6 +18,7 @@ const DEPLOYMENT: Kind = Kind(2, "deployment");
 const VERSION: Kind = Kind(3, "version");
 
 /// A topic.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRecord {
     /// Its id.
@@ -29,13 +31,10 @@ pub struct TopicRecord {
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
     /// Set while the topic is moving to or from another shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Moving>,
     /// The identity that clients see, if the topic was moved from another shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<u64>,
     /// Allows producing with signed webhook requests over HTTP.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<WebhookRecord>,
 }
 
@@ -80,6 +79,7 @@ impl TopicRecord {
 }
 
 /// The current state of a deployment.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentRecord {
     /// Its id.
@@ -93,17 +93,14 @@ pub struct DeploymentRecord {
     /// The limits of its instances, which can change without a new version.
     pub limits: ModuleLimits,
     /// Number of records that had an outcome when the active version was activated.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub records_before: u64,
     /// The key that authenticates the ids of leases. Queues only.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_key: Option<[u64; 2]>,
     /// The source of its module's random numbers. No API returns it. It is not sealed, so that a replay
     /// does not depend on the secrets key. None until the broker has upgraded an older record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
     /// Where the log ended when an older record got its secret.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradePoint>,
     /// The settings that a project file set last; see [`DeployRequest::declared`](crate::DeployRequest::declared).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -143,13 +140,8 @@ pub struct VersionRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// Number of records that it had settled when another version was activated.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub records: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// A record of `_catalog`; None means that the key was deleted.

@@ -1,6 +1,7 @@
 //! `_tokens`: tokens and their rights.
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use super::{Kind, key_parts};
 use crate::{Error, Record, Rights, SealedSecret, Timestamp, TokenName};
@@ -8,20 +9,18 @@ use crate::{Error, Record, Rights, SealedSecret, Timestamp, TokenName};
 const TOKEN: Kind = Kind(28, "token");
 
 /// A token.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
     /// Its SHA-256; None for the rights of clients without a token.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<[u8; 32]>,
     /// The token's rights.
     pub rights: Rights,
     /// When it was created.
     pub created_ts: Timestamp,
     /// When the token expires, if ever.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
     /// The access key for AWS-style request signing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_key: Option<AccessKeyRecord>,
 }
 

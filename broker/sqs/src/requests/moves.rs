@@ -13,6 +13,7 @@ use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter}
 use logmill_wire::{DeadLettersMarked, Disposition, QueuePoll};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use crate::api::Client;
 use crate::messages::as_uuid;
@@ -71,21 +72,18 @@ pub(crate) struct Tasks {
     results: Vec<TaskStatus>,
 }
 
+#[skip_serializing_none]
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TaskStatus {
     /// Set only while the task runs.
-    #[serde(skip_serializing_if = "Option::is_none")]
     task_handle: Option<String>,
     status: &'static str,
     source_arn: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     destination_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     max_number_of_messages_per_second: Option<u64>,
     approximate_number_of_messages_moved: u64,
     approximate_number_of_messages_to_move: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     failure_reason: Option<String>,
     started_timestamp: u64,
 }

@@ -13,6 +13,7 @@ use logmill_model::{
     Counts, DeploymentId, Error, LaneId, Offset, PartitionId, Record, Timestamp, TopicId,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 use crate::RevisionKey;
@@ -26,6 +27,7 @@ const PARKED_KEY_BYTES: usize = LANE_BYTES + 8;
 const LEASE_KEY_BYTES: usize = LANE_BYTES + 9;
 
 /// A lane's cursor. Committed together with the outcome that moves it.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorRecord {
     /// How often an operator reset the cursor, from 1.
@@ -36,17 +38,16 @@ pub struct CursorRecord {
     /// parked ones.
     pub next: Offset,
     /// Failed attempts at the record at `next`. Only in cursors from before parked records existed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<FailedAttempts>,
     /// Counts of the records before `next`.
     pub counts: Counts,
     /// When an operator last reset it. Part of the idempotency keys of HTTP requests: unlike the
     /// generation, it does not recur after a restore.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_ts: Option<Timestamp>,
 }
 
 /// A record before a lane's cursor without an outcome.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParkedRecord {
     /// Hash of its key; 0 if unknown.
@@ -54,13 +55,11 @@ pub struct ParkedRecord {
     /// Its size in the batch, in bytes.
     pub bytes: u32,
     /// Its failed attempts. None if it only waits for an earlier record with its key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<Box<FailedAttempts>>,
     /// How often the process crashed while the record was handled in isolation.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub crashes: u32,
     /// Where to read the record if not from its source: the dead letter of a redriven record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Box<RecordPosition>>,
 }
 
@@ -135,11 +134,6 @@ impl LeaseLayout {
         records.sort_unstable_by_key(|leased| leased.offset);
         Lease(records)
     }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-fn is_zero(count: &u32) -> bool {
-    *count == 0
 }
 
 /// The position of a record.

@@ -11,6 +11,7 @@ use logmill_wire::{
     ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayState,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 use super::{Kind, VersionRecord, key_parts};
 use crate::RevisionKey;
@@ -20,6 +21,7 @@ const PROGRESS: Kind = Kind(25, "replay progress");
 const DIFFERENCE: Kind = Kind(26, "replay difference");
 
 /// A replay.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayRecord {
     /// The deployment. A later one of the same name has another id.
@@ -31,7 +33,6 @@ pub struct ReplayRecord {
     /// The baseline for comparing outcomes.
     pub compare: ReplayBaseline,
     /// Maximum number of records per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<u64>,
     /// Whether records that are done or dropped are reprocessed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -42,7 +43,6 @@ pub struct ReplayRecord {
     /// The version that handles the records.
     pub version: ReplayedVersion,
     /// The version that it is compared with, if it is not compared with recorded outcomes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<ReplayedVersion>,
     /// The range to replay in each partition.
     pub ranges: Vec<ReplayRange>,
@@ -51,10 +51,8 @@ pub struct ReplayRecord {
     /// Its status.
     pub state: ReplayState,
     /// Why it failed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// When it ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ts: Option<Timestamp>,
 }
 

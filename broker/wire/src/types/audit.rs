@@ -2,6 +2,7 @@
 
 use logmill_model::{Timestamp, named_enum};
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 named_enum! {
     /// The protocol of a request.
@@ -54,17 +55,15 @@ impl AuditEntry {
 }
 
 /// Selects entries of the audit log.
+#[skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditQuery {
     /// Only entries from this time on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<Timestamp>,
     /// Only entries up to and including this time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Timestamp>,
     /// Only entries of this principal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
     /// The maximum number of entries, up to [`MAX`](Self::MAX).
     pub max: u32,

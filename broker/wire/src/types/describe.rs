@@ -8,8 +8,10 @@ use logmill_model::{
     WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// A topic.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicDescription {
     /// Its name.
@@ -22,10 +24,8 @@ pub struct TopicDescription {
     /// Its partitions, in order.
     pub partitions: Vec<PartitionDescription>,
     /// Its shard, in a cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<WebhookScheme>,
 }
 
@@ -224,7 +224,6 @@ pub struct LaneDescription {
     #[serde(default)]
     pub state: LaneState,
     /// The lost offsets, if it is lost.
-    #[serde(default)]
     pub lost: Option<LostOffsets>,
     /// Why the lane is halted, if its deployment is not.
     pub waiting: Option<String>,
@@ -286,6 +285,7 @@ pub struct BackupProgress {
 }
 
 /// The status of the broker.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerStatus {
     /// The broker's version.
@@ -309,16 +309,13 @@ pub struct BrokerStatus {
     /// The newest durable commit.
     pub durable_csn: u64,
     /// The jump of the system clock that the broker does not trust, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_jump: Option<ClockJump>,
     /// Set while time-based retention is suspended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_unconfirmed: Option<UnconfirmedClock>,
     /// The corruptions found so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub corrupt: Vec<CorruptionDescription>,
     /// The progress of a running backup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupProgress>,
     /// Number of open dead letters.
     #[serde(default)]

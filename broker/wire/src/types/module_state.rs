@@ -1,26 +1,24 @@
 //! Queries of module state, and their results.
 
 use bytes::Bytes;
-use logmill_model::{DeploymentName, TopicName, byte_string};
+use logmill_model::{DeploymentName, TopicName};
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// A query for a deployment's module state.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateQuery {
     /// The deployment.
     pub name: DeploymentName,
     /// Only lanes of this topic.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<TopicName>,
     /// Only lanes of partitions with this number.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
     /// Only this key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// Only entries after this key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<StateKey>,
     /// Maximum number of entries.
     pub max: u32,
@@ -51,6 +49,5 @@ pub struct StateEntry {
     #[serde(flatten)]
     pub place: StateKey,
     /// The value.
-    #[serde(with = "byte_string")]
     pub value: Bytes,
 }

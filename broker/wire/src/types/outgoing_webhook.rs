@@ -2,8 +2,10 @@
 
 use logmill_model::{Backoff, DeploymentName, Order, Secret, StartPosition, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// A request to create a webhook.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateWebhook {
@@ -14,25 +16,20 @@ pub struct CreateWebhook {
     /// The destination URL.
     pub url: String,
     /// The filter that selects the records; absent sends all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<DeploymentName>,
     /// An expression that selects the records, before the filter does.
-    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "where")]
     pub expression: Option<String>,
     /// Whether the URL may resolve to a private, loopback or link-local address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_private: bool,
     /// The start position; defaults to the end of each topic.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<StartPosition>,
     /// Failed attempts until a record is dead-lettered.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_attempts: Option<u32>,
     /// How long a failed record waits for its next attempt.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff: Option<Backoff>,
     /// Which records are blocked by a record awaiting retry.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<Order>,
 }
 

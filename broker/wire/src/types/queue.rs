@@ -12,9 +12,9 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
     DeploymentId, DeploymentName, Error, LaneId, Offset, PartitionId, Timestamp, TopicId,
-    serialize_as_text,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 /// A request that settles leased records and leases new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,7 +129,6 @@ pub struct LeasedRecords {
     /// The lease of each record, in batch order.
     pub leases: Vec<LeaseDescription>,
     /// An uncompressed record batch.
-    #[serde(with = "logmill_model::byte_string")]
     pub batch: Bytes,
     /// The batch's CRC-32C.
     pub crc: u32,
@@ -153,6 +152,7 @@ pub struct LeaseDescription {
 ///
 /// Text: the fields in this order, big-endian, in URL-safe base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(SerializeDisplay, DeserializeFromStr)]
 pub struct LeaseId {
     /// The queue and the partition.
     pub lane: LaneId,
@@ -210,8 +210,6 @@ impl FromStr for LeaseId {
         Ok(Self { lane: LaneId { deployment, source }, offset, lease, attempt, tag })
     }
 }
-
-serialize_as_text!(LeaseId);
 
 #[cfg(test)]
 mod tests {

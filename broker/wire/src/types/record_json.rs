@@ -93,7 +93,6 @@ impl<'a> RecordJson<'a> {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReadRecord {
-    #[serde(default)]
     key: Option<BytesJson>,
     /// Required: a tombstone is an explicit null.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -102,7 +101,6 @@ struct ReadRecord {
     headers: Vec<(String, Option<BytesJson>)>,
     #[serde(default)]
     data_headers: BTreeSet<usize>,
-    #[serde(default)]
     create_ts: Option<Timestamp>,
     #[serde(default, rename = "topic")]
     _topic: serde::de::IgnoredAny,

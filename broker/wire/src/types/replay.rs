@@ -7,18 +7,17 @@ use std::str::FromStr;
 
 use logmill_model::{
     DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
-    TopicName, named_enum, parse_by_name, serialize_as_text,
+    TopicName, named_enum, parse_by_name,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 
 use crate::{Decision, DeployRequest, TracedVerdict};
 
 pub use output::ReplayOutput;
 
 /// The id of a replay. Never reused.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReplayId(pub u64);
 
@@ -69,7 +68,7 @@ parse_by_name!(ReplayMode, "mode", "dry-run, shadow or live");
 /// The baseline that a replay's outcomes are compared with.
 ///
 /// Text: `recorded`, or the number of a version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
 pub enum ReplayBaseline {
     /// The first outcome that each record had.
     #[default]
@@ -99,9 +98,8 @@ impl FromStr for ReplayBaseline {
     }
 }
 
-serialize_as_text!(ReplayBaseline);
-
 /// A request to start a replay.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplayRequest {
@@ -110,19 +108,14 @@ pub struct ReplayRequest {
     /// The first record.
     pub from: StartPosition,
     /// The record after the last one; None for all that exist.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<StartPosition>,
     /// Only records of this topic; None for all sources.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<TopicName>,
     /// Only records of partitions with this number; None for all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u32>,
     /// The version that handles the records; None for the active one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// A candidate version to replay with, without deploying it. Conflicts with `version`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deploy: Option<Box<DeployRequest>>,
     /// Where the outputs go.
     #[serde(default)]
@@ -131,7 +124,6 @@ pub struct ReplayRequest {
     #[serde(default)]
     pub compare: ReplayBaseline,
     /// Maximum number of records per second; None for no limit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<u64>,
     /// Whether a live replay also handles records that are done or dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -382,17 +374,16 @@ impl ReplayDifference {
 }
 
 /// An outcome with its outputs.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayOutcome {
     /// The outcome.
     #[serde(flatten)]
     pub verdict: ReplayVerdict,
     /// Details of the failure, if known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// The records that it wrote.
     pub outputs: Vec<ReplayOutput>,
     /// Why `outputs` is incomplete, if it is.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
 }

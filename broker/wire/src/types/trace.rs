@@ -4,6 +4,7 @@ use logmill_model::{
     DeploymentName, FailureReason, Offset, StartPosition, Timestamp, TopicName, named_enum,
 };
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// The attempts at a record, and the consumers that have yet to handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,21 +36,19 @@ pub struct TracedSource {
 }
 
 /// A query for the decisions of a deployment.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DecisionQuery {
     /// The deployment.
     pub name: DeploymentName,
     /// Only those of this version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// Only attempts that failed for this reason.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
     /// The time of the first decision: earliest, a time, or a duration ago.
     pub from: StartPosition,
     /// The continuation offset from the previous page.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Offset>,
 }
 

@@ -1,7 +1,6 @@
 //! The outputs of replayed records.
 
 use bytes::Bytes;
-use logmill_model::byte_string::ByteString;
 use logmill_model::{Header, HttpOutput, Record, TopicName};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -51,9 +50,9 @@ impl ReplayOutput {
 struct OutputFields {
     #[serde(deserialize_with = "destination")]
     topic: TopicName,
-    key: Option<ByteString>,
-    value: Option<ByteString>,
-    headers: Vec<(String, ByteString)>,
+    key: Option<Bytes>,
+    value: Option<Bytes>,
+    headers: Vec<(String, Bytes)>,
 }
 
 /// Unlike the topics that clients name, a destination may be `_requests`.
@@ -66,19 +65,14 @@ fn destination<'de, D: Deserializer<'de>>(source: D) -> Result<TopicName, D::Err
 
 impl From<OutputFields> for ReplayOutput {
     fn from(OutputFields { topic, key, value, headers }: OutputFields) -> Self {
-        let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value.0));
-        let key = key.map(|bytes| bytes.0);
-        let value = value.map(|bytes| bytes.0);
+        let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value));
         Self { topic, key, value, headers: headers.collect() }
     }
 }
 
 impl From<ReplayOutput> for OutputFields {
     fn from(ReplayOutput { topic, key, value, headers }: ReplayOutput) -> Self {
-        let headers =
-            headers.into_iter().map(|header| (header.stored_name(), ByteString(header.value)));
-        let key = key.map(ByteString);
-        let value = value.map(ByteString);
+        let headers = headers.into_iter().map(|header| (header.stored_name(), header.value));
         Self { topic, key, value, headers: headers.collect() }
     }
 }
