@@ -8,11 +8,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 
-use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum, parse_by_name};
+use crate::{Error, Timestamp, TokenName, TopicName, TopicPattern, named_enum};
 
 named_enum! {
     /// An action that a token allows on its topics.
-    Right {
+    Right as "right" {
         /// Produce records.
         Produce = "produce",
         /// Subscribe, and commit offsets of groups.
@@ -24,11 +24,9 @@ named_enum! {
     }
 }
 
-parse_by_name!(Right, "right", "produce, consume, deploy or admin");
-
 named_enum! {
     /// The kind of name that a [`Grant`] applies to.
-    ResourceKind {
+    ResourceKind as "resource" {
         /// Topics.
         Topic = "topic",
         /// Consumer groups.
@@ -39,7 +37,6 @@ named_enum! {
         Producer = "producer",
     }
 }
-parse_by_name!(ResourceKind, "resource", "topic, group, deployment or producer");
 
 /// A right on the names that match a pattern. As text: `RIGHT:KIND:PATTERN`.
 #[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]

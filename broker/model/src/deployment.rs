@@ -9,7 +9,7 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 use crate::duration::parse_duration;
 use crate::{
     Error, HttpGrants, Idempotency, RecordConditions, StartPosition, TopicName, WebhookSettings,
-    World, named_enum, parse_by_name,
+    World, named_enum,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -110,7 +110,7 @@ fn default_window() -> u64 {
 named_enum! {
     /// Which records are blocked by a record awaiting retry.
     #[derive(Default)]
-    Order {
+    Order as "order" {
         /// All later records of its partition.
         #[default]
         Partition = "partition",
@@ -120,7 +120,6 @@ named_enum! {
         None = "none",
     }
 }
-parse_by_name!(Order, "order", "partition, key or none");
 
 /// A topic that a module may write to, and the module's name for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

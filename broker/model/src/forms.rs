@@ -1,11 +1,12 @@
 //! Macros for compact representations: text (the same in JSON, flags and messages) and arrays.
 
-/// Defines an enum whose variants have names.
+/// Defines an enum whose variants have names. With `as "noun"` after its name it implements
+/// `FromStr`, whose error uses that noun.
 #[macro_export]
 macro_rules! named_enum {
     (
         $(#[$doc:meta])*
-        $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }
+        $name:ident $(as $noun:literal)? { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }
     ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,24 +32,39 @@ macro_rules! named_enum {
                 f.write_str(self.as_str())
             }
         }
+
+        $(impl std::str::FromStr for $name {
+            type Err = $crate::UnknownName;
+
+            fn from_str(text: &str) -> Result<Self, $crate::UnknownName> {
+                $crate::find_by_name($noun, &Self::ALL, Self::as_str, text)
+            }
+        })?
     };
 }
 
-/// Parses an enum from the names of its variants.
-#[macro_export]
-macro_rules! parse_by_name {
-    ($name:ident, $noun:literal, $choices:literal) => {
-        impl std::str::FromStr for $name {
-            type Err = String;
+/// A text that names no variant of an enum.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid {noun} {text:?}; use {choices}")]
+pub struct UnknownName {
+    noun: &'static str,
+    text: String,
+    choices: String,
+}
 
-            fn from_str(text: &str) -> Result<Self, String> {
-                let found = Self::ALL.into_iter().find(|variant| variant.as_str() == text);
-                found.ok_or_else(|| {
-                    format!(concat!("invalid ", $noun, " {:?}; use ", $choices), text)
-                })
-            }
-        }
-    };
+/// Returns the variant whose name is `text`.
+pub fn find_by_name<T: Copy>(
+    noun: &'static str,
+    variants: &[T],
+    name: fn(T) -> &'static str,
+    text: &str,
+) -> Result<T, UnknownName> {
+    variants.iter().copied().find(|variant| name(*variant) == text).ok_or_else(|| {
+        let mut names: Vec<_> = variants.iter().copied().map(name).collect();
+        let last = names.pop().unwrap_or_default();
+        let choices = format!("{} or {last}", names.join(", "));
+        UnknownName { noun, text: text.to_owned(), choices }
+    })
 }
 
 /// Serializes structs as arrays of their fields, since the names would take most of the space.
@@ -73,4 +89,21 @@ macro_rules! serialize_as_array {
 /// Whether a value is its type's default, for `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{OnExpired, Right};
+
+    #[test]
+    fn an_unknown_name_is_reported_with_the_choices() {
+        assert_eq!("dead-letter".parse(), Ok(OnExpired::DeadLetter));
+        let error = "x".parse::<OnExpired>().unwrap_err();
+        assert_eq!(error.to_string(), r#"invalid on-expired "x"; use drop or dead-letter"#);
+        let error = "x".parse::<Right>().unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            r#"invalid right "x"; use produce, consume, deploy or admin"#
+        );
+    }
 }

@@ -55,7 +55,7 @@ pub use duration::{format_duration, parse_duration};
 pub use envelope::{ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
 pub use expiry::{TTL_HEADER, expiry};
-pub use forms::is_default;
+pub use forms::{UnknownName, find_by_name, is_default};
 pub use header::{Header, HeaderRole};
 pub use http_grants::HttpGrants;
 pub use http_output::{HttpHeaderValue, HttpOutput};

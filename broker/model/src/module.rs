@@ -7,7 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Header, ModuleDigest, Offset, Record, Timestamp, TopicName, named_enum, parse_by_name,
+    Header, ModuleDigest, Offset, Record, Timestamp, TopicName, UnknownName, find_by_name,
+    named_enum,
 };
 
 named_enum! {
@@ -31,11 +32,10 @@ named_enum! {
 
 /// Parses the world of a module.
 impl FromStr for World {
-    type Err = String;
+    type Err = UnknownName;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::MODULE_WORLDS.into_iter().find(|world| world.as_str() == text);
-        found.ok_or_else(|| format!("invalid world {text:?}; use consumer, router or filter"))
+    fn from_str(text: &str) -> Result<Self, UnknownName> {
+        find_by_name("world", &Self::MODULE_WORLDS, Self::as_str, text)
     }
 }
 
@@ -111,7 +111,7 @@ pub struct RetryRequest {
 
 named_enum! {
     /// The level of a line in a module's log.
-    LogLevel {
+    LogLevel as "level" {
         /// Each step.
         Trace = "trace",
         /// Details for debugging.
@@ -124,13 +124,12 @@ named_enum! {
         Error = "error",
     }
 }
-parse_by_name!(LogLevel, "level", "trace, debug, info, warn or error");
 
 named_enum! {
     /// Why an attempt failed. The last one is the `dlq-reason` of a dead letter.
     ///
     /// Append new ones: records of `_decisions` have the index of a reason.
-    FailureReason {
+    FailureReason as "reason" {
         /// The module returned `dead-letter`.
         Rejected = "rejected",
         /// The module requested retries until the attempts were exhausted.
@@ -165,11 +164,6 @@ named_enum! {
         Expired = "expired",
     }
 }
-parse_by_name!(
-    FailureReason,
-    "reason",
-    "rejected, retry, error, trap, deadline, memory, output-limit, not-granted, invalid-output, state-limit, missing-key, hops, crash, invalid-record or expired"
-);
 
 /// A failed attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::{Error, named_enum, parse_by_name};
+use crate::{Error, named_enum};
 
 /// A topic's policy. The default keeps everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub enum KafkaCleanup {
 named_enum! {
     /// The policy for expired records.
     #[derive(Default)]
-    OnExpired {
+    OnExpired as "on-expired" {
         /// It is dropped, and counted.
         #[default]
         Drop = "drop",
@@ -58,7 +58,6 @@ named_enum! {
         DeadLetter = "dead-letter",
     }
 }
-parse_by_name!(OnExpired, "on-expired", "drop or dead-letter");
 
 named_enum! {
     /// The policy for full partitions.
@@ -76,8 +75,8 @@ impl std::str::FromStr for OnFull {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let found = Self::ALL.into_iter().find(|variant| variant.as_str() == text);
-        found.ok_or_else(|| policy(format!("invalid on-full {text:?}; use drop-oldest or reject")))
+        crate::find_by_name("on-full", &Self::ALL, Self::as_str, text)
+            .map_err(|error| policy(error.to_string()))
     }
 }
 

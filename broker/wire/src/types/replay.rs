@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use logmill_model::{
     DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
-    TopicName, named_enum, parse_by_name,
+    TopicName, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
@@ -53,7 +53,7 @@ impl FromStr for ReplayId {
 named_enum! {
     /// Where a replay writes the module's outputs.
     #[derive(Default)]
-    ReplayMode {
+    ReplayMode as "mode" {
         /// Reports what would change, and writes nothing.
         #[default]
         DryRun = "dry-run",
@@ -63,7 +63,6 @@ named_enum! {
         Live = "live",
     }
 }
-parse_by_name!(ReplayMode, "mode", "dry-run, shadow or live");
 
 /// The baseline that a replay's outcomes are compared with.
 ///
