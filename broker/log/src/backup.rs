@@ -20,7 +20,6 @@ mod manifest;
 mod source;
 mod target;
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -57,6 +56,8 @@ pub struct Copied {
 }
 
 /// Parameters of a backup.
+#[derive(derive_more::Debug)]
+#[debug("BackupRequest({to:?})")]
 pub struct BackupRequest {
     /// A local directory that is empty or contains an earlier backup.
     pub to: PathBuf,
@@ -69,12 +70,6 @@ pub struct BackupRequest {
     pub created: Timestamp,
     /// Progress callback with the copied and total bytes; returns `false` to cancel.
     pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
-}
-
-impl fmt::Debug for BackupRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupRequest").field("to", &self.to).finish_non_exhaustive()
-    }
 }
 
 impl JournalLog {

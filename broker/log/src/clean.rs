@@ -66,6 +66,8 @@ pub struct CleanerInputs<'a> {
 }
 
 /// Plans cleaning jobs and installs their results, one job at a time.
+#[derive(derive_more::Debug)]
+#[debug("Cleaner")]
 pub struct Cleaner {
     visible: Arc<VisibleLog>,
     identity: StartIdentity,
@@ -341,14 +343,6 @@ impl Cleaner {
             file.mark_obsolete(self.visible.files.shared_storage());
             self.superseded.retain(|(id, _), _| *id != file.id);
         }
-    }
-}
-
-impl std::fmt::Debug for Cleaner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cleaner")
-            .field("backlog_bytes", &self.backlog_bytes)
-            .finish_non_exhaustive()
     }
 }
 

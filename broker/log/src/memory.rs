@@ -49,16 +49,11 @@ struct Partition {
     losses: Vec<Loss>,
 }
 
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Queue")]
 struct Queue {
     is_held: bool,
     entries: VecDeque<(NewEntry, Completion)>,
-}
-
-impl std::fmt::Debug for Queue {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Queue").field("is_held", &self.is_held).finish_non_exhaustive()
-    }
 }
 
 impl MemoryLog {

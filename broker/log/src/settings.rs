@@ -1,6 +1,5 @@
 //! The log's settings.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,8 @@ use crate::Error;
 pub type OnFatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// Log settings. The defaults suit a broker; tests use small files.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Settings")]
 pub struct Settings {
     /// The size at which a new journal file begins, in bytes, up to
     /// [`Settings::JOURNAL_FILE_BYTES_MAX`]. The journal preallocates two more files, so it takes
@@ -72,11 +72,5 @@ impl Default for Settings {
             checkpoint_after: Duration::from_millis(25),
             on_fatal: Arc::new(|_| {}),
         }
-    }
-}
-
-impl fmt::Debug for Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings").finish_non_exhaustive()
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 
@@ -39,7 +40,8 @@ named_enum! {
 }
 
 /// A right on the names that match a pattern. As text: `RIGHT:KIND:PATTERN`.
-#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
+#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr, Display)]
+#[display("{right}:{kind}:{pattern}")]
 pub struct Grant {
     right: Right,
     kind: ResourceKind,
@@ -66,12 +68,6 @@ impl FromStr for Grant {
             return Err(invalid(&format_args!("the right {right} does not apply to a {kind}")));
         }
         Ok(Self { right, kind, pattern: pattern.parse()? })
-    }
-}
-
-impl fmt::Display for Grant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.right, self.kind, self.pattern)
     }
 }
 

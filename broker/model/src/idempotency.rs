@@ -1,9 +1,9 @@
 //! Extracts idempotency keys from a deployment's records.
 
-use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use derive_more::Display;
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::limits::CLAIM_KEY_BYTES_MAX;
@@ -12,16 +12,20 @@ use crate::{Error, Pointer, Record, RecordRef};
 /// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///
 /// Text: `header:NAME`, `key`, `json:/POINTER` (into the value), or `none`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr, Display)]
 pub enum Idempotency {
     /// No key: each record is handled.
     #[default]
+    #[display("none")]
     None,
     /// The value of the first header of this name.
+    #[display("header:{_0}")]
     Header(String),
     /// The record's key.
+    #[display("key")]
     Key,
     /// The value at this JSON pointer: the text of a string, otherwise the exact source bytes.
+    #[display("json:{_0}")]
     Json(Pointer),
 }
 
@@ -114,17 +118,6 @@ impl FromStr for Idempotency {
             Some(("header", name)) if !name.is_empty() => Ok(Self::Header(name.to_owned())),
             Some(("json", pointer)) => pointer.parse().map(Self::Json).map_err(|_| bad()),
             _ => Err(bad()),
-        }
-    }
-}
-
-impl fmt::Display for Idempotency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::None => f.write_str("none"),
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Key => f.write_str("key"),
-            Self::Json(pointer) => write!(f, "json:{pointer}"),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
@@ -10,7 +11,8 @@ use crate::Error;
 macro_rules! quantity {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[derive(Display, Serialize, Deserialize)]
         #[serde(transparent)]
         pub struct $name(pub u64);
 
@@ -31,12 +33,6 @@ macro_rules! quantity {
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("u64 counter overflowed"))
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
             }
         }
     };
@@ -178,6 +174,8 @@ impl fmt::Display for TopicId {
 
 /// One partition of one topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Display)]
+#[display("{topic}/{index}")]
 pub struct PartitionId {
     /// The topic.
     pub topic: TopicId,
@@ -200,36 +198,22 @@ impl PartitionId {
     }
 }
 
-impl fmt::Display for PartitionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.topic, self.index)
-    }
-}
-
 /// A deployment id: the offset of the catalog record that created it. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Display)]
 #[serde(transparent)]
+#[display("d{_0}")]
 pub struct DeploymentId(pub u64);
-
-impl fmt::Display for DeploymentId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "d{}", self.0)
-    }
-}
 
 /// One deployment on one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Display)]
+#[display("{deployment}@{source}")]
 pub struct LaneId {
     /// The deployment.
     pub deployment: DeploymentId,
     /// The partition it consumes.
     pub source: PartitionId,
-}
-
-impl fmt::Display for LaneId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.deployment, self.source)
-    }
 }
 
 /// The shard that an entry belongs to; a standalone broker is shard 0.
@@ -243,36 +227,21 @@ impl ShardId {
     pub const FIRST: Self = Self(0);
 }
 
-impl fmt::Display for ShardId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident $bytes:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[derive(SerializeDisplay, DeserializeFromStr)]
+        #[derive(derive_more::Debug, Display, SerializeDisplay, DeserializeFromStr)]
+        #[debug("{}({})", stringify!($name), hex::encode(self.0))]
+        #[display("{}", hex::encode(self.0))]
         pub struct $name(pub [u8; $bytes]);
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&hex::encode(self.0))
-            }
-        }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}({self})", stringify!($name))
-            }
-        }
 
         impl std::str::FromStr for $name {
             type Err = Error;
 
             fn from_str(text: &str) -> Result<Self, Error> {
-                from_hex(text).map(Self).ok_or_else(|| Error::$name(text.to_owned()))
+                let bytes = hex::FromHex::from_hex(text);
+                bytes.map(Self).map_err(|_| Error::$name(text.to_owned()))
             }
         }
     };
@@ -290,11 +259,4 @@ hex_id! {
 impl ModuleDigest {
     /// A placeholder for deployments without a module.
     pub const NONE: Self = Self([0; 32]);
-}
-
-/// Decodes hexadecimal digits to exactly `N` bytes.
-fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let mut bytes = [0; N];
-    hex::decode_to_slice(text, &mut bytes).ok()?;
-    Some(bytes)
 }

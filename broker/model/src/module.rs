@@ -1,6 +1,5 @@
 //! Values passed between the broker and a module, and the reasons why a call fails.
 
-use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -166,7 +165,8 @@ named_enum! {
 }
 
 /// A failed attempt.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}: {detail}")]
 pub struct Failure {
     /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,
     /// `output-limit`, `state-limit`, `missing-key` or `invalid-output`.
@@ -177,14 +177,6 @@ pub struct Failure {
     /// further call on it fails as a trap.
     pub instance_lost: bool,
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.reason, self.detail)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 /// A module that was uploaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,8 +1,8 @@
 //! Start positions.
 
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::duration::{format_duration, parse_duration};
@@ -13,17 +13,21 @@ use crate::{Error, Offset, Timestamp};
 /// Text: `earliest`, `latest`, the digits of an offset, `@` and a time, or `-` and a duration. A
 /// time has the form of RFC 3339 and needs a zone, `Z` or such as `+02:00`, so it means the same on
 /// every machine. Units of a duration are `ms`, `s`, `m`, `h`, `d`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, SerializeDisplay, DeserializeFromStr, Display)]
 pub enum StartPosition {
     /// The first existing record.
+    #[display("earliest")]
     Earliest,
     /// The next record to be appended.
+    #[display("latest")]
     Latest,
     /// The record at this offset, or the first one after it.
     Offset(Offset),
     /// The first record appended at this time or later.
+    #[display("@{}", _0.to_rfc3339())]
     Time(Timestamp),
     /// The first record appended at most this many milliseconds ago, by the broker's clock.
+    #[display("-{}", format_duration(*_0))]
     Ago(u64),
 }
 
@@ -47,18 +51,6 @@ impl FromStr for StartPosition {
 fn offset(text: &str) -> Option<StartPosition> {
     let is_number = text.bytes().all(|b| b.is_ascii_digit());
     text.parse().ok().filter(|_| is_number).map(|offset| StartPosition::Offset(Offset(offset)))
-}
-
-impl fmt::Display for StartPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Earliest => f.write_str("earliest"),
-            Self::Latest => f.write_str("latest"),
-            Self::Offset(offset) => offset.fmt(f),
-            Self::Time(time) => write!(f, "@{}", time.to_rfc3339()),
-            Self::Ago(ms) => write!(f, "-{}", format_duration(*ms)),
-        }
-    }
 }
 
 #[cfg(test)]

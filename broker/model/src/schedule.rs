@@ -1,8 +1,8 @@
 //! Delayed records and cron entries, as clients see them.
 
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
@@ -11,8 +11,9 @@ use crate::{Epoch, Error, Header, ShardId, Timestamp};
 /// The id of a delayed record. Never reused, except for the same idempotency key.
 ///
 /// Text: two hexadecimal numbers, such as `7-41`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[derive(SerializeDisplay, DeserializeFromStr)]
+#[display("{high:x}-{low:x}")]
 pub struct ScheduleId {
     /// The shard in the highest 16 bits, and the epoch or a part of the fingerprint.
     high: u64,
@@ -66,12 +67,6 @@ impl ScheduleId {
         let [high, low] = [0, 8]
             .map(|at| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes")));
         Self { high, low }
-    }
-}
-
-impl fmt::Display for ScheduleId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}", self.high, self.low)
     }
 }
 

@@ -2,14 +2,13 @@
 //!
 //! Tokens are not among them: only their hashes are stored.
 
-use std::fmt;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// A secret. Its `Debug` output is redacted, to keep it out of logs.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
+#[debug("Secret(…)")]
 pub struct Secret(Bytes);
 
 impl Secret {
@@ -21,12 +20,6 @@ impl Secret {
     /// Its bytes. Never print them.
     pub fn expose(&self) -> &[u8] {
         &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
     }
 }
 

@@ -7,7 +7,6 @@ mod environment;
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -213,16 +212,8 @@ impl FromStr for KafkaAddress {
 }
 
 /// A validated [`Config`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Deref)]
 pub struct Settings(Config);
-
-impl Deref for Settings {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.0
-    }
-}
 
 impl Settings {
     /// Merges the TOML file, the environment (pairs of name and value; only names that begin with

@@ -13,7 +13,6 @@
 //! clock. If that entry is in the future, time continues from there.
 mod boot_time;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -91,7 +90,8 @@ impl TimeSource for SystemClock {
 }
 
 /// The engine's clock. All clones share one clock.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Clock")]
 pub struct Clock(Arc<Inner>);
 
 struct Inner {
@@ -194,12 +194,6 @@ impl Clock {
 
     fn boot_time(&self) -> MutexGuard<'_, BootTime> {
         self.0.boot_time.lock()
-    }
-}
-
-impl fmt::Debug for Clock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Clock").finish_non_exhaustive()
     }
 }
 

@@ -1,14 +1,16 @@
 //! Describes corrupt offsets to users.
 
-use std::fmt;
-
+use derive_more::Display;
 use logmill_model::{Offset, TopicId};
 
 /// Recovery advice for operators, appended to corruption errors.
 pub const ADVICE: &str = "restore the data directory from a backup, or stop the broker and run `logmill inspect repair --accept-loss` on it";
 
 /// Lost offsets of a partition, and the location of the damaged bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display(
+    "{topic}/{partition} is corrupt from offset {from} to {to} (exclusive), at byte {position} of {path}"
+)]
 pub struct CorruptRange {
     /// The topic name.
     pub topic: String,
@@ -36,15 +38,5 @@ impl CorruptRange {
         let topic = name(partition.topic);
         let partition = partition.index;
         Ok(Self { topic, partition, from, to, path, position })
-    }
-}
-
-impl fmt::Display for CorruptRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { topic, partition, from, to, path, position } = self;
-        write!(
-            f,
-            "{topic}/{partition} is corrupt from offset {from} to {to} (exclusive), at byte {position} of {path}"
-        )
     }
 }

@@ -8,7 +8,6 @@
 //!
 //! The secret's purpose is authenticated too: what was sealed for one topic cannot be used for another.
 
-use std::fmt;
 use std::sync::Arc;
 
 use logmill_model::{SealedSecret, Secret};
@@ -48,6 +47,8 @@ pub enum SecretsKeyError {
 }
 
 /// Encrypts and decrypts secrets.
+#[derive(derive_more::Debug)]
+#[debug("SecretsKey({id})")]
 pub struct SecretsKey {
     id: String,
     key: LessSafeKey,
@@ -111,12 +112,6 @@ impl SecretsKey {
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let opened = self.key.open_in_place(nonce, Aad::from(purpose), &mut text);
         Ok(Secret::new(opened.map_err(|_| SecretsKeyError::Damaged)?.to_vec()))
-    }
-}
-
-impl fmt::Debug for SecretsKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SecretsKey({})", self.id)
     }
 }
 

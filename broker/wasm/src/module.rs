@@ -1,6 +1,5 @@
 //! A component, compiled and linked.
 
-use std::fmt;
 use std::sync::Arc;
 
 use logmill_model::{FailureReason, ModuleDescription};
@@ -11,7 +10,8 @@ use crate::runtime::Shared;
 use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
 
 /// A component that was checked, compiled and linked. Clones share the code.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Module({:?})", code.description)]
 pub struct Module {
     code: Arc<Code>,
     shared: Arc<Shared>,
@@ -21,14 +21,6 @@ pub struct Module {
 pub(crate) struct Code {
     pub description: ModuleDescription,
     pub pre: InstancePre<Host>,
-}
-
-impl fmt::Debug for Module {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Module")
-            .field("description", &self.code.description)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Module {

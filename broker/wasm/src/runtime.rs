@@ -1,7 +1,6 @@
 //! The engine that compiles and runs modules.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -45,7 +44,8 @@ impl Default for Settings {
 }
 
 /// Compiles modules and runs their instances. Clones share everything.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Runtime({:?})", shared.compiler)]
 pub struct Runtime {
     shared: Arc<Shared>,
 }
@@ -60,12 +60,6 @@ pub(crate) struct Shared {
     /// Linker with Logmill's imports and WASI.
     pub with_wasi: Linker<Host>,
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
-}
-
-impl fmt::Debug for Runtime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Runtime").field("compiler", &self.shared.compiler).finish_non_exhaustive()
-    }
 }
 
 impl Runtime {

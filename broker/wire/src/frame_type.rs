@@ -9,8 +9,7 @@
 //! | 2 | 2 | 0 |
 //! | 4 | 4 | length of the body that follows |
 
-use std::fmt;
-
+use derive_more::Display;
 use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 
 use crate::{Error, limits};
@@ -54,9 +53,9 @@ pub enum StreamKind {
 macro_rules! frame_types {
     ($($(#[doc = $doc:literal])* $name:ident = $number:literal, $text:literal, $max:expr;)*) => {
         /// The type of a frame.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Display)]
         pub enum FrameType {
-            $($(#[doc = $doc])* $name,)*
+            $($(#[doc = $doc])* #[display($text)] $name,)*
         }
 
         impl FrameType {
@@ -82,14 +81,6 @@ macro_rules! frame_types {
                 match self {
                     $(Self::$name => $max,)*
                 }
-            }
-        }
-
-        impl fmt::Display for FrameType {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(match self {
-                    $(Self::$name => $text,)*
-                })
             }
         }
     };

@@ -4,7 +4,8 @@ use logmill_model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// A client's first message. The broker serves no other stream before it has accepted it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Hello({version:?}, {client:?})")]
 pub struct Hello {
     /// The protocol version: [`VERSION`](crate::VERSION).
     pub version: u32,
@@ -22,16 +23,6 @@ pub struct Hello {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
 fn is_first(shard: &ShardId) -> bool {
     shard.0 == 0
-}
-
-impl std::fmt::Debug for Hello {
-    /// Omits the token, which is a secret.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hello")
-            .field("version", &self.version)
-            .field("client", &self.client)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The broker's reply to an accepted [`Hello`].

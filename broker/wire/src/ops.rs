@@ -426,7 +426,8 @@ responses! {
 }
 
 /// The secrets of a new token.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("CreatedToken({name})")]
 pub struct CreatedToken {
     /// The token name.
     pub name: TokenName,
@@ -438,12 +439,6 @@ pub struct CreatedToken {
     /// The AWS secret access key, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<String>,
-}
-
-impl std::fmt::Debug for CreatedToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CreatedToken({})", self.name)
-    }
 }
 
 impl Sharded for TopicLs {

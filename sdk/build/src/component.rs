@@ -1,9 +1,9 @@
 //! Builds a project into a component.
 
-use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use wit_component::{ComponentEncoder, DecodedWasm};
@@ -16,8 +16,9 @@ use crate::{Error, Options, cargo, target_dir, toolchain};
 const PACKAGE: &str = "logmill:module/";
 
 /// The kind of a module.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[display("{}", self.as_str())]
 pub enum World {
     /// Gives each record of its topics a verdict.
     Consumer,
@@ -39,12 +40,6 @@ impl World {
             Self::Router => "router",
             Self::Filter => "filter",
         }
-    }
-}
-
-impl fmt::Display for World {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

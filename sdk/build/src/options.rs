@@ -1,6 +1,5 @@
 //! The options of a build.
 
-use std::fmt;
 use std::path::PathBuf;
 
 /// The environment variable that, set to `1`, forbids installing anything.
@@ -17,6 +16,7 @@ pub enum Progress<'a> {
 }
 
 /// The options of a build.
+#[derive(derive_more::Debug)]
 pub struct Options<'a> {
     /// Cargo's target directory. None: `target/guests` of the Logmill repository that contains the
     /// project, else the user's cache. All modules share it and its standard library, which may
@@ -26,8 +26,10 @@ pub struct Options<'a> {
     pub install: bool,
     /// Called with the command before packages are installed system-wide. Default: yes; a command
     /// line prompts the user.
+    #[debug(skip)]
     pub may_install: &'a dyn Fn(&str) -> bool,
     /// Receives the progress. Default: ignored.
+    #[debug(skip)]
     pub progress: &'a dyn Fn(Progress<'_>),
 }
 
@@ -39,15 +41,6 @@ impl Default for Options<'_> {
             may_install: &|_| true,
             progress: &|_| (),
         }
-    }
-}
-
-impl fmt::Debug for Options<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("target_dir", &self.target_dir)
-            .field("install", &self.install)
-            .finish_non_exhaustive()
     }
 }
 

@@ -59,16 +59,12 @@ impl Compactions {
     }
 }
 
+#[derive(derive_more::Debug)]
+#[debug("SlateMaintenance({log:?})")]
 pub(super) struct SlateMaintenance {
     pub(super) log: SlateLog,
     pub(super) compactions: Arc<Compactions>,
     pub(super) stats: watch::Sender<CleanerStats>,
-}
-
-impl std::fmt::Debug for SlateMaintenance {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SlateUpkeep").field("log", &self.log).finish_non_exhaustive()
-    }
 }
 
 impl LogMaintenance for SlateMaintenance {

@@ -22,14 +22,9 @@ const FETCHES_MAX: usize = 8;
 const PAGE_ENTRIES_MAX: usize = 1 << 16;
 
 /// Handle to the log. Clones are cheap and can read concurrently.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SlateLog({:?})", _0.place)]
 pub(super) struct SlateLog(pub(super) Arc<Shared>);
-
-impl std::fmt::Debug for SlateLog {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("SlateLog").field(&self.0.place).finish()
-    }
-}
 
 /// The rows of a scan, in the order of their keys.
 pub(super) struct Rows<'a> {

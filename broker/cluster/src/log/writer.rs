@@ -237,18 +237,14 @@ async fn warn_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
     }
 }
 
+#[derive(derive_more::Debug)]
+#[debug("SlateWriter({last:?})")]
 struct SlateWriter {
     queue: Arc<Queue>,
     task: Option<JoinHandle<Result<(), Error>>>,
     runtime: Handle,
     db: Db,
     last: Csn,
-}
-
-impl std::fmt::Debug for SlateWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SlateWriter").field("last", &self.last).finish_non_exhaustive()
-    }
 }
 
 impl LogWriter for SlateWriter {

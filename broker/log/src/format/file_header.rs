@@ -51,7 +51,8 @@ pub(crate) struct StartIdentity {
 }
 
 /// 128 random bits of one file.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("Salt")]
 pub(crate) struct Salt(pub(crate) [u8; 16]);
 
 impl Salt {
@@ -67,12 +68,6 @@ pub(crate) fn random_bytes(path: &str) -> Result<[u8; 16], Error> {
         Error::io("generate random bytes for", path, std::io::Error::other(error.to_string()))
     })?;
     Ok(bytes)
-}
-
-impl std::fmt::Debug for Salt {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Salt")
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 //! where the number counts the segments of one epoch. Numbers have 20 digits, so that a listing is
 //! in the order of entries. No name is used twice.
 
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use logmill_model::{Csn, Epoch};
 
 /// The directory of journal files.
@@ -26,7 +26,8 @@ pub const MANIFEST: &str = "backup.json";
 const DIGITS: usize = 20;
 
 /// Ordered by epoch, then by first CSN: the order in which files were created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display("{first:020}-{epoch:020}{SUFFIX}")]
 pub(crate) struct FileName {
     pub(crate) epoch: Epoch,
     pub(crate) first: Csn,
@@ -48,13 +49,8 @@ pub(crate) fn index_path(path: &str) -> String {
     format!("{stem}{INDEX_SUFFIX}")
 }
 
-impl fmt::Display for FileName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:020}-{:020}{SUFFIX}", self.first.0, self.epoch.0)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display("{first:020}-{epoch:020}-{number:020}{SEGMENT_SUFFIX}")]
 pub(crate) struct SegmentName {
     pub(crate) first: Csn,
     pub(crate) epoch: Epoch,
@@ -64,13 +60,6 @@ pub(crate) struct SegmentName {
 impl SegmentName {
     pub(crate) fn path(self) -> String {
         format!("{SEGMENT_FOLDER}/{self}")
-    }
-}
-
-impl fmt::Display for SegmentName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first, epoch, number } = self;
-        write!(f, "{:020}-{:020}-{number:020}{SEGMENT_SUFFIX}", first.0, epoch.0)
     }
 }
 

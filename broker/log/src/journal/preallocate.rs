@@ -16,7 +16,6 @@
 //! After a crash, these files may not be zeroed, so startup removes them.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -129,6 +128,8 @@ impl State {
 }
 
 /// The pool of ready files, shared by the preallocator thread, the writer and disk level readers.
+#[derive(derive_more::Debug)]
+#[debug("FilePool({:?})", self.level())]
 pub(crate) struct FilePool {
     storage: Arc<dyn Storage>,
     settings: Settings,
@@ -136,12 +137,6 @@ pub(crate) struct FilePool {
     changed: Condvar,
     /// Changed only with the state locked; read without.
     level: AtomicU8,
-}
-
-impl fmt::Debug for FilePool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FilePool").field("level", &self.level()).finish_non_exhaustive()
-    }
 }
 
 const LEVELS: [DiskLevel; 3] = [DiskLevel::Normal, DiskLevel::Full, DiskLevel::Critical];

@@ -73,6 +73,8 @@ struct State {
     waiting: bool,
 }
 
+#[derive(derive_more::Debug)]
+#[debug("Queue")]
 pub(crate) struct Queue {
     state: Mutex<State>,
     wake: Condvar,
@@ -161,11 +163,5 @@ impl Queue {
         drop(state);
         drop(entries);
         closing
-    }
-}
-
-impl std::fmt::Debug for Queue {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Queue").finish_non_exhaustive()
     }
 }

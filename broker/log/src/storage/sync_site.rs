@@ -1,10 +1,10 @@
 //! All call sites that sync. `tests/syncs.rs` disables each one and asserts that durable data is
 //! then lost.
 
-use std::fmt;
+use derive_more::Display;
 
 /// A call site that syncs. Its name identifies it in tests and errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Display)]
 pub struct SyncSite(&'static str);
 
 /// Creates the constants and the list of all of them.
@@ -39,10 +39,4 @@ sync_sites! {
     BACKUP_FOLDER = "directory of a backup";
     OBJECT = "module or snapshot";
     OBJECTS_FOLDER = "directory of modules or snapshots";
-}
-
-impl fmt::Display for SyncSite {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
-    }
 }

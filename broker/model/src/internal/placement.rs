@@ -4,8 +4,8 @@
 //! [`ShardContents`], and waits until the first shard has recorded a placement with that claim.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, TokenRecord, TopicRecord};
@@ -14,22 +14,15 @@ use crate::{DeploymentName, Error, ShardId, TokenName, TopicId, TopicName};
 pub(super) const PLACE: Kind = Kind(29, "place");
 
 /// The name of a topic or deployment. As text in a key: `topic/NAME` or `deployment/NAME`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(into = "String", try_from = "String")]
 pub enum PlacedName {
     /// A topic.
+    #[display("topic {_0}")]
     Topic(TopicName),
     /// A deployment.
+    #[display("deployment {_0}")]
     Deployment(DeploymentName),
-}
-
-impl fmt::Display for PlacedName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Topic(name) => write!(f, "topic {name}"),
-            Self::Deployment(name) => write!(f, "deployment {name}"),
-        }
-    }
 }
 
 impl From<PlacedName> for String {

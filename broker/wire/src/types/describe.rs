@@ -1,7 +1,6 @@
 //! Descriptions that the broker returns. Field names are those of the CLI's JSON.
 
-use std::fmt;
-
+use derive_more::Display;
 use logmill_model::{
     CorruptionDescription, Counts, DeploymentName, DeploymentSettings, DiskLevel, DiskUsage,
     LogLevel, ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TopicName, TopicPolicy,
@@ -105,18 +104,13 @@ pub struct DeploymentDescription {
 }
 
 /// Records that did not match because an expression failed, since the deployment last started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{count} (last: {last_error})")]
 pub struct ExpressionFailures {
     /// Their number.
     pub count: u64,
     /// The most recent error, at most 1 KiB.
     pub last_error: String,
-}
-
-impl fmt::Display for ExpressionFailures {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (last: {})", self.count, self.last_error)
-    }
 }
 
 impl DeploymentDescription {

@@ -5,6 +5,7 @@ mod output;
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use logmill_model::{
     DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
     TopicName, named_enum,
@@ -18,6 +19,7 @@ pub use output::ReplayOutput;
 
 /// The id of a replay. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(Display)]
 #[serde(transparent)]
 pub struct ReplayId(pub u64);
 
@@ -33,12 +35,6 @@ impl ReplayId {
     /// The shard that runs the replay.
     pub fn shard(self) -> ShardId {
         ShardId(u16::try_from(self.0 / Self::IDS_PER_SHARD).unwrap_or(u16::MAX))
-    }
-}
-
-impl fmt::Display for ReplayId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 
@@ -68,21 +64,14 @@ named_enum! {
 ///
 /// Text: `recorded`, or the number of a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
+#[derive(Display)]
 pub enum ReplayBaseline {
     /// The first outcome that each record had.
     #[default]
+    #[display("recorded")]
     Recorded,
     /// The outcomes of another version of the deployment on the same records.
     Version(u32),
-}
-
-impl fmt::Display for ReplayBaseline {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Recorded => f.write_str("recorded"),
-            Self::Version(version) => version.fmt(f),
-        }
-    }
 }
 
 impl FromStr for ReplayBaseline {

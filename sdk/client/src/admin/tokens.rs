@@ -1,6 +1,5 @@
 //! Tokens, and the brokers of a cluster.
 
-use std::fmt;
 use std::time::Duration;
 
 use logmill_model::{Rights, TokenDescription, TokenName};
@@ -9,7 +8,8 @@ use logmill_wire::{ClusterDescription, ops};
 use crate::{Admin, Error};
 
 /// The secrets of a new token with an access key.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("AwsToken({access_key})")]
 pub struct AwsToken {
     /// The bearer token for Logmill clients; empty for `anonymous`.
     pub token: String,
@@ -17,12 +17,6 @@ pub struct AwsToken {
     pub access_key: String,
     /// The AWS secret access key.
     pub secret_key: String,
-}
-
-impl fmt::Debug for AwsToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "AwsToken({})", self.access_key)
-    }
 }
 
 fn as_ms(duration: Duration) -> u64 {
