@@ -113,7 +113,7 @@ const EDGES: [(&str, &[&str]); 18] = [
     ),
     ("logmill-client", &["logmill-model", "logmill-wire"]),
     ("logmill-module", &[]),
-    ("logmill-build", &[]),
+    ("logmill-build", &["logmill-model"]),
 ];
 
 /// These may depend on any package.

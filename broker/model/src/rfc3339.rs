@@ -1,61 +1,40 @@
 //! Timestamps as text in RFC 3339, such as `2026-07-01T12:00:00.250Z`.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
+
+use jiff::civil::{DateTime, datetime};
+use jiff::fmt::temporal::Pieces;
 
 use crate::Timestamp;
 
+/// Times are converted as civil ones, since `jiff::Timestamp` ends before year 9999 does.
+const UNIX_EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// The end of year 9999, the last that the format supports.
 const LAST: Timestamp = Timestamp(253_402_300_799_999);
-/// The length of a zone such as `+02:00`.
-const ZONE_BYTES: usize = 6;
 
 impl Timestamp {
     /// Parses a time with its zone, `Z` or such as `+02:00`, truncated to milliseconds. None if the
     /// text is invalid, has no zone, or is before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
-        if let Some(utc) = text.strip_suffix('Z') {
-            return to_utc(utc, 0);
+        let pieces = Pieces::parse(text).ok()?;
+        let ahead = i128::from(pieces.to_numeric_offset()?.seconds());
+        // jiff also accepts the other forms of ISO 8601, and larger offsets.
+        let has_seconds = matches!(text.as_bytes().get(10..17)?, [b'T', .., b':']);
+        let has_zone = matches!(text.as_bytes(), [.., b'Z'] | [.., b'+' | b'-', _, _, b':', _, _]);
+        if !has_seconds || !has_zone || ahead.abs() >= 24 * 3600 {
+            return None;
         }
-        let (local, zone) = text.split_at_checked(text.len().checked_sub(ZONE_BYTES)?)?;
-        to_utc(local, zone_seconds(zone)?)
+        let local = pieces.date().to_datetime(pieces.time()?).duration_since(UNIX_EPOCH);
+        u64::try_from(local.as_millis() - ahead * 1000).ok().map(Self)
     }
 
     /// Formats the time in UTC, with milliseconds if there are any. Later times than year 9999
     /// print as its end.
     pub fn to_rfc3339(self) -> String {
-        let at = UNIX_EPOCH + Duration::from_millis(self.min(LAST).0);
-        if self.0.is_multiple_of(1000) {
-            humantime::format_rfc3339_seconds(at).to_string()
-        } else {
-            humantime::format_rfc3339_millis(at).to_string()
-        }
+        let time = UNIX_EPOCH.saturating_add(Duration::from_millis(self.min(LAST).0));
+        let digits = if self.0.is_multiple_of(1000) { 0 } else { 3 };
+        format!("{time:.digits$}Z")
     }
-}
-
-/// The zone's offset from UTC, in seconds.
-fn zone_seconds(zone: &str) -> Option<i64> {
-    let (sign, rest) = match zone.split_at_checked(1)? {
-        ("+", rest) => (1, rest),
-        ("-", rest) => (-1, rest),
-        _ => return None,
-    };
-    let (hours, minutes) = rest.split_once(':')?;
-    let number = |text: &str, max: i64| {
-        let is_number = text.len() == 2 && text.bytes().all(|b| b.is_ascii_digit());
-        text.parse::<i64>().ok().filter(|number| is_number && *number <= max)
-    };
-    Some(sign * (number(hours, 23)? * 3600 + number(minutes, 59)? * 60))
-}
-
-/// Converts local time to UTC, `ahead` seconds behind.
-fn to_utc(local: &str, ahead: i64) -> Option<Timestamp> {
-    // Reject a second zone.
-    if !local.ends_with(|last: char| last.is_ascii_digit()) {
-        return None;
-    }
-    let at = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-    let shown_ms = i64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?;
-    u64::try_from(shown_ms - ahead * 1000).ok().map(Timestamp)
 }
 
 #[cfg(test)]

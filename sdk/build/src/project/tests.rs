@@ -148,7 +148,7 @@ fn errors_name_the_key_or_line() {
         ("name = \"a\"\n[deploy]\nmax-attempts = 3", "unknown field `max-attempts`"),
         ("name = \"a\"\n[deploy]\ninstance = \"fresh\"", "unknown field `instance`"),
         ("name = \"a\"\n[deploy]\nmax_attempts = -1", "max_attempts"),
-        ("name = \"a\"\n[deploy]\nmemory = \"64 MB\"", "invalid size \"64 MB\""),
+        ("name = \"a\"\n[deploy]\nmemory = \"64 MX\"", "invalid size \"64 MX\""),
         ("name = \"a\"\n[deploy]\ndeadline = \"1\"", "invalid duration \"1\""),
         ("name = \"a\"\n[deploy]\nunrouted = \"drop\"", "unknown variant `drop`"),
         ("name = \"a\"\n[deploy.config]\nteam = [1]", "text, a number or a boolean"),
