@@ -3,35 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use serde::Deserialize;
+use cargo_metadata::DependencyKind;
 
 /// The dependencies of the workspace's packages, from `cargo metadata`.
-#[derive(Deserialize)]
-pub(crate) struct Metadata {
-    packages: Vec<Package>,
-    workspace_root: String,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    manifest_path: String,
-    dependencies: Vec<Dependency>,
-    #[serde(default)]
-    targets: Vec<Target>,
-}
-
-#[derive(Deserialize)]
-struct Target {
-    src_path: String,
-}
-
-#[derive(Deserialize)]
-struct Dependency {
-    name: String,
-    kind: Option<String>,
-    path: Option<String>,
-}
+pub(crate) struct Metadata(cargo_metadata::Metadata);
 
 /// Runs cargo in the root of the repository, and returns its output.
 fn cargo(arguments: &str) -> String {
@@ -44,22 +19,17 @@ fn cargo(arguments: &str) -> String {
 
 impl Metadata {
     pub(crate) fn read() -> Self {
-        serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).unwrap()
+        Self(serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).unwrap())
     }
 
     /// Whether this file, relative to the root, is the root of a crate.
     pub(crate) fn is_target(&self, path: &str) -> bool {
-        let path = format!("{}/{path}", self.workspace_root);
-        self.packages
+        let path = self.0.workspace_root.join(path);
+        self.0
+            .packages
             .iter()
             .flat_map(|package| &package.targets)
             .any(|target| target.src_path == path)
-    }
-
-    /// A package's directory, relative to the root.
-    fn dir<'a>(&self, package: &'a Package) -> &'a str {
-        let path = package.manifest_path.strip_prefix(&self.workspace_root).unwrap();
-        path.trim_start_matches('/').trim_end_matches("/Cargo.toml")
     }
 }
 
@@ -127,25 +97,24 @@ fn edges_of_dir(dir: &str) -> &'static [&'static str] {
     if dir.starts_with("examples/clients") { &["logmill-client"] } else { &["logmill-module"] }
 }
 
-pub(crate) fn edges(metadata: &Metadata) -> Vec<String> {
-    let table = BTreeMap::from(EDGES);
+/// Whether the package `name` in `dir` may depend on our package `needed`.
+fn is_allowed(name: &str, dir: &str, needed: &str, kind: DependencyKind) -> bool {
+    let allowed = BTreeMap::from(EDGES).get(name).copied().unwrap_or_else(|| edges_of_dir(dir));
+    TEST_PACKAGES.contains(&name)
+        || allowed.contains(&needed)
+        || (kind == DependencyKind::Development && TEST_EDGES.contains(&(name, needed)))
+}
+
+pub(crate) fn edges(Metadata(metadata): &Metadata) -> Vec<String> {
     let mut violations = Vec::new();
     for package in &metadata.packages {
         let name = package.name.as_str();
-        if TEST_PACKAGES.contains(&name) {
-            continue;
-        }
-        let dir = metadata.dir(package);
-        let allowed = table.get(name).copied().unwrap_or_else(|| edges_of_dir(dir));
-        let ours = package.dependencies.iter().filter(|dependency| dependency.path.is_some());
-        let for_tests = |dependency: &Dependency| {
-            dependency.kind.as_deref() == Some("dev")
-                && TEST_EDGES.contains(&(name, &dependency.name))
-        };
-        for needed in ours.filter(|dependency| {
-            !allowed.contains(&dependency.name.as_str()) && !for_tests(dependency)
-        }) {
-            violations.push(format!("{dir}: `{name}` must not depend on `{}`", needed.name));
+        let manifest = package.manifest_path.strip_prefix(&metadata.workspace_root).unwrap();
+        let dir = manifest.parent().unwrap().as_str();
+        for needed in package.dependencies.iter().filter(|dependency| dependency.path.is_some()) {
+            if !is_allowed(name, dir, &needed.name, needed.kind) {
+                violations.push(format!("{dir}: `{name}` must not depend on `{}`", needed.name));
+            }
         }
     }
     violations
@@ -166,24 +135,13 @@ pub(crate) fn feature_differences() -> Vec<String> {
 
 #[test]
 fn an_edge_outside_the_table_is_found() {
-    let sample = |name: &str, dir: &str, needs: &str| -> Metadata {
-        serde_json::from_value(serde_json::json!({
-            "workspace_root": "/r",
-            "packages": [{
-                "name": name,
-                "manifest_path": format!("/r/{dir}/Cargo.toml"),
-                "dependencies": [{ "name": needs, "kind": null, "path": "/r/x" }],
-            }],
-        }))
-        .unwrap()
-    };
     let bad = [
         ("logmill-log", "broker/log", "logmill-wasm"),
         ("logmill-client", "sdk/client", "logmill-engine"),
         ("triage", "examples/github-triage", "logmill-client"),
     ];
     for (name, dir, needs) in bad {
-        assert_eq!(edges(&sample(name, dir, needs)).len(), 1, "{name}");
+        assert!(!is_allowed(name, dir, needs, DependencyKind::Normal), "{name}");
     }
     let good = [
         ("logmill-engine", "broker/engine", "logmill-log"),
@@ -191,6 +149,6 @@ fn an_edge_outside_the_table_is_found() {
         ("hostile", "tests/guests/hostile", "logmill-module"),
     ];
     for (name, dir, needs) in good {
-        assert!(edges(&sample(name, dir, needs)).is_empty(), "{name}");
+        assert!(is_allowed(name, dir, needs, DependencyKind::Normal), "{name}");
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde::Deserialize;
+use cargo_metadata::{Message, Metadata};
 use sha2::{Digest, Sha256};
 
 use crate::toolchain::{TARGET, Toolchain};
@@ -63,30 +63,6 @@ impl Crate {
     }
 }
 
-/// The relevant fields of a line of cargo's `--message-format=json`.
-#[derive(Deserialize)]
-struct CargoMessage {
-    reason: String,
-    #[serde(default)]
-    manifest_path: PathBuf,
-    #[serde(default)]
-    filenames: Vec<PathBuf>,
-}
-
-/// The relevant fields of `cargo metadata`.
-#[derive(Deserialize)]
-struct Metadata {
-    workspace_root: PathBuf,
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    /// None for a local crate.
-    source: Option<String>,
-}
-
 /// The workspace of a crate, and the names of all its local crates: members and path dependencies.
 pub(crate) fn own_crates(crate_: &Crate) -> Result<(PathBuf, BTreeSet<String>), Error> {
     let mut command = process::command("cargo");
@@ -104,7 +80,7 @@ pub(crate) fn own_crates(crate_: &Crate) -> Result<(PathBuf, BTreeSet<String>), 
     let metadata: Metadata =
         serde_json::from_slice(&output.stdout).map_err(|error| failed(error.to_string()))?;
     let own = metadata.packages.into_iter().filter(|package| package.source.is_none());
-    Ok((metadata.workspace_root, own.map(|package| package.name).collect()))
+    Ok((metadata.workspace_root.into(), own.map(|package| package.name.to_string()).collect()))
 }
 
 /// Removes the build results of crates with these names, of any project.
@@ -143,12 +119,12 @@ pub(crate) fn build(
 ) -> Result<PathBuf, Error> {
     let mut library = None;
     let result = process::run(&mut command(crate_, toolchain, target_dir), options, |line| {
-        let Ok(message) = serde_json::from_str::<CargoMessage>(line) else { return };
-        if message.reason == "compiler-artifact" && message.manifest_path == crate_.manifest {
-            let wasm = |file: &PathBuf| file.extension().is_some_and(|kind| kind == "wasm");
-            if let Some(file) = message.filenames.into_iter().find(wasm) {
-                library = Some(file);
-            }
+        if let Ok(Message::CompilerArtifact(artifact)) = serde_json::from_str(line)
+            && artifact.manifest_path == crate_.manifest
+            && let Some(file) =
+                artifact.filenames.iter().find(|file| file.extension() == Some("wasm"))
+        {
+            library = Some(PathBuf::from(file));
         }
     });
     let result = result.map_err(run_error)?;
