@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
 /// A pseudorandom generator. Its seed is `LOGMILL_SEED`, or a new one in each run.
 #[derive(Debug, Clone)]
-pub struct Rng(u64);
+pub struct Rng(SplitMix64);
 
 impl Rng {
     /// Creates the generator of this run. Prints its seed, which is shown if the test fails.
@@ -15,28 +18,24 @@ impl Rng {
             Err(_) => fresh_seed(),
         };
         eprintln!("to reproduce this run: LOGMILL_SEED={seed}");
-        Self(seed)
+        Self::from_seed(seed)
     }
 
     /// Creates a generator with this seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
     /// Creates an independent generator.
     #[must_use]
     pub fn fork(&mut self) -> Self {
-        Self(self.number())
+        Self::from_seed(self.number())
     }
 
-    /// The next number (splitmix64).
+    /// The next number.
     pub fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// A number from `low` to `high`, both included.

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use logmill_model::{BatchBuilder, Record, RecordBatch, Timestamp};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::Result;
 
@@ -29,7 +31,7 @@ impl Payload {
     /// Records whose values have this many bytes.
     pub(super) fn new(size: usize) -> Self {
         let count = (VALUES_BYTES / size.max(1)).clamp(1, VALUES_MAX);
-        let mut random = Random(SEED);
+        let mut random = SplitMix64::seed_from_u64(SEED);
         Self {
             keys: (0..KEYS).map(|number| Bytes::from(key(number))).collect(),
             values: (0..count).map(|_| Bytes::from(value(size, &mut random))).collect(),
@@ -80,16 +82,16 @@ fn key(number: usize) -> String {
 }
 
 /// Generates an event of `size` bytes. Small events are truncated and not valid JSON.
-fn value(size: usize, random: &mut Random) -> Vec<u8> {
-    let action = ACTIONS[(random.next() % ACTIONS.len() as u64) as usize];
-    let id = random.next();
-    let number = random.next() % 100_000;
+fn value(size: usize, random: &mut SplitMix64) -> Vec<u8> {
+    let action = ACTIONS[(random.next_u64() % ACTIONS.len() as u64) as usize];
+    let id = random.next_u64();
+    let number = random.next_u64() % 100_000;
     let mut text = format!(
         r#"{{"id":"{id:016x}","action":"{action}","repository":{{"id":{number},"private":false}},"note":""#
     )
     .into_bytes();
     while text.len() < size {
-        let random_bits = random.next();
+        let random_bits = random.next_u64();
         text.extend((0..10).map(|nth| ALPHABET[(random_bits >> (6 * nth)) as usize % 64]));
     }
     text.truncate(size);
@@ -98,19 +100,6 @@ fn value(size: usize, random: &mut Random) -> Vec<u8> {
         text.extend(b"\"}");
     }
     text
-}
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
 }
 
 #[cfg(test)]

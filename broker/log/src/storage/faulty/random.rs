@@ -1,31 +1,26 @@
-//! A small random number generator with a seed (SplitMix64).
+//! Reproducible random choices.
+
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 #[derive(Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Random(SplitMix64);
 
 impl Random {
     pub(super) fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
     /// A generator seeded for one path.
     pub(super) fn for_path(seed: u64, path: &str) -> Self {
-        let mut random = Self(seed ^ (u64::from(crc32c::crc32c(path.as_bytes())) << 32));
-        random.next();
+        let mut random = Self::new(seed ^ (u64::from(crc32c::crc32c(path.as_bytes())) << 32));
+        random.0.next_u64();
         random
-    }
-
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
     }
 
     /// A number below `n`, which is not 0.
     pub(super) fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
+        self.0.next_u64() % n
     }
 
     /// An index into `length` items, at least one.
@@ -34,6 +29,6 @@ impl Random {
     }
 
     pub(super) fn coin(&mut self) -> bool {
-        self.next() & 1 == 1
+        self.0.next_u64() & 1 == 1
     }
 }
