@@ -20,10 +20,10 @@ use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::upgrade::add_secrets;
 use logmill_wire::BrokerStatus;
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 use crate::deployments::{self, handle_pause_requests};
 use crate::lanes::breaker::PauseRequest;
@@ -59,9 +59,9 @@ struct Inner {
     recovered: Recovered,
     started: Instant,
     fatal: watch::Receiver<Option<String>>,
-    /// Stops the background tasks when it is set or dropped.
-    stop: watch::Sender<bool>,
-    background: Mutex<Vec<JoinHandle<()>>>,
+    /// Stops the background tasks when it is canceled or dropped.
+    stop: DropGuard,
+    background: TaskTracker,
 }
 
 impl Engine {
@@ -117,8 +117,8 @@ impl Engine {
             audit: AuditLog { db: Arc::clone(&db) },
             snapshot_task: SnapshotTask::new(Arc::clone(&db), objects, recovered.cluster),
             cleaner: maintenance.watch(),
-            stop: watch::Sender::new(false),
-            background: Mutex::default(),
+            stop: CancellationToken::new().drop_guard(),
+            background: TaskTracker::new(),
             options,
             db,
             supervisor,
@@ -144,19 +144,21 @@ impl Engine {
         read_bytes: u64,
     ) {
         let db = || Arc::clone(&self.0.db);
-        let stop = || self.0.stop.subscribe();
+        let stop = || self.0.stop.token().clone();
         let interval = self.0.options.retention_interval;
-        *self.0.background.lock() = vec![
-            self.0.snapshot_task.start(read_bytes, stop()),
-            tokio::spawn(retention::run(db(), interval, stop())),
-            tokio::spawn(expired::run(db(), interval, stop())),
-            tokio::spawn(maintenance.run(db(), stop())),
-            tokio::spawn(follow::run(db(), stop())),
-            tokio::spawn(handle_pause_requests(self.deployments().clone(), pauses, stop())),
-            tokio::spawn(groups::idle::run(Arc::clone(&self.0.groups), stop())),
-            tokio::spawn(schedules::run(self.topics().clone(), stop())),
-            tokio::spawn(deployments::modules::run(self.deployments().clone(), stop())),
-        ];
+        let tasks = &self.0.background;
+        tasks.spawn(self.0.snapshot_task.clone().run(read_bytes, stop()));
+        tasks.spawn(retention::run(db(), interval, stop()));
+        tasks.spawn(expired::run(db(), interval, stop()));
+        tasks.spawn(maintenance.run(db(), stop()));
+        tasks.spawn(follow::run(db(), stop()));
+        tasks.spawn(groups::idle::run(Arc::clone(&self.0.groups), stop()));
+        tasks.spawn(schedules::run(self.topics().clone(), stop()));
+        tasks.spawn(deployments::modules::run(self.deployments().clone(), stop()));
+        // Canceled at any point: a shutdown may hold the lock that a pause needs.
+        let pausing = handle_pause_requests(self.deployments().clone(), pauses);
+        tasks.spawn(stop().run_until_cancelled_owned(pausing));
+        tasks.close();
     }
 
     /// Topics and their records.
@@ -327,12 +329,8 @@ impl Engine {
         let _control = timeout(CONTROL_WAIT_MAX, self.0.supervisor.control.lock_all()).await;
         self.replays().stop_all().await;
         self.0.supervisor.stop().await;
-        self.0.stop.send_replace(true);
-        let background = std::mem::take(&mut *self.0.background.lock());
-        for task in background {
-            // A task that panicked has already logged it.
-            let _ = task.await;
-        }
+        self.0.stop.token().cancel();
+        self.0.background.wait().await;
         self.0.snapshot_task.save().await;
         self.0.supervisor.workers.pool.close();
         self.0.supervisor.workers.front_pool.close();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
 use logmill_state::database::Database;
 use logmill_state::internal::ScheduleLocation;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::Error;
 use crate::limits::{
@@ -36,7 +36,7 @@ pub struct Schedules {
 }
 
 /// Delivers due records until the engine stops.
-pub(crate) async fn run(topics: Topics, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
     let mut changes = topics.db.views.watch(PartitionId::SCHEDULES);
     let mut deliverer = Deliverer::default();
     loop {
@@ -46,7 +46,7 @@ pub(crate) async fn run(topics: Topics, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             Ok(()) = changes.changed() => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+            () = stop.cancelled() => return,
         }
     }
 }

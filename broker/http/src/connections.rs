@@ -24,10 +24,11 @@ use logmill_service::{Peer, Service};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{SetOnce, oneshot, watch};
+use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::guard::Arrival;
@@ -71,21 +72,19 @@ impl Connection {
     }
 }
 
-/// Accepts connections until `stopped` is true, then waits for in-flight responses.
+/// Accepts connections until `stop` is canceled, then waits for in-flight responses.
 pub(super) async fn accept(
     mut listener: TcpListener,
     endpoint: Arc<Endpoint>,
     routes: Router,
-    mut stopped: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     let mut visitors = Visitors::new(limits::HTTP_VISITORS_MAX, limits::HTTP_VISIT_MAX);
     let mut connections = JoinSet::new();
-    let stop = stopped.clone();
     loop {
         tokio::select! {
             biased;
-            // Fails if the server was dropped, which also stops the loop.
-            _ = stopped.wait_for(|stopped| *stopped) => break,
+            () = stop.cancelled() => break,
             Some(_) = connections.join_next() => {}
             (stream, address) = Listener::accept(&mut listener) => {
                 let endpoint = Arc::clone(&endpoint);
@@ -145,7 +144,7 @@ async fn serve(
     slot: Slot,
     endpoint: Arc<Endpoint>,
     routes: Router,
-    stopped: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     let mut first = [0];
     let (Ok(local), Ok(1)) = (stream.local_addr(), stream.peek(&mut first).await) else { return };
@@ -155,13 +154,13 @@ async fn serve(
     let arrival = Arrival { is_loopback: local.ip().to_canonical().is_loopback(), is_tls };
     let peer = Arc::new(Connection { address, arrival, slot, peer: OnceLock::new() });
     if !is_tls {
-        return serve_requests(stream, peer, routes, stopped).await;
+        return serve_requests(stream, peer, routes, stop).await;
     }
     // Before the log is open, there is no certificate.
     let Some(started) = endpoint.started.get() else { return };
     let tls = TlsAcceptor::from(Arc::clone(&started.tls.borrow()));
     match timeout(limits::HELLO_DEADLINE, tls.accept(stream)).await {
-        Ok(Ok(stream)) => serve_requests(stream, peer, routes, stopped).await,
+        Ok(Ok(stream)) => serve_requests(stream, peer, routes, stop).await,
         Ok(Err(error)) => debug!(%address, %error, "TLS handshake failed"),
         Err(_) => debug!(%address, "TLS handshake timed out"),
     }
@@ -172,7 +171,7 @@ async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: Arc<Connection>,
     routes: Router,
-    mut stopped: watch::Receiver<bool>,
+    stop: CancellationToken,
 ) {
     let address = peer.address;
     let routes = TowerToHyperService::new(routes);
@@ -186,13 +185,9 @@ async fn serve_requests(
     let mut served = pin!(
         http.serve_connection(TokioIo::new(Sending::new(stream, limits::REPLY_DEADLINE)), service)
     );
-    let stop = async {
-        // Fails if the server was dropped.
-        let _ = stopped.wait_for(|stopped| *stopped).await;
-    };
     let end = tokio::select! {
         end = &mut served => end,
-        () = stop => {
+        () = stop.cancelled() => {
             served.as_mut().graceful_shutdown();
             served.await
         }

@@ -51,6 +51,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use failure::Failure;
 
@@ -65,8 +67,8 @@ pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
     serving: JoinHandle<()>,
-    maintenance: JoinHandle<((), ())>,
-    stop: watch::Sender<bool>,
+    maintenance: AbortOnDropHandle<((), ())>,
+    stop: DropGuard,
 }
 
 /// State shared by all routes.
@@ -132,14 +134,19 @@ impl HttpServer {
             history: Mutex::default(),
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
         });
-        let (stop, stopped) = watch::channel(false);
+        let stop = CancellationToken::new();
         let routes = monitor::routes(Arc::clone(&endpoint)).merge(guarded(&endpoint));
         let routes = routes.fallback(|| async { no_such_path() });
-        let serving =
-            tokio::spawn(connections::accept(listener, Arc::clone(&endpoint), routes, stopped));
+        let serving = tokio::spawn(connections::accept(
+            listener,
+            Arc::clone(&endpoint),
+            routes,
+            stop.clone(),
+        ));
         let history = Arc::clone(&endpoint).sample_metrics();
         let maintenance = tokio::spawn(async { tokio::join!(metrics::run_maintenance(), history) });
-        Ok(Self { address, endpoint, serving, maintenance, stop })
+        let maintenance = AbortOnDropHandle::new(maintenance);
+        Ok(Self { address, endpoint, serving, maintenance, stop: stop.drop_guard() })
     }
 
     /// Enables the guarded routes. Call once.
@@ -151,12 +158,9 @@ impl HttpServer {
     /// Shuts down, waiting briefly for in-flight responses.
     pub async fn close(self) {
         self.maintenance.abort();
-        self.stop.send_replace(true);
-        let mut serving = self.serving;
+        drop(self.stop);
         // Don't wait for slow clients.
-        if timeout(limits::CLOSE_DEADLINE, &mut serving).await.is_err() {
-            serving.abort();
-        }
+        let _ = timeout(limits::CLOSE_DEADLINE, AbortOnDropHandle::new(self.serving)).await;
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{ClusterId, Csn, DiskUsage, Epoch, PartitionId, ShardId, Timestamp};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
@@ -73,11 +74,11 @@ pub trait LogMaintenance: fmt::Debug + Send {
     /// Subscribes to the progress and the backlog.
     fn watch(&self) -> watch::Receiver<CleanerStats>;
 
-    /// Runs until `stop` is set.
+    /// Runs until `stop` is canceled.
     fn run(
         self: Box<Self>,
         host: Arc<dyn LogHost>,
-        stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> TaskFuture<'static, ()>;
 }
 

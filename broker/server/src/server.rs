@@ -5,8 +5,8 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::Cluster;
-use logmill_engine::{Engine, HttpClient, Options, Tracer};
+use logmill_engine::{Cluster, Engine, HttpClient, Options, Tracer};
+use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
 use logmill_quic::transport;
@@ -16,6 +16,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info, warn};
 
 use crate::connection_file::{ConnectionFile, reachable};
@@ -25,7 +27,6 @@ use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
 use crate::{Error, Settings, limits, preflight, private_file};
-use logmill_http::{Exposure, HttpServer, Started};
 
 /// The server's directory in the data directory.
 pub(crate) const DIRECTORY: &str = "server";
@@ -54,7 +55,7 @@ pub struct Server {
 /// The task that serves the shards of a cluster.
 struct ClusterShards {
     serving: JoinHandle<()>,
-    stop: watch::Sender<bool>,
+    stop: DropGuard,
 }
 
 /// Creates a data directory and its parents for the owner only. An existing one stays as it is.
@@ -129,9 +130,9 @@ async fn serve_shards(
     let (mut server, service) = started?;
     let address = server.connection().advertised(advertised.as_deref());
     Arc::clone(&cluster).join(address).await;
-    let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(Shards { service, cluster, options }.run(stopped));
-    server.shards = Some(ClusterShards { serving, stop });
+    let stop = CancellationToken::new();
+    let serving = tokio::spawn(Shards { service, cluster, options }.run(stop.clone()));
+    server.shards = Some(ClusterShards { serving, stop: stop.drop_guard() });
     info!(address = %server.address, http = %server.http_address(), "ready");
     Ok(server)
 }
@@ -369,7 +370,7 @@ impl Server {
         info!("shutting down");
         if let Some(ClusterShards { serving, stop }) = self.shards.take() {
             // Keep serving clients until another broker has taken over.
-            stop.send_replace(true);
+            drop(stop);
             if timeout(limits::SETTLE_DEADLINE, serving).await.is_err() {
                 warn!("shard handoff timed out");
             }
@@ -393,14 +394,8 @@ impl Server {
     /// Waits for the last responses to be sent, then closes all connections.
     async fn close_connections(self) {
         self.phase.send_replace(Phase::Settled);
-        let mut accepting = self.accepting;
-        if timeout(limits::GOODBYE_DEADLINE, &mut accepting).await.is_err() {
-            accepting.abort();
-        }
-        if let Some(mut kafka) = self.kafka
-            && timeout(limits::GOODBYE_DEADLINE, &mut kafka).await.is_err()
-        {
-            kafka.abort();
+        for task in std::iter::once(self.accepting).chain(self.kafka) {
+            let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
         }
         let fault = Fault::shutting_down();
         let code = VarInt::from_u32(fault.code.number().into());

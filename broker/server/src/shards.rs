@@ -7,12 +7,13 @@ use std::time::Duration;
 use logmill_engine::{Cluster, Engine, Options};
 use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
+use logmill_service::{Phase, Service, Shard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
-
-use logmill_service::{Phase, Service, Shard};
 
 use crate::limits;
 
@@ -28,20 +29,21 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(self, stop: CancellationToken) {
         let shards = Arc::new(self);
         shards.report_crashes().await;
         let ahead = tokio::spawn(Arc::clone(&shards).compile_ahead());
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
-        let mut open: BTreeMap<ShardId, watch::Sender<bool>> = BTreeMap::new();
-        while !*stop.borrow() {
+        let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
+        while !stop.is_cancelled() {
             let wanted: BTreeSet<ShardId> = assigned.borrow_and_update().clone();
             let revoked = open.iter().filter(|(shard, _)| !wanted.contains(shard));
-            revoked.for_each(|(_, close)| close.send_modify(|close| *close = true));
+            revoked.for_each(|(_, close)| close.cancel());
             for shard in wanted {
                 open.entry(shard).or_insert_with(|| {
-                    let (close, closed) = watch::channel(false);
+                    let close = CancellationToken::new();
+                    let closed = close.clone();
                     let shards = Arc::clone(&shards);
                     tasks.spawn(async move {
                         shards.supervise(shard, closed).await;
@@ -52,13 +54,13 @@ impl Shards {
             }
             tokio::select! {
                 _ = assigned.changed() => {}
-                _ = stop.wait_for(|stop| *stop) => {}
+                () = stop.cancelled() => {}
                 Some(Ok(shard)) = tasks.join_next() => drop(open.remove(&shard)),
             }
         }
         ahead.abort();
         shards.cluster.leave().await;
-        open.values().for_each(|close| close.send_modify(|close| *close = true));
+        open.values().for_each(CancellationToken::cancel);
         while tasks.join_next().await.is_some() {}
     }
 
@@ -79,7 +81,7 @@ impl Shards {
     async fn compile_ahead(self: Arc<Self>) {
         let mut assigned = self.cluster.assigned();
         let mut contents = self.cluster.contents();
-        let mut compiling: BTreeMap<ShardId, JoinSet<()>> = BTreeMap::new();
+        let mut compiling: BTreeMap<ShardId, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             let local = assigned.borrow_and_update().clone();
             // A remote shard has modules only if it has deployments.
@@ -92,13 +94,11 @@ impl Shards {
             for shard in others {
                 compiling.entry(shard).or_insert_with(|| {
                     let options = self.shard_options(shard);
-                    let mut task = JoinSet::new();
-                    task.spawn(async move {
+                    AbortOnDropHandle::new(tokio::spawn(async move {
                         if let Err(error) = logmill_engine::compile_ahead(&options).await {
                             warn!(%error, "failed to precompile modules");
                         }
-                    });
-                    task
+                    }))
                 });
             }
             tokio::select! {
@@ -110,11 +110,10 @@ impl Shards {
     }
 
     /// Serves a shard, and releases it after a panic, so that it is opened again.
-    async fn supervise(self: Arc<Self>, shard: ShardId, close: watch::Receiver<bool>) {
+    async fn supervise(self: Arc<Self>, shard: ShardId, close: CancellationToken) {
         let shards = Arc::clone(&self);
-        let mut serving = JoinSet::new();
-        serving.spawn(async move { shards.serve(shard, close).await });
-        if let Some(Err(error)) = serving.join_next().await {
+        let serving = tokio::spawn(async move { shards.serve(shard, close).await });
+        if let Err(error) = AbortOnDropHandle::new(serving).await {
             warn!(shard = shard.0, %error, "serving the shard failed; retrying");
             self.service.set_shard(shard, None);
             self.service.set_failure(shard, Some(error.to_string()));
@@ -124,7 +123,7 @@ impl Shards {
     }
 
     /// Opens a shard and serves it until it is closed or its log fails, then releases it.
-    async fn serve(&self, shard: ShardId, mut close: watch::Receiver<bool>) {
+    async fn serve(&self, shard: ShardId, close: CancellationToken) {
         let opened = Engine::open(self.shard_options(shard)).await;
         self.service.set_failure(shard, opened.as_ref().err().map(ToString::to_string));
         let engine = match opened {
@@ -132,7 +131,7 @@ impl Shards {
             Err(error) => {
                 warn!(shard = shard.0, %error, "failed to open the shard; retrying");
                 // Returns early if the broker is stopping.
-                let _ = timeout(OPEN_RETRY_DELAY, close.wait_for(|close| *close)).await;
+                let _ = timeout(OPEN_RETRY_DELAY, close.cancelled()).await;
                 return self.cluster.release(shard).await;
             }
         };
@@ -146,7 +145,7 @@ impl Shards {
         };
         let failure = tokio::select! {
             reason = serving => Some(reason),
-            _ = close.wait_for(|close| *close) => None,
+            () = close.cancelled() => None,
         };
         self.service.set_shard(shard, None);
         // After a failure, in-flight requests have no outcome: clients retry with the next owner.

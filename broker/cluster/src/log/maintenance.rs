@@ -20,6 +20,7 @@ use logmill_model::Csn;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::reader::SlateLog;
@@ -75,13 +76,13 @@ impl LogMaintenance for SlateMaintenance {
     fn run(
         self: Box<Self>,
         host: Arc<dyn LogHost>,
-        mut stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> TaskFuture<'static, ()> {
         // This is the only call.
         let _ = self.log.0.host.set(Arc::downgrade(&host));
         Box::pin(async move {
             let mut read_at = 0;
-            while timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_err() {
+            while timeout(INTERVAL, stop.cancelled()).await.is_err() {
                 match self.run_once(&*host, &mut read_at).await {
                     Ok(()) => self.stats.send_modify(|stats| stats.jobs += 1),
                     Err(Error::Fenced { .. }) => return,

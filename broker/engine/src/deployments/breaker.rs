@@ -1,7 +1,7 @@
 //! Pauses deployments whose module fails on every record.
 
 use logmill_model::{DeploymentName, DesiredState};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use super::run_to_completion;
 use crate::Error;
@@ -9,30 +9,15 @@ use crate::deployments::Deployments;
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::LANE_RETRY_WAIT;
 
-/// Handles pause requests until the engine stops. The lanes that send them wait until they are stopped.
+/// Handles pause requests. The lanes that send them wait until they are stopped. Cancel safe.
 pub(crate) async fn handle_pause_requests(
     deployments: Deployments,
     mut requests: mpsc::Receiver<PauseRequest>,
-    mut stop: watch::Receiver<bool>,
 ) {
-    loop {
-        let request = tokio::select! {
-            request = requests.recv() => request,
-            _ = stop.wait_for(|stop| *stop) => None,
-        };
-        let Some(request) = request else { return };
-        loop {
-            let paused = tokio::select! {
-                paused = deployments.pause_requested(&request) => paused,
-                // Don't wait: a shutdown waits for this task, and may hold the lock that the pause needs.
-                _ = stop.wait_for(|stop| *stop) => return,
-            };
-            let Err(error) = paused else { break };
+    while let Some(request) = requests.recv().await {
+        while let Err(error) = deployments.pause_requested(&request).await {
             tracing::error!(deployment = request.deployment, %error, "failed to pause a failing deployment; retrying");
-            tokio::select! {
-                () = tokio::time::sleep(LANE_RETRY_WAIT) => {}
-                _ = stop.wait_for(|stop| *stop) => return,
-            }
+            tokio::time::sleep(LANE_RETRY_WAIT).await;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_model::{CommitClass, ModuleDescription};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::Error;
 use crate::deployments::Deployments;
@@ -45,13 +45,9 @@ impl Deployments {
     }
 }
 
-/// Removes unused modules periodically, until `stop` is set.
-pub(crate) async fn run(deployments: Deployments, mut stop: watch::Receiver<bool>) {
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(UNUSED_MODULES_EVERY) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
-        }
+/// Removes unused modules periodically, until `stop` is canceled.
+pub(crate) async fn run(deployments: Deployments, stop: CancellationToken) {
+    while stop.run_until_cancelled(tokio::time::sleep(UNUSED_MODULES_EVERY)).await.is_some() {
         deployments.supervisor.modules.forget_unused(Instant::now());
         deployments.remove_unused_modules().await;
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::GroupName;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::Groups;
 use crate::Error;
@@ -13,12 +13,8 @@ use crate::limits::{GROUP_IDLE_MS, GROUPS_EXPIRED_MAX};
 const INTERVAL: Duration = Duration::from_secs(600);
 
 /// Deletes idle groups until the engine stops.
-pub(crate) async fn run(groups: Arc<Groups>, mut stop: watch::Receiver<bool>) {
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
-        }
+pub(crate) async fn run(groups: Arc<Groups>, stop: CancellationToken) {
+    while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let db = &groups.db;
         let now = db.clock.now();
         let idle: Vec<GroupName> = db.views.groups().idle(now, GROUP_IDLE_MS).cloned().collect();

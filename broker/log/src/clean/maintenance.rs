@@ -11,6 +11,7 @@ use logmill_model::DiskLevel;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::{Cleaned, Cleaner, CleanerInputs, Job, Report, Throttle};
 use crate::journal::preallocate::FilePool;
@@ -82,13 +83,12 @@ impl LogMaintenance for JournalMaintenance {
     fn run(
         self: Box<Self>,
         host: Arc<dyn LogHost>,
-        mut stop: watch::Receiver<bool>,
+        stop: CancellationToken,
     ) -> TaskFuture<'static, ()> {
         let Self { cleaner, scrubber, work } = *self;
         Box::pin(async move {
             let cleaning = tokio::spawn(work.clone().run(cleaner, host, stop.clone()));
-            // A dropped sender also means stop.
-            let _ = stop.wait_for(|stop| *stop).await;
+            stop.cancelled().await;
             work.throttle.stop();
             scrubber.stop();
             // A task that panicked has already logged it.
@@ -98,7 +98,7 @@ impl LogMaintenance for JournalMaintenance {
 }
 
 impl Work {
-    async fn run(self, cleaner: Cleaner, host: Arc<dyn LogHost>, mut stop: watch::Receiver<bool>) {
+    async fn run(self, cleaner: Cleaner, host: Arc<dyn LogHost>, stop: CancellationToken) {
         let mut next_cleaner = Some(cleaner);
         let mut policies = host.policies();
         while let Some(cleaner) = next_cleaner.take() {
@@ -121,7 +121,7 @@ impl Work {
                     || begin.elapsed() >= CLEAN_AGAIN_EVERY
             };
             loop {
-                if timeout(wait, stop.wait_for(|stop| *stop)).await.is_ok() {
+                if timeout(wait, stop.cancelled()).await.is_ok() {
                     return;
                 }
                 if is_due() {

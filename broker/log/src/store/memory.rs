@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_model::{ClusterId, DiskUsage, Epoch, ShardId};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::memory::MemoryLog;
 use crate::traits::ready;
@@ -59,11 +60,7 @@ impl LogMaintenance for NoMaintenance {
         watch::Sender::default().subscribe()
     }
 
-    fn run(
-        self: Box<Self>,
-        _: Arc<dyn LogHost>,
-        _: watch::Receiver<bool>,
-    ) -> TaskFuture<'static, ()> {
+    fn run(self: Box<Self>, _: Arc<dyn LogHost>, _: CancellationToken) -> TaskFuture<'static, ()> {
         Box::pin(async {})
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
 use crate::limits::EXPIRED_MAX;
 use crate::{Append, Commit, Error};
 
 /// Deletes expired records until the engine stops.
-pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receiver<bool>) {
+pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken) {
     loop {
         let wait = match pass(&db).await {
             Ok(deleted) if deleted >= EXPIRED_MAX => Duration::ZERO,
@@ -22,9 +22,8 @@ pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receive
                 interval
             }
         };
-        tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+        if stop.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
+            return;
         }
     }
 }

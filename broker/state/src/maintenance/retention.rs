@@ -16,7 +16,7 @@ use logmill_model::{
     CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicPolicy,
     World,
 };
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
 use crate::internal::{DeploymentRecord, SegmentsRecord, StartRecord, TopicRecord};
@@ -32,7 +32,7 @@ const AGE_CHECKS: u64 = 20;
 const DECISIONS_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
 
 /// Applies the policies until the engine stops.
-pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receiver<bool>) {
+pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken) {
     let mut retention = Retention::default();
     let mut policies = db.policies.subscribe();
     loop {
@@ -51,7 +51,7 @@ pub async fn run(db: Arc<Database>, interval: Duration, mut stop: watch::Receive
             () = tokio::time::sleep(wait) => {}
             // An error cannot happen: `services` keeps the sender alive.
             _ = policies.changed() => {}
-            _ = stop.wait_for(|stop| *stop) => return,
+            () = stop.cancelled() => return,
         }
     }
 }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use logmill_log::Objects;
 use logmill_model::ClusterId;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
 use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES};
@@ -27,22 +26,17 @@ impl SnapshotTask {
 
     /// Runs until `stop`. If startup read many `read_bytes` of internal topics, the first snapshot
     /// is taken immediately, to speed up the next startup.
-    pub fn start(&self, read_bytes: u64, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
-        let task = self.clone();
-        tokio::spawn(async move {
-            let mut written_at = 0;
-            let mut due = read_bytes >= SNAPSHOT_LOG_BYTES;
-            loop {
-                if due && task.save().await {
-                    written_at = task.db.log.stats().bytes;
-                }
-                tokio::select! {
-                    () = tokio::time::sleep(SNAPSHOT_EVERY) => {}
-                    _ = stop.wait_for(|stop| *stop) => return,
-                }
-                due = task.db.log.stats().bytes.saturating_sub(written_at) >= SNAPSHOT_LOG_BYTES;
+    pub async fn run(self, read_bytes: u64, stop: CancellationToken) {
+        let mut written_at = 0;
+        if read_bytes >= SNAPSHOT_LOG_BYTES && self.save().await {
+            written_at = self.db.log.stats().bytes;
+        }
+        while stop.run_until_cancelled(tokio::time::sleep(SNAPSHOT_EVERY)).await.is_some() {
+            let appended = self.db.log.stats().bytes.saturating_sub(written_at);
+            if appended >= SNAPSHOT_LOG_BYTES && self.save().await {
+                written_at = self.db.log.stats().bytes;
             }
-        })
+        }
     }
 
     /// Writes a snapshot of the current state; returns whether it was written.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use logmill_log::Contents;
 use logmill_model::{CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy};
-use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::Directory;
 use crate::database::{CatalogChange, Database};
@@ -66,7 +66,7 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
 }
 
 /// Publishes this shard's contents and follows those of the others until the engine stops.
-pub async fn run(db: Arc<Database>, mut stop: watch::Receiver<bool>) {
+pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let Directory { shard, epoch, cluster, claims, missing, .. } = &db.directory;
     let Some(cluster) = cluster else { return };
     let mut published = None;
@@ -101,7 +101,7 @@ pub async fn run(db: Arc<Database>, mut stop: watch::Receiver<bool>) {
             tracing::warn!(%error, "failed to sync with the other shards; retrying");
         }
         tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => return,
+            () = stop.cancelled() => return,
             Ok(()) = claims.changed() => {}
             Ok(()) = requested.changed() => {}
             Ok(()) = catalog.changed() => {}
