@@ -5,7 +5,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{Cluster, Engine, HttpClient, Options, Tracer};
+use logmill_engine::{Cluster, Engine, HttpClient, Options, SecretsKey, Tracer};
 use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
@@ -143,6 +143,7 @@ struct Bound {
     kafka: Option<(TcpListener, SocketAddr)>,
     http_server: HttpServer,
     secrets: SecretsKeyFile,
+    session_key: Arc<SecretsKey>,
     phase: watch::Sender<Phase>,
 }
 
@@ -150,6 +151,8 @@ impl Bound {
     async fn new(settings: &Settings) -> Result<Self, Error> {
         preflight::check(settings)?;
         let secrets = SecretsKeyFile::read(settings)?;
+        // Without a secrets key, sessions last only until the process exits.
+        let session_key = secrets.key.clone().map_or_else(SecretsKeyFile::random, Ok)?;
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
@@ -160,7 +163,7 @@ impl Bound {
         let http_server = HttpServer::open(settings.http, watched)
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, kafka, http_server, secrets, phase })
+        Ok(Self { socket, kafka, http_server, secrets, session_key, phase })
     }
 
     /// Applies the server's settings to the engine options.
@@ -180,7 +183,7 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<(Server, Arc<Service>), Error> {
-        let Self { socket, kafka, http_server, secrets, phase } = self;
+        let Self { socket, kafka, http_server, secrets, session_key, phase } = self;
         let http = http_server.address;
         let kafka_address = kafka.as_ref().map(|(_, address)| *address);
         let listening = secrets.store().and_then(|()| {
@@ -192,11 +195,6 @@ impl Bound {
                 http_server.close().await;
                 return Err(error);
             }
-        };
-        let session_key = match secrets.key.clone() {
-            Some(key) => key,
-            // Sessions then last only until the process exits.
-            None => SecretsKeyFile::random()?,
         };
         http_server.start(Started {
             service: Arc::clone(&service),
@@ -224,13 +222,11 @@ impl Bound {
             connection,
             tls,
         });
-        let engine = None;
-        let shards = None;
         let server = Server {
             address,
             reloader,
-            engine,
-            shards,
+            engine: None,
+            shards: None,
             endpoint,
             accepting,
             kafka,
