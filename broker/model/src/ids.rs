@@ -218,6 +218,7 @@ pub struct LaneId {
 
 /// The shard that an entry belongs to; a standalone broker is shard 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(Display)]
 #[serde(transparent)]
 pub struct ShardId(pub u16);
 
