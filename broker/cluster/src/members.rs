@@ -13,7 +13,7 @@ use logmill_log::{BrokerView, Cluster};
 use logmill_model::ShardId;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _, PutPayload};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -118,12 +118,8 @@ impl Members {
                 state.newest = last.newest;
             }
         }
-        *members.lock() = state;
+        *members.state.lock() = state;
         Ok(Arc::new(members))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 
     fn path(&self, revision: u64) -> Path {
@@ -160,7 +156,7 @@ impl Members {
         let mut written = None;
         if let Some(members) = members.upgrade() {
             // The object of an earlier process.
-            written = members.lock().revision.checked_sub(1);
+            written = members.state.lock().revision.checked_sub(1);
         }
         while let Some(members) = members.upgrade() {
             let begin = Instant::now();
@@ -183,7 +179,7 @@ impl Members {
     async fn round(&self, beat: u64, written: &mut Option<u64>) {
         let begin = now();
         let (member, revision) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.me.clone(), state.revision)
         };
         let round =
@@ -220,7 +216,7 @@ impl Members {
         member: &Member,
         revision: u64,
     ) -> Result<(), object_store::Error> {
-        let newest = self.lock().newest();
+        let newest = self.state.lock().newest();
         let beat = Heartbeat { beat, newest, member: member.clone() };
         let json = serde_json::to_vec(&beat).expect("it has only plain fields");
         self.bucket.store().put(&self.path(revision), PutPayload::from(json)).await.map(drop)
@@ -239,7 +235,7 @@ impl Members {
     async fn try_poll_peers(&self) -> Result<Option<Found>, object_store::Error> {
         let mut objects = self.objects().await?;
         objects.remove(&self.id);
-        let known = self.lock().objects.clone();
+        let known = self.state.lock().objects.clone();
         let mut found = BTreeMap::new();
         for (id, (_, object)) in objects {
             let is_known = known.get(&id).is_some_and(|seen| seen.location == object.location);
@@ -254,7 +250,7 @@ impl Members {
 
     /// Updates the plan after a round that started at `begin` and published `revision`.
     fn decide(&self, begin: Duration, published: &Member, revision: u64, found: Found) {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         let now = now();
         state.last_heartbeat = begin;
         let has_changes = found.values().any(|(_, member)| member.is_some());
@@ -296,7 +292,7 @@ impl Members {
 
     /// Whether a shard handoff is in progress.
     fn is_handoff_pending(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let now = now();
         state.others.values().any(|peer| peer.member.is_leaving && !peer.is_dead(now))
     }
@@ -311,7 +307,7 @@ impl Members {
     /// Applies a state change and waits until it is published.
     async fn announce(&self, change: impl FnOnce(&mut State)) {
         let revision = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             change(&mut state);
             state.revision += 1;
             state.revision

@@ -19,7 +19,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use logmill_model::Timestamp;
 use logmill_wire::{ClockJump, UnconfirmedClock};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use boot_time::BootTime;
 
@@ -120,22 +120,22 @@ impl Clock {
         let reading = self.reading();
         let boot_time = BootTime::open(data_dir, self.0.source.boot_id());
         let confirmed = boot_time.saved().map(|at_boot| at_boot.plus_ms(reading.boot_ms));
-        *self.guarded() = Guarded::resumed(reading, confirmed, last_entry);
-        *self.boot_time() = boot_time;
+        *self.0.guarded.lock() = Guarded::resumed(reading, confirmed, last_entry);
+        *self.0.boot_time.lock() = boot_time;
         self.save_boot_time();
     }
 
     /// Saves the time for the next start in this boot, if it has changed.
     pub(crate) fn save_boot_time(&self) {
         if let Some(Reading { wall, boot_ms }) = self.confirmed() {
-            self.boot_time().save(wall.minus_ms(boot_ms));
+            self.0.boot_time.lock().save(wall.minus_ms(boot_ms));
         }
     }
 
     /// The current time; `None` while the wall clock is unconfirmed.
     fn confirmed(&self) -> Option<Reading> {
         let reading = self.reading();
-        let mut guarded = self.guarded();
+        let mut guarded = self.0.guarded.lock();
         let wall = guarded.read(reading);
         guarded.is_confirmed(reading.boot_ms).then_some(Reading { wall, ..reading })
     }
@@ -144,7 +144,7 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Timestamp {
         let reading = self.reading();
-        self.guarded().read(reading)
+        self.0.guarded.lock().read(reading)
     }
 
     /// The time for computing ages: the Unix epoch while the wall clock is unconfirmed, so that
@@ -157,7 +157,7 @@ impl Clock {
     #[must_use]
     pub fn unconfirmed(&self) -> Option<UnconfirmedClock> {
         let reading = self.reading();
-        let mut guarded = self.guarded();
+        let mut guarded = self.0.guarded.lock();
         let now = guarded.read(reading);
         if guarded.is_confirmed(reading.boot_ms) {
             return None;
@@ -172,7 +172,7 @@ impl Clock {
     #[must_use]
     pub fn jump(&self) -> Option<ClockJump> {
         let reading = self.reading();
-        let mut guarded = self.guarded();
+        let mut guarded = self.0.guarded.lock();
         let believed = guarded.read(reading);
         guarded.jumped.then_some(ClockJump { wall: reading.wall, believed })
     }
@@ -180,20 +180,12 @@ impl Clock {
     /// Accepts the wall clock as it is now.
     pub fn accept(&self) {
         let reading = self.reading();
-        *self.guarded() = Guarded { believed: Some(reading), ..Guarded::default() };
+        *self.0.guarded.lock() = Guarded { believed: Some(reading), ..Guarded::default() };
         self.save_boot_time();
     }
 
     fn reading(&self) -> Reading {
         Reading { wall: self.0.source.wall(), boot_ms: self.0.source.since_boot_ms() }
-    }
-
-    fn guarded(&self) -> MutexGuard<'_, Guarded> {
-        self.0.guarded.lock()
-    }
-
-    fn boot_time(&self) -> MutexGuard<'_, BootTime> {
-        self.0.boot_time.lock()
     }
 }
 
@@ -406,8 +398,9 @@ mod tests {
     fn time_follows_the_wall_clock_after_its_jump_was_accepted() {
         let clock = Clock::new(Box::new(Far));
         let believed = Timestamp(HOUR);
-        clock.guarded().unconfirmed = Some(Unconfirmed { since_ms: 7, last_entry: believed });
-        clock.guarded().believed = Some(Reading { wall: believed, boot_ms: 7 });
+        clock.0.guarded.lock().unconfirmed =
+            Some(Unconfirmed { since_ms: 7, last_entry: believed });
+        clock.0.guarded.lock().believed = Some(Reading { wall: believed, boot_ms: 7 });
         let jump = ClockJump { wall: Timestamp(500 * HOUR), believed };
         assert_eq!((clock.now(), clock.jump()), (believed, Some(jump)));
         let unconfirmed = UnconfirmedClock { last_entry: believed, until: None };

@@ -25,7 +25,7 @@ use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, TopicId,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{Commit, Committed, Outcome, Rejection};
@@ -327,12 +327,8 @@ impl HeldRejections {
         Self(Mutex::new(Held { durable, waiting: VecDeque::new(), failed: false }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.0.lock()
-    }
-
     fn hold(&self, depends_on: Csn, rejection: Rejection, reply: OutcomeSender) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         if depends_on <= held.durable {
             let _ = reply.send(Outcome::Rejected(rejection));
         } else if held.failed {
@@ -343,7 +339,7 @@ impl HeldRejections {
     }
 
     fn release(&self, durable: Csn) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         held.durable = durable;
         while let Some((_, rejection, reply)) =
             held.waiting.pop_front_if(|(depends_on, ..)| *depends_on <= durable)
@@ -354,7 +350,7 @@ impl HeldRejections {
 
     /// The journal has failed: the entries that rejections depend on will never be durable.
     fn abandon(&self) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         held.failed = true;
         held.waiting.drain(..).for_each(|(.., reply)| drop(reply.send(Outcome::Unknown)));
     }

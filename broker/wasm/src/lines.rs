@@ -53,7 +53,6 @@ impl SharedLines {
         Self(Arc::new(Mutex::new(Lines::new(bytes_max))))
     }
 
-    /// A panic can't leave the lines in an invalid state.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Lines> {
         self.0.lock()
     }

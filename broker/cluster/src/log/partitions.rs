@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use logmill_log::{ByteLimit, StoredBatch};
 use logmill_model::{Offset, PartitionId};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 
 use super::rows::{Chunk, Slice};
 
@@ -103,21 +103,14 @@ impl Partitions {
         Self { state: RwLock::new(state), tail_bytes_max }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
-    }
-
     /// Calls `f` on a partition. Returns `None` if it is unknown.
     fn with<T>(&self, id: PartitionId, f: impl FnOnce(&Partition) -> T) -> Option<T> {
-        self.read().partitions.get(&id).map(f)
+        self.state.read().partitions.get(&id).map(f)
     }
 
     pub(crate) fn all(&self) -> Vec<(PartitionId, Range<Offset>)> {
-        self.read()
+        self.state
+            .read()
             .partitions
             .iter()
             .map(|(id, partition)| (*id, partition.start()..partition.end))
@@ -200,22 +193,22 @@ impl Partitions {
 
     /// Live bytes in a slice.
     pub(crate) fn live_bytes(&self, slice: Slice) -> u64 {
-        self.read().live_bytes.get(&slice).copied().unwrap_or_default()
+        self.state.read().live_bytes.get(&slice).copied().unwrap_or_default()
     }
 
     /// Live bytes in all slices.
     pub(crate) fn total_bytes(&self) -> u64 {
-        self.read().live_bytes.values().sum()
+        self.state.read().live_bytes.values().sum()
     }
 
     /// Bytes appended to a slice, including its size when the log was opened.
     pub(crate) fn appended_bytes(&self, slice: Slice) -> u64 {
-        self.read().appended_bytes.get(&slice).copied().unwrap_or_default()
+        self.state.read().appended_bytes.get(&slice).copied().unwrap_or_default()
     }
 
     /// Makes durable batches readable, with the chunks that now contain them.
     pub(crate) fn publish(&self, appends: Vec<StoredBatch>, chunks: Vec<(PartitionId, Chunk)>) {
-        let state = &mut *self.write();
+        let state = &mut *self.state.write();
         for (id, chunk) in chunks {
             let partition = state.partitions.entry(id).or_default();
             let old = partition.chunks.pop_back_if(|last| last.first == chunk.first);
@@ -242,12 +235,12 @@ impl Partitions {
     }
 
     pub(crate) fn ensure(&self, id: PartitionId) {
-        self.write().partitions.entry(id).or_default();
+        self.state.write().partitions.entry(id).or_default();
     }
 
     /// Advances the start offset, and the end offset if it is lower.
     pub(crate) fn trim(&self, id: PartitionId, start: Offset) {
-        let state = &mut *self.write();
+        let state = &mut *self.state.write();
         let partition = state.partitions.entry(id).or_default();
         partition.trimmed_to = partition.trimmed_to.max(start);
         partition.end = partition.end.max(start);
@@ -255,7 +248,7 @@ impl Partitions {
     }
 
     pub(crate) fn forget(&self, id: PartitionId) {
-        let state = &mut *self.write();
+        let state = &mut *self.state.write();
         if let Some(partition) = state.partitions.get_mut(&id) {
             let end = partition.end;
             partition.trimmed_to = Offset(u64::MAX);
@@ -268,7 +261,7 @@ impl Partitions {
 
     /// Takes the chunks whose rows can be deleted, with the end offset of partitions left empty.
     pub(crate) fn take_unused(&self) -> Vec<UnusedChunk> {
-        let state = &mut *self.write();
+        let state = &mut *self.state.write();
         let unused = std::mem::take(&mut state.unused);
         let partitions = &state.partitions;
         let with_end = |(partition, first)| {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use logmill_log::{Completion, Durability, NewEntry, StoredBatch};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Maximum size of one write. Memory use is three times this.
@@ -55,13 +55,9 @@ struct State {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Adds an entry. Returns false if the queue is closed.
     pub(super) fn push(&self, waiting: Waiting) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_closed {
             // Unlock first: the completion may access the log.
             drop(state);
@@ -75,14 +71,14 @@ impl Queue {
 
     /// Stops accepting entries.
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_one();
     }
 
     /// Closes the queue and fails the pending entries.
     pub(super) fn abort(&self) {
         let waiting = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.is_closed = true;
             std::mem::take(&mut state.waiting)
         };
@@ -94,7 +90,7 @@ impl Queue {
         loop {
             let changed = self.changed.notified();
             {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 let mut bytes = 0;
                 let fits = |waiting: &&Waiting| {
                     let is_first = bytes == 0;

@@ -37,7 +37,7 @@ fn path(members: &Members, shard: ShardId, epoch: Epoch) -> Path {
 impl Members {
     /// Updates the contents of an owned shard and queues them for publication.
     pub(super) fn update_contents(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = state.versions.get(&shard).map_or(0, |version| version.number) + 1;
         state.versions.insert(shard, ContentsVersion { epoch, number });
         state.unpublished.insert(shard, contents.clone());
@@ -78,7 +78,7 @@ impl Members {
     async fn write_contents(&self) -> Result<(), object_store::Error> {
         loop {
             let next = {
-                let state = self.lock();
+                let state = self.state.lock();
                 let next = state.unpublished.first_key_value();
                 next.map(|(shard, contents)| (*shard, state.versions[shard], contents.clone()))
             };
@@ -86,7 +86,7 @@ impl Members {
             let json = serde_json::to_vec(&contents).expect("names and numbers");
             let store = self.bucket.store();
             store.put(&path(self, shard, version.epoch), PutPayload::from(json)).await?;
-            let before = self.lock().published(shard, version);
+            let before = self.state.lock().published(shard, version);
             self.changed.notify_one();
             if let Some(old) = before.filter(|old| old.epoch < version.epoch) {
                 // If this fails, peers still use the newer version.
@@ -99,7 +99,7 @@ impl Members {
     async fn read_contents(&self) -> Result<(), object_store::Error> {
         let mut newest = BTreeMap::<ShardId, ContentsVersion>::new();
         {
-            let state = self.lock();
+            let state = self.state.lock();
             let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
             for (shard, version) in members.flat_map(|member| &member.contents) {
                 let known = newest.entry(*shard).or_default();
@@ -126,7 +126,7 @@ impl Members {
                 }
             };
             let is_new = {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 let known = state.versions.entry(shard).or_default();
                 let is_new = *known < version;
                 *known = (*known).max(version);

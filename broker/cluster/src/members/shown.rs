@@ -33,7 +33,7 @@ impl Cluster for Members {
     }
 
     fn accepts(&self, token: &[u8; 32]) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
         let tokens = members.filter_map(|member| member.address.token.as_deref());
         tokens.filter_map(|text| text.parse().ok()).any(|ModuleDigest(hash)| hash == *token)
@@ -44,7 +44,8 @@ impl Cluster for Members {
     }
 
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore> {
-        let owned = self.lock().shards.get(&shard).map(|wanted| Arc::clone(&wanted.ownership));
+        let owned =
+            self.state.lock().shards.get(&shard).map(|wanted| Arc::clone(&wanted.ownership));
         let ownership = owned.unwrap_or_else(|| {
             let lost = Ownership::unconfirmed(&self.bucket.shard_location(shard));
             lost.lose();
@@ -56,7 +57,7 @@ impl Cluster for Members {
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()> {
         Box::pin(async move {
             loop {
-                let wait = match self.lock().shards.get(&shard) {
+                let wait = match self.state.lock().shards.get(&shard) {
                     Some(wanted) if wanted.is_taken_over => {
                         wanted.published_at.map(|published_at| published_at + READ_LEASE)
                     }
@@ -80,7 +81,7 @@ impl Cluster for Members {
     }
 
     fn add_shard(&self, shard: ShardId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.me.shards.insert(shard) {
             state.revision += 1;
             self.changed.notify_one();
@@ -88,7 +89,7 @@ impl Cluster for Members {
     }
 
     fn is_reachable(&self) -> bool {
-        now().saturating_sub(self.lock().last_heartbeat) < REACHABLE
+        now().saturating_sub(self.state.lock().last_heartbeat) < REACHABLE
     }
 
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()> {

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use logmill_model::internal::CsnRange;
 use logmill_model::{PartitionId, limits};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::accepted::AcceptedLosses;
 use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES};
@@ -114,13 +114,9 @@ pub(crate) struct Corruptions {
 }
 
 impl Corruptions {
-    fn lock(&self) -> MutexGuard<'_, Vec<Corruption>> {
-        self.known.lock()
-    }
-
     /// Records a corruption, or extends a known one; returns whether it is new.
     pub(crate) fn add(&self, corruption: Corruption) -> bool {
-        let mut corruptions = self.lock();
+        let mut corruptions = self.known.lock();
         if let Some(known) =
             corruptions.iter_mut().find(|known| known.is_at(&corruption.path, corruption.position))
         {
@@ -136,31 +132,32 @@ impl Corruptions {
     }
 
     pub(crate) fn add_lost(&self, path: &str, position: u64, lost: OffsetRange) {
-        if let Some(known) = self.lock().iter_mut().find(|known| known.is_at(path, position)) {
+        if let Some(known) = self.known.lock().iter_mut().find(|known| known.is_at(path, position))
+        {
             known.add_lost(lost);
         }
     }
 
     pub(crate) fn forget(&self, partition: PartitionId) {
-        for corruption in self.lock().iter_mut() {
+        for corruption in self.known.lock().iter_mut() {
             corruption.lost.retain(|lost| lost.partition != partition);
         }
     }
 
     /// The offsets that this partition has lost across all corruptions.
     pub(crate) fn lost_of(&self, partition: PartitionId) -> Vec<OffsetRange> {
-        let corruptions = self.lock();
+        let corruptions = self.known.lock();
         let lost = corruptions.iter().flat_map(|corruption| &corruption.lost);
         lost.filter(|lost| lost.partition == partition).copied().collect()
     }
 
     pub(crate) fn all(&self) -> Vec<Corruption> {
-        self.lock().clone()
+        self.known.lock().clone()
     }
 
     /// Whether a file is quarantined.
     pub(crate) fn is_in(&self, path: &str) -> bool {
-        self.lock().iter().any(|known| known.path == path)
+        self.known.lock().iter().any(|known| known.path == path)
     }
 
     pub(crate) fn accept(&self, accepted: AcceptedLosses) {

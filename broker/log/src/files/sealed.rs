@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::Csn;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::index::Summary;
 use super::log_file::LogFile;
@@ -62,53 +62,49 @@ impl FileSnapshot {
 }
 
 impl SealedFiles {
-    fn lock(&self) -> MutexGuard<'_, All> {
-        self.0.lock()
-    }
-
     /// Adds a file whose batches are visible.
     pub(crate) fn add(&self, file: &Arc<LogFile>, summary: &Summary) {
-        self.lock().add(file, summary);
+        self.0.lock().add(file, summary);
     }
 
     /// Adds a segment whose records are about to be committed: it may become live before the
     /// cleaner is notified.
     pub(crate) fn add_pending(&self, segment: &Arc<LogFile>) {
-        self.lock().pending.push(Arc::clone(segment));
+        self.0.lock().pending.push(Arc::clone(segment));
     }
 
     pub(crate) fn remove_pending(&self, segment: &Arc<LogFile>) {
-        self.lock().remove_pending(segment);
+        self.0.lock().remove_pending(segment);
     }
 
     /// Replaces these files with a committed segment.
     pub(crate) fn replace(&self, old: &[Arc<LogFile>], segment: &Arc<LogFile>, summary: &Summary) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.remove(old);
         all.remove_pending(segment);
         all.add(segment, summary);
     }
 
     pub(crate) fn all(&self) -> Vec<SealedFile> {
-        self.lock().sealed.values().cloned().collect()
+        self.0.lock().sealed.values().cloned().collect()
     }
 
     /// The first file whose entries begin at this one or later.
     pub(crate) fn first_from(&self, csn: Csn) -> Option<Arc<LogFile>> {
-        self.lock().sealed.range(csn..).next().map(|(_, sealed)| Arc::clone(&sealed.file))
+        self.0.lock().sealed.range(csn..).next().map(|(_, sealed)| Arc::clone(&sealed.file))
     }
 
     pub(crate) fn set_active(&self, file: &Arc<LogFile>) {
-        self.lock().active = Some(Arc::clone(file));
+        self.0.lock().active = Some(Arc::clone(file));
     }
 
     pub(crate) fn set_headerless(&self, paths: Vec<String>) {
-        self.lock().headerless = paths;
+        self.0.lock().headerless = paths;
     }
 
     /// All files at one moment; `None` before any is written.
     pub(crate) fn snapshot(&self) -> Option<FileSnapshot> {
-        let all = self.lock();
+        let all = self.0.lock();
         let active = Arc::clone(all.active.as_ref()?);
         let sealed = all.sealed.values().map(|sealed| &sealed.file);
         // While the journal rolls over, the active file may be sealed already.
@@ -119,7 +115,7 @@ impl SealedFiles {
     }
 
     pub(crate) fn remove(&self, files: &[Arc<LogFile>]) {
-        self.lock().remove(files);
+        self.0.lock().remove(files);
     }
 }
 

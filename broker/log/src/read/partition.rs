@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use logmill_model::{Envelope, Offset};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 
 use super::span::{ActiveSpan, FileRange, Span, points_from};
 use crate::StoredBatch;
@@ -57,36 +57,28 @@ pub(crate) struct Partition {
 }
 
 impl Partition {
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
-    }
-
     pub(crate) fn start(&self) -> Offset {
-        self.read().start()
+        self.state.read().start()
     }
 
     /// The offset that it was trimmed to.
     pub(crate) fn trimmed_to(&self) -> Offset {
-        self.read().start
+        self.state.read().start
     }
 
     pub(crate) fn end(&self) -> Offset {
-        self.read().end
+        self.state.read().end
     }
 
     /// The offsets it serves.
     pub(crate) fn ends(&self) -> Range<Offset> {
-        let state = self.read();
+        let state = self.state.read();
         state.start()..state.end
     }
 
     /// Makes a durable batch of this entry in the active file visible.
     pub(crate) fn push(&self, file: &Arc<LogFile>, entry: EntryLocation, batch: StoredBatch) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.add(file, entry, &batch.envelope);
         state.tail.push_back(batch);
     }
@@ -98,12 +90,12 @@ impl Partition {
         entry: EntryLocation,
         envelope: &Envelope,
     ) {
-        self.write().add(file, entry, envelope);
+        self.state.write().add(file, entry, envelope);
     }
 
     /// Moves the batches of the active file to its index, since it is sealed.
     pub(crate) fn seal(&self, summary: &PartitionSummary, file: &Arc<LogFile>) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         let sealed = state.active.take_if(|active| Arc::ptr_eq(&active.file, file));
         if sealed.is_some() && summary.end > state.start {
             state.spans.push_back(Span::new(summary, file));
@@ -113,7 +105,7 @@ impl Partition {
 
     /// Adds a sealed file. Fails with the partition's end offset if the file begins before it.
     pub(crate) fn push_span(&self, span: Span) -> Result<(), Offset> {
-        let mut state = self.write();
+        let mut state = self.state.write();
         if span.base < state.end {
             return Err(state.end);
         }
@@ -124,7 +116,7 @@ impl Partition {
 
     /// Moves the start up to `start`, and the end if it is lower.
     pub(crate) fn trim(&self, start: Offset) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.start = state.start.max(start);
         state.end = state.end.max(start);
         let start = state.start;
@@ -138,18 +130,18 @@ impl Partition {
 
     /// Drops the oldest batch from memory.
     pub(crate) fn evict_oldest(&self) {
-        let oldest = self.write().tail.pop_front();
+        let oldest = self.state.write().tail.pop_front();
         drop(oldest);
     }
 
     pub(crate) fn clear(&self) {
-        let state = std::mem::take(&mut *self.write());
+        let state = std::mem::take(&mut *self.state.write());
         drop(state);
     }
 
     /// Batches from `from`, up to `bytes_max`; at least one if one exists.
     pub(crate) fn available(&self, from: Offset, bytes_max: usize) -> Available {
-        let state = self.read();
+        let state = self.state.read();
         let start = state.start();
         if from < start {
             return Available::OutOfRange { start, end: state.end };
@@ -166,12 +158,12 @@ impl Partition {
 
     /// Where the batch that contains `from`, or the next one, is on disk.
     pub(crate) fn range_at(&self, from: Offset) -> Option<FileRange> {
-        self.read().ranges(from, 1).into_iter().next()
+        self.state.read().ranges(from, 1).into_iter().next()
     }
 
     /// Like [`available`](Self::available), only from memory.
     pub(crate) fn tail_from(&self, from: Offset, bytes_max: usize) -> Option<Vec<StoredBatch>> {
-        let state = self.read();
+        let state = self.state.read();
         let is_readable = from >= state.start() && state.losses.around(from).0.is_none();
         if is_readable { state.tail_from(from, bytes_max) } else { None }
     }

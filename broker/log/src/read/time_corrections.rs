@@ -8,7 +8,7 @@
 //! therefore monotonic within a file, and can be corrected together.
 
 use logmill_model::{Csn, Envelope, Timestamp};
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 
 use crate::StoredBatch;
 use crate::files::LogFile;
@@ -24,10 +24,6 @@ fn corrected(corrections: &[(Csn, Timestamp)], csn: Csn, written: Timestamp) -> 
 }
 
 impl TimeCorrections {
-    fn read(&self) -> RwLockReadGuard<'_, Vec<(Csn, Timestamp)>> {
-        self.0.read()
-    }
-
     /// Adds a correction: entries before `csn` with a later time are treated as written at `time`.
     pub fn add(&self, csn: Csn, time: Timestamp) {
         self.0.write().push((csn, time));
@@ -36,7 +32,7 @@ impl TimeCorrections {
     /// The effective write time of entry `csn`.
     #[must_use]
     pub fn time_of(&self, csn: Csn, written: Timestamp) -> Timestamp {
-        corrected(&self.read(), csn, written)
+        corrected(&self.0.read(), csn, written)
     }
 
     /// The corrected time of the last entries of a file, or of earlier ones in it.
@@ -47,13 +43,13 @@ impl TimeCorrections {
 
     /// The CSN before which all entries are treated as written at or before `time`.
     pub(crate) fn all_before(&self, time: Timestamp) -> Csn {
-        let corrections = self.read();
+        let corrections = self.0.read();
         let older = corrections.iter().filter(|(_, at)| *at <= time).map(|(csn, _)| *csn);
         older.max().unwrap_or_default()
     }
 
     pub(crate) fn is_made_by(&self, csn: Csn) -> bool {
-        self.read().iter().any(|(at, _)| *at == csn)
+        self.0.read().iter().any(|(at, _)| *at == csn)
     }
 
     pub(crate) fn correct(&self, envelope: &mut Envelope) {
@@ -63,7 +59,7 @@ impl TimeCorrections {
     /// Gives batches their corrected times.
     #[must_use]
     pub fn correct_all(&self, mut batches: Vec<StoredBatch>) -> Vec<StoredBatch> {
-        let corrections = self.read();
+        let corrections = self.0.read();
         // Fast path: every read calls this, and there are usually no corrections.
         if !corrections.is_empty() {
             for StoredBatch { envelope, .. } in &mut batches {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use logmill_model::{Csn, Offset, PartitionId};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock};
 
 use super::partition::{CorruptRange, Partition};
 use super::span::Span;
@@ -53,12 +53,8 @@ impl VisibleLog {
         }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Partitions> {
-        self.partitions.read()
-    }
-
     pub(crate) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        self.read().get(&id).cloned()
+        self.partitions.read().get(&id).cloned()
     }
 
     pub(crate) fn partition_or_new(&self, id: PartitionId) -> Arc<Partition> {
@@ -72,14 +68,14 @@ impl VisibleLog {
     /// All partitions with the offsets they serve, in order.
     pub(crate) fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)> {
         let mut partitions: Vec<_> =
-            self.read().iter().map(|(id, state)| (*id, state.ends())).collect();
+            self.partitions.read().iter().map(|(id, state)| (*id, state.ends())).collect();
         partitions.sort_unstable_by_key(|(id, _)| *id);
         partitions
     }
 
     /// All partitions, in arbitrary order.
     pub(crate) fn all_partitions(&self) -> Vec<(PartitionId, Arc<Partition>)> {
-        self.read().iter().map(|(id, partition)| (*id, Arc::clone(partition))).collect()
+        self.partitions.read().iter().map(|(id, partition)| (*id, Arc::clone(partition))).collect()
     }
 
     /// Sets the start offsets. Losses before them are irrelevant.

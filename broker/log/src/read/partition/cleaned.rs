@@ -19,13 +19,13 @@ pub(crate) struct SpansIn {
 impl Partition {
     /// Visits each span with the partition's start.
     pub(crate) fn visit_spans(&self, mut visit: impl FnMut(&Span, Offset)) {
-        let state = self.read();
+        let state = self.state.read();
         let start = state.start;
         state.spans.iter().for_each(|span| visit(span, start));
     }
 
     pub(crate) fn spans_in(&self, files: &HashSet<u64>) -> SpansIn {
-        let state = self.read();
+        let state = self.state.read();
         let is_in = |span: &&Span| files.contains(&span.file.id);
         SpansIn {
             from_first: state.spans.front().is_some_and(|first| is_in(&first)),
@@ -37,7 +37,7 @@ impl Partition {
     /// Replaces the spans of these files with that of their segment. Offsets trimmed meanwhile stay
     /// trimmed.
     pub(crate) fn replace(&self, old: &HashSet<u64>, new: Option<Span>) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         let is_old = |span: &Span| old.contains(&span.file.id);
         let mut replaced = Vec::new();
         if let Some(begin) = state.spans.iter().position(is_old) {

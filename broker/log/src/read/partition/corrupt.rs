@@ -79,7 +79,7 @@ impl LostOffsets {
 impl Partition {
     /// Adds a loss, and advances the end past it if necessary.
     pub(crate) fn lose(&self, lost: CorruptRange) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.end = state.end.max(lost.to);
         let ranges = &mut state.losses.lost;
         if !ranges.contains(&lost) {
@@ -91,12 +91,12 @@ impl Partition {
     /// Whether a corruption has caused a loss in this partition.
     pub(crate) fn has_lost_in(&self, corruption: &Corruption) -> bool {
         let is_in = |lost: &CorruptRange| corruption.is_at(&lost.path, lost.position);
-        self.read().losses.lost.iter().any(is_in)
+        self.state.read().losses.lost.iter().any(is_in)
     }
 
     /// Accepts the loss of a range, and advances the end past it if necessary.
     pub(crate) fn accept(&self, mut from: Offset, mut to: Offset) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.end = state.end.max(to);
         // Adjacent ranges are merged, since a later recovery may find one loss instead of two.
         state.losses.accepted.retain(|range| {
@@ -110,16 +110,16 @@ impl Partition {
     }
 
     pub(crate) fn is_accepted(&self, from: Offset, to: Offset) -> bool {
-        self.read().losses.is_accepted(from, to)
+        self.state.read().losses.is_accepted(from, to)
     }
 
     /// Its losses, accepted or not, and those in `more`.
     pub(crate) fn losses(&self, more: &[OffsetRange]) -> Vec<Loss> {
-        self.read().losses.all(more)
+        self.state.read().losses.all(more)
     }
 
     pub(crate) fn last_file(&self) -> Option<LastFile> {
-        self.read().last_file()
+        self.state.read().last_file()
     }
 }
 

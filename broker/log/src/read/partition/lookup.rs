@@ -28,17 +28,17 @@ pub(crate) enum RetainedFrom {
 
 impl Partition {
     pub(crate) fn at_time(&self, time: Timestamp, corrections: &TimeCorrections) -> AtTime {
-        self.read().at_time(time, corrections)
+        self.state.read().at_time(time, corrections)
     }
 
     pub(crate) fn retained_from(&self, bytes: u64) -> RetainedFrom {
-        self.read().retained_from(bytes)
+        self.state.read().retained_from(bytes)
     }
 
     /// The size of its batches from the start offset. For the file that contains the start offset,
     /// this is prorated by offsets.
     pub(crate) fn bytes(&self) -> u64 {
-        let state = self.read();
+        let state = self.state.read();
         let start = state.start();
         let spans = state.spans.iter().map(|span| (span.base, span.end, span.bytes));
         let active =

@@ -118,14 +118,14 @@ fn sealed_batches_are_found_by_index_and_trimmed_ones_are_gone() {
     };
     partition.seal(&summary, &file(9));
     assert_eq!(files(&partition, 20, 1), [(2, Some(19))], "another file is sealed");
-    let active = Arc::clone(&partition.read().active.as_ref().unwrap().file);
+    let active = Arc::clone(&partition.state.read().active.as_ref().unwrap().file);
     partition.seal(&summary, &active);
     assert_eq!(files(&partition, 20, 1), [(2, None)]);
 
     partition.trim(Offset(14));
     partition.trim(Offset(12));
     assert_eq!(partition.ends(), Offset(15)..Offset(23));
-    assert_eq!(partition.read().spans.len(), 2);
+    assert_eq!(partition.state.read().spans.len(), 2);
     partition.trim(Offset(40));
     assert_eq!(partition.ends(), Offset(40)..Offset(40));
     partition.push_uncached(&file(3), location(0), &envelope(40, 1));
