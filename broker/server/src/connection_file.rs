@@ -45,9 +45,7 @@ impl ConnectionFile {
         json.push(b'\n');
         private_file::write(path, &json)
     }
-}
 
-impl ConnectionFile {
     /// The address advertised to other brokers and their clients: `host`, or else the local
     /// address.
     pub(crate) fn advertised(&self, host: Option<&str>) -> BrokerAddress {

@@ -11,7 +11,7 @@ use logmill_kafka::split_host;
 use logmill_model::ClusterId;
 use logmill_quic::transport;
 use logmill_service::{Fault, Phase, Service, Shard};
-use quinn::{Endpoint, VarInt};
+use quinn::VarInt;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -45,7 +45,6 @@ pub struct Server {
     /// None if the shards come from a cluster.
     engine: Option<Engine>,
     shards: Option<ClusterShards>,
-    endpoint: Endpoint,
     accepting: JoinHandle<()>,
     kafka: Option<JoinHandle<()>>,
     phase: watch::Sender<Phase>,
@@ -89,9 +88,9 @@ async fn serve_standalone(settings: Settings, options: Options) -> Result<Server
     };
     let started = bound.start(settings, engine.recovered().cluster, None).await;
     match started {
-        Ok((mut server, service)) => {
+        Ok(mut server) => {
             let broker = Shard::new(engine.clone(), server.phase.subscribe());
-            service.set_shard(engine.shard(), Some(Arc::new(broker)));
+            server.reloader.service.set_shard(engine.shard(), Some(Arc::new(broker)));
             info!(address = %server.address, http = %server.http_address(), epoch = %engine.epoch(), "ready");
             server.engine = Some(engine);
             Ok(server)
@@ -126,8 +125,8 @@ async fn serve_shards(
     let bound = Bound::new(&settings).await?;
     let options = bound.options(&settings, options);
     let advertised = settings.advertise.clone();
-    let started = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await;
-    let (mut server, service) = started?;
+    let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
+    let service = Arc::clone(&server.reloader.service);
     let address = server.connection().advertised(advertised.as_deref());
     Arc::clone(&cluster).join(address).await;
     let stop = CancellationToken::new();
@@ -182,22 +181,23 @@ impl Bound {
         settings: Settings,
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
-    ) -> Result<(Server, Arc<Service>), Error> {
+    ) -> Result<Server, Error> {
         let Self { socket, kafka, http_server, secrets, session_key, phase } = self;
         let http = http_server.address;
         let kafka_address = kafka.as_ref().map(|(_, address)| *address);
         let listening = secrets.store().and_then(|()| {
-            listen(&settings, id, socket, http, kafka_address, phase.subscribe(), cluster)
+            listen(settings, id, socket, http, kafka_address, phase.subscribe(), cluster)
         });
-        let Listening { endpoint, address, connection, service, tls } = match listening {
+        let (reloader, address) = match listening {
             Ok(listening) => listening,
             Err(error) => {
                 http_server.close().await;
                 return Err(error);
             }
         };
+        let Reloader { settings, endpoint, service, tls, .. } = &reloader;
         http_server.start(Started {
-            service: Arc::clone(&service),
+            service: Arc::clone(service),
             tls: tls.subscribe(),
             exposure: Exposure {
                 is_behind_proxy: settings.http_behind_proxy,
@@ -209,41 +209,24 @@ impl Bound {
         let windows =
             transport::WindowBudget::new(settings.half_memory(), settings.connections_max as usize);
         let accepting =
-            tokio::spawn(logmill_quic::accept(Arc::clone(&service), endpoint.clone(), windows));
+            tokio::spawn(logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows));
         let kafka = kafka.map(|(listener, _)| {
             let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
-            let service = Arc::clone(&service);
+            let service = Arc::clone(service);
             tokio::spawn(logmill_kafka::serve(service, listener, tls.subscribe(), advertised))
         });
-        let reloader = Arc::new(Reloader {
-            settings,
-            endpoint: endpoint.clone(),
-            service: Arc::clone(&service),
-            connection,
-            tls,
-        });
-        let server = Server {
+        let reloader = Arc::new(reloader);
+        Ok(Server {
             address,
             reloader,
             engine: None,
             shards: None,
-            endpoint,
             accepting,
             kafka,
             phase,
             http_server,
-        };
-        Ok((server, service))
+        })
     }
-}
-
-struct Listening {
-    endpoint: Endpoint,
-    address: SocketAddr,
-    connection: ConnectionFile,
-    service: Arc<Service>,
-    /// The TLS configuration for TCP clients.
-    tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
 async fn listen_for_kafka(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
@@ -253,19 +236,19 @@ async fn listen_for_kafka(address: SocketAddr) -> Result<(TcpListener, SocketAdd
     Ok((listener, address))
 }
 
-/// Prepares the server's own files and opens the endpoint.
+/// Prepares the server's own files and opens the endpoint, whose address it also returns.
 fn listen(
-    settings: &Settings,
+    settings: Settings,
     id: ClusterId,
     socket: UdpSocket,
     http: SocketAddr,
     kafka: Option<SocketAddr>,
     phase: watch::Receiver<Phase>,
     cluster: Option<Arc<dyn Cluster>>,
-) -> Result<Listening, Error> {
+) -> Result<(Reloader, SocketAddr), Error> {
     let directory = settings.data.join(DIRECTORY);
     private_file::create_directory(&directory)?;
-    let credentials = Credentials::read(settings)?;
+    let credentials = Credentials::read(&settings)?;
     let address =
         socket.local_addr().map_err(|cause| Error::Listen { address: settings.listen, cause })?;
     let data = settings.data.canonicalize();
@@ -291,7 +274,7 @@ fn listen(
     ));
     service.set_operator_tokens(credentials.tokens.hashes);
     let tls = watch::Sender::new(tcp_tls);
-    Ok(Listening { endpoint, address, connection, service, tls })
+    Ok((Reloader { settings, endpoint, service, connection, tls }, address))
 }
 
 impl Server {
@@ -395,9 +378,9 @@ impl Server {
         }
         let fault = Fault::shutting_down();
         let code = VarInt::from_u32(fault.code.number().into());
-        self.endpoint.close(code, fault.text.as_bytes());
+        self.reloader.endpoint.close(code, fault.text.as_bytes());
         // Most connections are closed by then; the others would only repeat the close.
-        let closing = timeout(limits::CLOSE_DEADLINE, self.endpoint.wait_idle());
+        let closing = timeout(limits::CLOSE_DEADLINE, self.reloader.endpoint.wait_idle());
         let _ = tokio::join!(closing, self.http_server.close());
     }
 }
