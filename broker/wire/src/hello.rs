@@ -15,14 +15,8 @@ pub struct Hello {
     /// The client's token.
     pub token: String,
     /// The shard that the connection is for.
-    #[serde(default, skip_serializing_if = "is_first")]
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub shard: ShardId,
-}
-
-/// Whether this is the shard that clients connect to first.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
-fn is_first(shard: &ShardId) -> bool {
-    shard.0 == 0
 }
 
 /// The broker's reply to an accepted [`Hello`].
