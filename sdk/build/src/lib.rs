@@ -14,7 +14,7 @@
 //!
 //! A Rust module is built with the installed `cargo`. If the standard library for
 //! `wasm32-unknown-unknown` is missing, it is installed if allowed; see [`Options`]. This crate
-//! knows nothing of the broker: settings are passed on as text.
+//! never talks to a broker.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
