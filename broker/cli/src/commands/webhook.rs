@@ -76,7 +76,7 @@ pub(crate) struct CreateArgs {
 }
 
 fn parse_order(text: &str) -> Result<Order, String> {
-    match text.parse()? {
+    match text.parse::<Order>().map_err(|error| error.to_string())? {
         Order::None => Err("webhook order must be partition or key".to_owned()),
         order => Ok(order),
     }

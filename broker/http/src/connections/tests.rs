@@ -1,6 +1,7 @@
 //! Tests of the limits on idle, silent and excess connections.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::watch;
 
 use super::*;
 use logmill_service::admission::Admission;
