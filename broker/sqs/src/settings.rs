@@ -232,11 +232,11 @@ impl Attributes {
         }
         self.0.extend(tags.into_iter().map(|(name, value)| (format!("{TAG}{name}"), value)));
         match self.tags().len() {
-            TAGS_MAX.. => Err(Error::new(
+            0..=TAGS_MAX => Ok(()),
+            _ => Err(Error::new(
                 Kind::BadParameter,
-                format!("a queue must have at most {} tags", TAGS_MAX - 1),
+                format!("a queue must have at most {TAGS_MAX} tags"),
             )),
-            _ => Ok(()),
         }
     }
 
@@ -334,5 +334,17 @@ impl AllowPolicy {
             let hint = r#"use {"redrivePermission": "allowAll", "denyAll" or "byQueue", "sourceQueueArns": […]}"#;
             Error::new(Kind::BadAttribute, format!("invalid RedriveAllowPolicy {text}: {hint}"))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_has_at_most_fifty_tags() {
+        let tags = |count| (0..count).map(|tag: u32| (tag.to_string(), String::new())).collect();
+        assert!(Attributes(BTreeMap::new()).set_tags(tags(50)).is_ok());
+        assert!(Attributes(BTreeMap::new()).set_tags(tags(51)).is_err());
     }
 }
