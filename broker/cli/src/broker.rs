@@ -71,7 +71,7 @@ pub(crate) async fn start(
     }
     if settings.restore_from.is_some() {
         return Err(usage(
-            "--restore-from requires a cluster: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
+            "only a cluster can be restored this way: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
         ));
     }
     let log = logmill_log::Settings {

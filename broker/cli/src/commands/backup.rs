@@ -19,8 +19,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// be empty or contain an earlier backup, in which case the backup is incremental. If interrupted,
 /// run it again to resume. To restore, serve a copy of the directory; the broker creates a new
 /// certificate and token there. A cluster's log is always copied in full, to an empty directory on
-/// its owner's machine. If TO is an object store URL, the log seeds a new cluster, which `logmill
-/// serve --store URL` starts; run the backup on the broker's machine.
+/// its owner's machine. If TO is an object store URL, the log seeds a new cluster, which
+/// `logmill serve --store URL` starts; run the backup on the broker's machine.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  logmill backup /mnt/backups/logmill\n\nTo restore:\n  cp -r /mnt/backups/logmill /var/lib/logmill\n  logmill serve --data /var/lib/logmill"
