@@ -25,7 +25,9 @@ use logmill_wire::{
 };
 use quinn::Connection;
 
-use crate::{Client, Error, stream};
+use crate::clock::as_ms;
+use crate::stream::{self, FrameReader, FrameWriter};
+use crate::{Client, Error};
 pub use tokens::AwsToken;
 
 const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
@@ -34,7 +36,10 @@ const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 ///
 /// If the connection is lost, a call is retried on a new one, for up to
 /// [`ConnectOptions::retry_for`](crate::ConnectOptions::retry_for). A call that may already have
-/// had an effect is not retried: it fails with [`Error::OutcomeUnknown`].
+/// had an effect is not retried: it fails with [`Error::OutcomeUnknown`]. Every method can
+/// fail with the connection errors of [`Error`]; each lists only its own.
+///
+/// [`call`](Self::call) runs any operation of [`ops`], including those without a method.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -58,17 +63,11 @@ impl Admin {
 
     /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
     /// the other fields come from the owner of the first shard.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
         self.call_all(ops::Status).await
     }
 
     /// Accepts the system clock of the broker's machine after a jump.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn accept_clock(&self) -> Result<(), Error> {
         self.call(ops::ClockAccept).await
     }
@@ -88,10 +87,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: module refused, with the reason.
     pub async fn upload(&self, module: Bytes) -> Result<ModuleDescription, Error> {
-        match self.send(None, module).await? {
-            Response::Module(module) => Ok(module),
-            _ => Err(unexpected_response()),
-        }
+        typed(self.send(None, module).await?)
     }
 
     /// Uploads a module, or the new value of a dead letter, and returns the response.
@@ -117,9 +113,6 @@ impl Admin {
     }
 
     /// Lists all deployments, by name.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn deployments(&self) -> Result<Vec<DeploymentDescription>, Error> {
         self.call_all(ops::ModuleLs).await
     }
@@ -195,8 +188,7 @@ impl Admin {
         query: LogQuery,
     ) -> Result<Vec<ModuleLogLine>, Error> {
         let LogQuery { after, max, wait } = query;
-        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-        self.call(ops::ModuleLogs { name, after, max, wait_ms }).await
+        self.call(ops::ModuleLogs { name, after, max, wait_ms: as_ms(wait) }).await
     }
 
     /// Runs any operation of [`ops`] on the shard that owns its resource.
@@ -205,7 +197,7 @@ impl Admin {
     /// [`Error::Rejected`] with the broker's reason; see [`Error`] for the others.
     pub async fn call<O: Control>(&self, operation: O) -> Result<O::Response, Error> {
         let effect = operation.effect();
-        self.exchange(operation.into(), effect).await?.try_into().map_err(|_| unexpected_response())
+        typed(self.exchange(operation.into(), effect).await?)
     }
 
     /// Runs an operation on every shard, and merges the responses.
@@ -229,10 +221,11 @@ impl Admin {
 /// Runs an operation without retries.
 async fn call_once<O: Control>(connection: Connection, operation: O) -> Result<O::Response, Error> {
     let effect = operation.effect();
-    exchange(connection, operation.into(), effect)
-        .await?
-        .try_into()
-        .map_err(|_| unexpected_response())
+    typed(exchange(connection, operation.into(), effect).await?)
+}
+
+fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, Error> {
+    response.try_into().map_err(|_| unexpected_response())
 }
 
 async fn exchange(
@@ -241,17 +234,13 @@ async fn exchange(
     effect: Effect,
 ) -> Result<Response, Error> {
     let has_side_effects = matches!(effect, Effect::Write | Effect::Admin);
-    let (mut writer, mut reader) = stream::open(&connection, StreamKind::Control, &request).await?;
-    writer.finish();
-    reader
-        .reply(Accepts::new(&[]))
-        .await
-        .map_err(|error| classify_disconnect(error, has_side_effects))
+    let (writer, reader) = stream::open(&connection, StreamKind::Control, &request).await?;
+    finish(writer, reader, has_side_effects).await
 }
 
 /// Sends an upload once.
 async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result<Response, Error> {
-    let (mut writer, mut reader) = stream::open(&connection, StreamKind::Upload, &upload).await?;
+    let (mut writer, reader) = stream::open(&connection, StreamKind::Upload, &upload).await?;
     while !rest.is_empty() {
         let chunk = rest.split_to(rest.len().min(UPLOAD_CHUNK_BYTES));
         match writer.send_raw(chunk).await {
@@ -261,12 +250,21 @@ async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result
             Err(error) => return Err(Error::from(error).for_unsent()),
         }
     }
-    writer.finish();
     // Uploading an existing module again has no effect.
-    reader
-        .reply(Accepts::new(&[]))
-        .await
-        .map_err(|error| classify_disconnect(error, upload.edit.is_some()))
+    finish(writer, reader, upload.edit.is_some()).await
+}
+
+/// Ends a request and receives its response.
+async fn finish(
+    mut writer: FrameWriter,
+    mut reader: FrameReader,
+    has_side_effects: bool,
+) -> Result<Response, Error> {
+    writer.finish();
+    match reader.reply(Accepts::new(&[])).await {
+        Err(error @ Error::Disconnected { .. }) if has_side_effects => Err(error.for_in_flight()),
+        reply => reply,
+    }
 }
 
 /// Registers a producer, once.
@@ -292,13 +290,6 @@ impl Default for LogQuery {
     /// All lines, up to 1000, without waiting.
     fn default() -> Self {
         Self { after: None, max: logmill_wire::limits::LOG_LINES_MAX, wait: Duration::ZERO }
-    }
-}
-
-fn classify_disconnect(error: Error, has_side_effects: bool) -> Error {
-    match error {
-        Error::Disconnected { .. } if has_side_effects => error.for_in_flight(),
-        other => other,
     }
 }
 

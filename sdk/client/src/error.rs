@@ -221,13 +221,8 @@ impl Error {
 
 impl From<Fault> for Error {
     fn from(fault: Fault) -> Self {
-        Self::Rejected {
-            code: fault.code,
-            index: fault.index,
-            retryable: fault.retryable,
-            no_side_effects: fault.no_side_effects,
-            text: fault.text,
-        }
+        let Fault { code, index, retryable, no_side_effects, text, .. } = fault;
+        Self::Rejected { code, index, retryable, no_side_effects, text }
     }
 }
 

@@ -136,8 +136,7 @@ pub(crate) fn host_of(address: &str) -> &str {
 }
 
 fn failed(options: &ConnectOptions, reason: String) -> Error {
-    let address = options.address.clone();
-    let origin = options.origin.clone();
+    let ConnectOptions { address, origin, .. } = options.clone();
     Error::Connect { address, origin, reason, is_rejected: false }
 }
 
@@ -179,8 +178,7 @@ fn handshake_failed(
         ConnectionError::ConnectionClosed(close) => is_alert(close.error_code),
         _ => false,
     };
-    let address = options.address.clone();
-    let origin = options.origin.clone();
+    let ConnectOptions { address, origin, .. } = options.clone();
     Error::Connect { address, origin, reason, is_rejected }
 }
 

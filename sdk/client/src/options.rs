@@ -172,8 +172,7 @@ impl ConnectOptions {
             _ => file.trust(),
         };
         let token = file.token.unwrap_or_else(|| self.token.clone());
-        let address = file.address;
-        let server_name = file.server_name;
+        let ConnectionFile { address, server_name, .. } = file;
         Self { address, server_name, trust, token, ..self.clone() }
     }
 
@@ -203,12 +202,9 @@ impl From<ConnectionFile> for ConnectOptions {
     /// The token is empty if the file has none.
     fn from(file: ConnectionFile) -> Self {
         let trust = file.trust();
-        let options = Self::new(file.address, trust, file.token.unwrap_or_default());
-        let server_name = file.server_name;
-        let path = Some(PathBuf::from(&file.path));
-        let http = file.http;
-        let data = file.data;
-        Self { server_name, http, data, file: path, ..options.origin(file.path) }
+        let ConnectionFile { address, token, server_name, http, data, path, .. } = file;
+        let options = Self::new(address, trust, token.unwrap_or_default()).origin(&path);
+        Self { server_name, http, data, file: Some(path.into()), ..options }
     }
 }
 

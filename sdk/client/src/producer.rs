@@ -95,7 +95,6 @@ impl Drop for Handle {
 
 impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // A poisoned queue is consistent: no method leaves it half changed.
         self.queue.lock()
     }
 }

@@ -29,9 +29,8 @@ pub(crate) struct Retry {
 impl Retry {
     /// Fails after `limit` without success.
     pub(crate) fn new(client: Client, limit: Duration) -> Self {
-        let failing_since = None;
-        let done = None;
-        Self { client, limit, failing_since, last_attempt: Instant::now(), wait: WAIT_MIN, done }
+        let last_attempt = Instant::now();
+        Self { client, limit, failing_since: None, last_attempt, wait: WAIT_MIN, done: None }
     }
 
     /// Records a success: resets the time limit and the backoff.

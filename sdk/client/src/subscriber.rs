@@ -89,17 +89,15 @@ impl Subscriber {
             client.admin().topic(options.topic.clone()).await?;
             let member = Member::new(client, group, &options.topic);
             let progress = Arc::<Progress>::default();
-            let reader = member.clone();
             let reader = GroupReader {
-                member: reader,
+                member: member.clone(),
                 options,
                 events: Some(sender),
                 progress: Arc::clone(&progress),
             };
             let task = tokio::spawn(reader.run());
-            let mut subscriber = Self::new(events);
-            subscriber.membership = Some(Membership { member, progress, task });
-            return Ok(subscriber);
+            let membership = Some(Membership { member, progress, task });
+            return Ok(Self { membership, ..Self::new(events) });
         }
         let partitions = match options.partition {
             Some(partition) => partition..partition.saturating_add(1),
@@ -163,12 +161,9 @@ impl Subscriber {
         self.finish();
         self.records.clear();
         loop {
-            let batch = self.receive().await?;
-            if batch
-                .as_ref()
-                .map_or(true, |batch| self.begin(batch.partition, batch.envelope.end_offset()))
-            {
-                return Some(batch);
+            match self.receive().await? {
+                Ok(batch) if !self.begin(batch.partition, batch.envelope.end_offset()) => {}
+                received => return Some(received),
             }
         }
     }

@@ -10,6 +10,7 @@ use logmill_wire::{Disposition, LeaseId, LeasedRecords, QueuePoll, QueueReply, S
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
+use crate::clock::as_ms;
 use crate::{Admin, Error};
 
 /// Long-poll timeout of a request for records.
@@ -43,10 +44,6 @@ impl WorkerOptions {
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         Self { lease: lease.max(Duration::from_secs(1)), ..self }
-    }
-
-    fn lease_ms(&self) -> u64 {
-        u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -198,7 +195,7 @@ impl Worker {
                 Event::Settled(reply) => {
                     answers.extend(unstored(settling.take(), reply?.outcomes).await);
                 }
-                Event::Extend => answers.extend(jobs.extend(&self.options)),
+                Event::Extend => answers.extend(jobs.extend(self.options.lease)),
                 Event::Stop => {
                     is_stopping = true;
                     // The poll's settlements may not have arrived, so resend them.
@@ -212,8 +209,8 @@ impl Worker {
         let poll = QueuePoll {
             answers: answers.clone(),
             max: u32::try_from(records).unwrap_or(u32::MAX).min(QueuePoll::RECORDS_MAX),
-            wait_ms: if records > 0 { WAIT.as_millis() as u64 } else { 0 },
-            lease_ms: Some(self.options.lease_ms()),
+            wait_ms: if records > 0 { as_ms(WAIT) } else { 0 },
+            lease_ms: Some(as_ms(self.options.lease)),
             ..QueuePoll::new(self.options.queue.clone())
         };
         Poll { answers, is_repeated: false, reply: Box::pin(self.admin.poll_queue(poll)) }
@@ -240,7 +237,8 @@ async fn unstored(
     sent: Option<Poll<'_>>,
     outcomes: Vec<SettleOutcome>,
 ) -> Vec<(LeaseId, Disposition)> {
-    let (mut unstored, Some(sent)) = (Vec::new(), sent) else { return Vec::new() };
+    let Some(sent) = sent else { return Vec::new() };
+    let mut unstored = Vec::new();
     for (answer, outcome) in sent.answers.into_iter().zip(outcomes) {
         match outcome {
             SettleOutcome::Done => {}
@@ -295,13 +293,12 @@ impl Jobs {
     }
 
     /// Extends the leases of long-running calls.
-    fn extend(&mut self, options: &WorkerOptions) -> Vec<(LeaseId, Disposition)> {
+    fn extend(&mut self, duration: Duration) -> Vec<(LeaseId, Disposition)> {
         let now = Instant::now();
-        let lease_ms = options.lease_ms();
         let due = self.leases.values_mut().filter(|(_, at)| *at <= now);
         due.map(|(lease, at)| {
-            *at = now + options.lease / 2;
-            (*lease, Disposition::Extend { lease_ms })
+            *at = now + duration / 2;
+            (*lease, Disposition::Extend { lease_ms: as_ms(duration) })
         })
         .collect()
     }

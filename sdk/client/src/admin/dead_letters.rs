@@ -24,9 +24,7 @@ impl Admin {
         range: Range<Offset>,
         max: u32,
     ) -> Result<DeadLettersPage, Error> {
-        let from = range.start;
-        let to = Some(range.end);
-        self.call(ops::DlqLs { name, partition, from, to, max }).await
+        self.call(ops::DlqLs { name, partition, from: range.start, to: Some(range.end), max }).await
     }
 
     /// Sends open dead letters back to their deployment, as far as its lanes have room; at most 256
@@ -69,9 +67,8 @@ impl Admin {
         edit: DeadLetterEdit,
         value: Bytes,
     ) -> Result<Offset, Error> {
-        match self.send(Some(edit), value).await? {
-            Response::Edited(offset) => Ok(offset),
-            _ => Err(unexpected_response()),
-        }
+        let response = self.send(Some(edit), value).await?;
+        let Response::Edited(offset) = response else { return Err(unexpected_response()) };
+        Ok(offset)
     }
 }

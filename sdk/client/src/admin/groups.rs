@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{GroupName, Offset, StartPosition};
-use logmill_wire::{
-    ErrorCode, GroupAssignment, GroupDescription, GroupPoll, GroupReset, MovedOffset,
-    TopicPartition, ops,
-};
+use logmill_model::{GroupName, StartPosition};
+use logmill_wire::{ErrorCode, GroupDescription, GroupReset, MovedOffset, ops};
 
 use super::call_once;
 use crate::subscriber::position;
@@ -14,9 +11,6 @@ use crate::{Admin, Error, SubscribeOptions};
 
 impl Admin {
     /// Lists all groups, by name.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn groups(&self) -> Result<Vec<GroupDescription>, Error> {
         let mut groups = self.call(ops::GroupLs).await?;
         for group in &mut groups {
@@ -30,8 +24,7 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown group.
     pub async fn group(&self, group: GroupName) -> Result<GroupDescription, Error> {
-        let request = ops::GroupDescribe { group };
-        let mut group = self.call(request).await?;
+        let mut group = self.call(ops::GroupDescribe { group }).await?;
         self.fill_end_offsets(&mut group).await?;
         Ok(group)
     }
@@ -81,8 +74,7 @@ impl Admin {
             let options = SubscribeOptions::new(reset.topic.clone()).from(to);
             let to = StartPosition::Offset(position(owner, &options, partition).await?);
             let reset = GroupReset { partition: Some(partition), to, ..reset.clone() };
-            let done = self.call(ops::GroupReset(reset)).await;
-            moved.extend(done?);
+            moved.extend(self.call(ops::GroupReset(reset)).await?);
         }
         Ok(moved)
     }
@@ -93,24 +85,5 @@ impl Admin {
     /// [`Error::Rejected`]: unknown group, bad request if the group has members.
     pub async fn delete_group(&self, group: GroupName) -> Result<(), Error> {
         self.call(ops::GroupDelete { group }).await
-    }
-
-    /// Reports the partitions that a member owns and returns its assignment.
-    pub(crate) async fn poll_group(&self, poll: GroupPoll) -> Result<GroupAssignment, Error> {
-        self.call(ops::GroupPoll(poll)).await
-    }
-
-    /// Commits the offsets of the next records to process.
-    pub(crate) async fn commit_group(
-        &self,
-        group: GroupName,
-        member: Option<String>,
-        offsets: Vec<(TopicPartition, Offset)>,
-    ) -> Result<(), Error> {
-        self.call(ops::GroupCommit { group, member, offsets }).await
-    }
-
-    pub(crate) async fn leave_group(&self, group: GroupName, member: String) -> Result<(), Error> {
-        self.call(ops::GroupLeave { group, member }).await
     }
 }

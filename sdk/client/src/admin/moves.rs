@@ -1,11 +1,14 @@
 //! Moving a topic between the shards of a cluster.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use logmill_model::{Offset, ShardId, StartPosition, TopicName};
 use logmill_wire::limits::COPY_BYTES_MAX;
 use logmill_wire::{
     Data, Frame, MoveStep, Response, TopicDescription, TopicPartition, Upload, ops,
 };
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::{call_once, send, unexpected_response};
@@ -73,37 +76,28 @@ async fn copy(
     topic: &TopicDescription,
     mut copied: Vec<Offset>,
 ) -> Result<Vec<Offset>, Error> {
+    let slots = Arc::new(Semaphore::new(CONCURRENT_PARTITIONS_MAX));
     let mut copying = JoinSet::new();
-    for partition in &topic.partitions {
+    for (partition, next) in topic.partitions.iter().zip(&copied) {
         let index = partition.partition as usize;
-        let Some(next) = copied.get(index).map(|next| *next.max(&partition.start)) else {
-            continue;
-        };
+        let next = partition.start.max(*next);
         if next >= partition.end {
             continue;
-        }
-        if copying.len() >= CONCURRENT_PARTITIONS_MAX
-            && let Some(done) = copying.join_next().await
-        {
-            record_progress(&mut copied, done)?;
         }
         let to = TopicPartition { topic: topic.name.clone(), partition: partition.partition };
         let source = source.clone();
         let target = target.clone();
-        copying.spawn(async move { (index, copy_partition(&source, &target, to, next).await) });
+        let slots = Arc::clone(&slots);
+        copying.spawn(async move {
+            let _slot = slots.acquire().await;
+            (index, copy_partition(&source, &target, to, next).await)
+        });
     }
     while let Some(done) = copying.join_next().await {
-        record_progress(&mut copied, done)?;
+        let (index, end) = done.map_err(|error| Error::Options(error.to_string()))?;
+        copied[index] = end?;
     }
     Ok(copied)
-}
-
-type Copied = Result<(usize, Result<Offset, Error>), tokio::task::JoinError>;
-
-fn record_progress(copied: &mut [Offset], done: Copied) -> Result<(), Error> {
-    let (index, end) = done.map_err(|error| Error::Options(error.to_string()))?;
-    copied[index] = end?;
-    Ok(())
 }
 
 async fn copy_partition(
@@ -124,7 +118,7 @@ async fn copy_partition(
         });
         let is_full = frames.len() >= COPY_BYTES || batches >= COPY_BATCHES;
         if batches > 0 && (is_full || frame.is_none()) {
-            next = target.copy_to(&to, frames.split().freeze()).await?;
+            next = append_copy(target, &to, frames.split().freeze()).await?;
             batches = 0;
         }
         let Some(frame) = frame else { return Ok(next) };
@@ -133,12 +127,10 @@ async fn copy_partition(
     }
 }
 
-impl Client {
-    /// Appends copied batches. On a retry, batches that already exist are skipped.
-    async fn copy_to(&self, to: &TopicPartition, frames: Bytes) -> Result<Offset, Error> {
-        let upload = Upload { length: frames.len() as u64, edit: None, copy: Some(to.clone()) };
-        let sent = self.run(|connection| send(connection, upload.clone(), frames.clone())).await?;
-        let Response::Copied(end) = sent else { return Err(unexpected_response()) };
-        Ok(end)
-    }
+/// Appends copied batches. On a retry, batches that already exist are skipped.
+async fn append_copy(client: &Client, to: &TopicPartition, frames: Bytes) -> Result<Offset, Error> {
+    let upload = Upload { length: frames.len() as u64, edit: None, copy: Some(to.clone()) };
+    let sent = client.run(|connection| send(connection, upload.clone(), frames.clone())).await?;
+    let Response::Copied(end) = sent else { return Err(unexpected_response()) };
+    Ok(end)
 }

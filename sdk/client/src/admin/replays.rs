@@ -39,9 +39,6 @@ impl Admin {
     }
 
     /// Lists the replays that are kept, oldest first.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn replays(&self) -> Result<Vec<ReplayDescription>, Error> {
         self.call_all(ops::ReplayLs).await
     }

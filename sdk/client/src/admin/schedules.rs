@@ -35,9 +35,6 @@ impl Admin {
     }
 
     /// Lists the next delayed records (at most `max`, up to 1000) and their total count.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn schedules(
         &self,
         topic: Option<TopicName>,
@@ -55,9 +52,6 @@ impl Admin {
     }
 
     /// Cancels a delayed record. Returns whether it was still pending.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn cancel_schedule(&self, id: ScheduleId) -> Result<bool, Error> {
         self.call(ops::ScheduleCancel { id }).await
     }
@@ -71,9 +65,6 @@ impl Admin {
     }
 
     /// Lists the cron entries, by name.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn crons(&self) -> Result<Vec<CronDescription>, Error> {
         self.call_all(ops::CronLs).await
     }
@@ -86,14 +77,11 @@ impl Admin {
         let mut not_found = None;
         // The entry is stored in the shard of its topic.
         for client in self.client.all_shards().await? {
-            let admin = client.admin();
-            let request = ops::CronDelete { name: name.clone() };
-            match admin.call(request).await {
-                Ok(_) => return Ok(()),
+            match client.admin().call(ops::CronDelete { name: name.clone() }).await {
                 Err(error @ Error::Rejected { code: ErrorCode::BadRequest, .. }) => {
                     not_found = Some(error);
                 }
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
         Err(not_found.unwrap_or_else(crate::admin::unexpected_response))

@@ -5,6 +5,7 @@ use std::time::Duration;
 use logmill_model::{Rights, TokenDescription, TokenName};
 use logmill_wire::{ClusterDescription, ops};
 
+use crate::clock::as_ms;
 use crate::{Admin, Error};
 
 /// The secrets of a new token with an access key.
@@ -17,10 +18,6 @@ pub struct AwsToken {
     pub access_key: String,
     /// The AWS secret access key.
     pub secret_key: String,
-}
-
-fn as_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Admin {
@@ -36,10 +33,9 @@ impl Admin {
         ttl: Option<Duration>,
         replace: bool,
     ) -> Result<String, Error> {
-        let ttl_ms = ttl.map(as_ms);
-        self.call(ops::TokenCreate { name, rights, ttl_ms, aws: false, replace })
-            .await
-            .map(|created| created.token)
+        let request =
+            ops::TokenCreate { name, rights, ttl_ms: ttl.map(as_ms), aws: false, replace };
+        Ok(self.call(request).await?.token)
     }
 
     /// Creates a token that also has an access key, for clients of the broker's SQS API.
@@ -53,8 +49,7 @@ impl Admin {
         ttl: Option<Duration>,
         replace: bool,
     ) -> Result<AwsToken, Error> {
-        let ttl_ms = ttl.map(as_ms);
-        let request = ops::TokenCreate { name, rights, ttl_ms, aws: true, replace };
+        let request = ops::TokenCreate { name, rights, ttl_ms: ttl.map(as_ms), aws: true, replace };
         let ops::CreatedToken { token, access_key, secret_key, .. } = self.call(request).await?;
         Ok(AwsToken {
             token,
@@ -64,9 +59,6 @@ impl Admin {
     }
 
     /// Lists all tokens, by name, without their secrets.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn tokens(&self) -> Result<Vec<TokenDescription>, Error> {
         self.call(ops::TokenLs).await
     }

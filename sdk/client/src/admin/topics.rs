@@ -23,7 +23,7 @@ impl Admin {
     /// Creates a topic that keeps all its records.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: topic exists, bad request. See [`Error`] for errors of all calls.
+    /// [`Error::Rejected`]: topic exists, bad request.
     pub async fn create_topic(
         &self,
         topic: TopicName,
@@ -90,9 +90,6 @@ impl Admin {
     }
 
     /// Lists all topics, by name.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn topics(&self) -> Result<Vec<TopicDescription>, Error> {
         self.call_all(ops::TopicLs).await
     }

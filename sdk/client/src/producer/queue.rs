@@ -263,9 +263,8 @@ impl Queue {
             self.queues[part.partition as usize].launch(part, self.idempotent);
         }
         let parts = batch.parts.clone();
-        let compression = self.compression;
         self.sent.insert(request, batch);
-        Outgoing { request, parts, compression }
+        Outgoing { request, parts, compression: self.compression }
     }
 
     /// No more records will be pushed.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{Compression, ProducerIdentity, ProducerName};
+use logmill_model::{Compression, ProducerName};
 use logmill_wire::{Accepts, ErrorCode, Frame, ProduceOpen, ProduceOpened, StreamKind};
 use quinn::Connection;
 use tokio::time::timeout;
@@ -42,13 +42,6 @@ pub(super) struct Stream {
     reader: FrameReader,
 }
 
-impl BatchSender {
-    /// Whether the producer still has to register.
-    pub(super) fn is_unregistered(&self) -> bool {
-        self.idempotent && self.open.producer.is_none()
-    }
-}
-
 /// Opens a stream. Also returns the topic's number of partitions.
 pub(super) async fn open(
     connection: Connection,
@@ -84,7 +77,7 @@ async fn ensure_registered(
     sender: &mut BatchSender,
     mut stream: Stream,
 ) -> Result<Stream, Error> {
-    while sender.is_unregistered() && !shared.queue().is_settled() {
+    while sender.idempotent && sender.open.producer.is_none() && !shared.queue().is_settled() {
         if shared.queue().is_idle() {
             tokio::select! {
                 () = shared.work.notified() => continue,
@@ -134,8 +127,7 @@ async fn resume(
     retry.wait(error).await?;
     if must_register {
         let register = |connection| register_producer(connection, name.clone());
-        let identity: ProducerIdentity = retry.run(is_transient, register).await?;
-        opening.producer = Some(identity);
+        opening.producer = Some(retry.run(is_transient, register).await?);
     }
     let (stream, _) =
         retry.run(is_transient, |connection| open(connection, opening.clone())).await?;

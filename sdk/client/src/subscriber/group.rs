@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{GroupName, Offset, StartPosition, TopicName};
-use logmill_wire::{ErrorCode, GroupAssignment, GroupPoll, TopicPartition};
+use logmill_wire::{ErrorCode, GroupAssignment, GroupPoll, TopicPartition, ops};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SetOnce, mpsc};
 use tokio::task::JoinSet;
@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::SubscribeOptions;
 use super::partition_reader::{Event, ReturnedCredit};
+use crate::clock::as_ms;
 use crate::retry::Retry;
 use crate::{Client, Error};
 use reading::Reading;
@@ -95,10 +96,6 @@ impl Progress {
         let _ = self.closed.set(());
     }
 
-    async fn closed(&self) {
-        self.closed.wait().await;
-    }
-
     /// Registers a partition whose reader has not started yet.
     fn expect(&self, partition: u32) {
         let track = Track { reader: None, next: Offset::ZERO, committed: Some(Offset::ZERO) };
@@ -145,12 +142,8 @@ impl Progress {
     async fn wait_until_finished(&self, partitions: &[u32]) {
         loop {
             let changed = self.changed.notified();
-            let is_busy = self
-                .tracks
-                .lock()
-                .current
-                .is_some_and(|(partition, _)| partitions.contains(&partition));
-            if !is_busy {
+            let current = self.tracks.lock().current;
+            if current.is_none_or(|(partition, _)| !partitions.contains(&partition)) {
                 return;
             }
             changed.await;
@@ -170,13 +163,12 @@ impl Progress {
         }
         let named =
             offsets.iter().map(|(partition, next)| (member.partition(*partition), *next)).collect();
-        let id = Some(member.id.clone());
-        let member = member.clone();
+        let Member { client, group, id, .. } = member.clone();
         // Runs to completion even if the caller is canceled; a later commit could otherwise
         // overtake it.
         let committing = tokio::spawn(async move {
             let _guard = guard;
-            member.client.admin().commit_group(member.group, id, named).await
+            client.admin().call(ops::GroupCommit { group, member: Some(id), offsets: named }).await
         });
         committing.await.unwrap_or_else(|error| Err(Error::Options(error.to_string())))?;
         let mut tracks = self.tracks.lock();
@@ -229,15 +221,16 @@ impl GroupReader {
         let errors = self.events.as_ref().map(mpsc::Sender::downgrade);
         let result = tokio::select! {
             result = self.read() => result,
-            () = progress.closed() => Ok(()),
+            _ = progress.closed.wait() => Ok(()),
         };
         if self.options.commits
             && let Err(error) = progress.commit(&self.member).await
         {
             tracing::warn!(%error, "the last offset commit failed; its records will be redelivered");
         }
+        let Member { client, group, id: member, .. } = self.member;
         // On failure, the broker removes the member after the session timeout.
-        let _ = self.member.client.admin().leave_group(self.member.group, self.member.id).await;
+        let _ = client.admin().call(ops::GroupLeave { group, member }).await;
         if let (Err(error), Some(errors)) = (result, errors.and_then(|sender| sender.upgrade())) {
             // Sending fails if the subscriber was dropped.
             let _ = errors.send(Err(error)).await;
@@ -293,9 +286,9 @@ impl GroupReader {
             client: client.name().to_owned(),
             topics: vec![topic.clone()],
             owned: owned.iter().map(|partition| self.member.partition(*partition)).collect(),
-            wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
+            wait_ms: as_ms(wait),
         };
-        client.admin().poll_group(poll).await
+        client.admin().call(ops::GroupPoll(poll)).await
     }
 
     /// Stops and starts readers; returns whether there was nothing to do.
@@ -305,11 +298,9 @@ impl GroupReader {
         readers: &mut Readers,
         slots: &Arc<Semaphore>,
     ) -> Result<bool, Error> {
-        let assigned: BTreeMap<u32, Option<Offset>> = assignment
-            .partitions
-            .into_iter()
-            .map(|(assigned, offset)| (assigned.partition, offset))
-            .collect();
+        let assigned = assignment.partitions.into_iter();
+        let assigned: BTreeMap<_, _> =
+            assigned.map(|(at, offset)| (at.partition, offset)).collect();
         let owned = self.progress.partitions();
         let moved: Vec<u32> =
             owned.iter().copied().filter(|partition| !assigned.contains_key(partition)).collect();

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::partition_reader::Event;
 use super::{SubscribeOptions, open_reader};
+use crate::clock::as_ms;
 use crate::retry::Retry;
 use crate::{Client, Error};
 
@@ -113,7 +114,7 @@ impl RoundRobinReader {
 
     /// Makes a relative start position refer to the time when the subscription was opened.
     fn since_opened(&self, from: StartPosition) -> StartPosition {
-        let elapsed = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed = as_ms(self.opened.elapsed());
         match from {
             StartPosition::Ago(ms) => StartPosition::Ago(ms.saturating_add(elapsed)),
             other => other,
