@@ -1,31 +1,25 @@
 //! Administration of topics, deployments and the broker.
 
 mod dead_letters;
+mod deployments;
 mod groups;
 mod moves;
-mod queues;
 mod replays;
 mod schedules;
 mod tokens;
 pub(crate) mod topics;
-mod versions;
-mod webhooks;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
-use logmill_model::{
-    BackupReport, DeploymentName, ModuleDescription, ProducerIdentity, ProducerName,
-};
+use logmill_model::{BackupReport, ModuleDescription, ProducerIdentity, ProducerName};
 use logmill_wire::{
-    Accepts, BrokerStatus, Control, DeadLetterEdit, DeployRequest, Deployed, DeploymentDescription,
-    Effect, ErrorCode, Fault, ModuleLogLine, MovedLane, Request, ResetRequest, Response, Sharded,
-    SkippedLane, StateEntry, StateQuery, StreamKind, Upload, ops,
+    Accepts, BrokerStatus, Control, DeadLetterEdit, Effect, ErrorCode, Fault, Request, Response,
+    Sharded, StreamKind, Upload, ops,
 };
 use quinn::Connection;
 
-use crate::clock::as_ms;
 use crate::stream::{self, FrameReader, FrameWriter};
 use crate::{Client, Error};
 pub use tokens::AwsToken;
@@ -102,93 +96,6 @@ impl Admin {
         }
         let upload = Upload { length: bytes.len() as u64, edit, copy: None };
         self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
-    }
-
-    /// Deploys an uploaded module, or a new version of a deployment.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown module, deployment refused.
-    pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
-        self.call(ops::ModuleDeploy(Box::new(request))).await
-    }
-
-    /// Lists all deployments, by name.
-    pub async fn deployments(&self) -> Result<Vec<DeploymentDescription>, Error> {
-        self.call_all(ops::ModuleLs).await
-    }
-
-    /// Describes a deployment.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn deployment(&self, name: DeploymentName) -> Result<DeploymentDescription, Error> {
-        self.call(ops::ModuleDescribe { name }).await
-    }
-
-    /// Pauses a deployment until it is resumed.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn pause(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModulePause { name }).await
-    }
-
-    /// Resumes a deployment. A lane stays lost if retention removed its next record.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModuleResume { name, skip_lost: false }).await.map(drop)
-    }
-
-    /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn resume_skipping_lost(
-        &self,
-        name: DeploymentName,
-    ) -> Result<Vec<SkippedLane>, Error> {
-        self.call(ops::ModuleResume { name, skip_lost: true }).await.map(Option::unwrap_or_default)
-    }
-
-    /// Resets cursors of a deployment. Parked records are cleared.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, a position that does not exist, an offset for more
-    /// than one lane.
-    pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
-        self.call(ops::ModuleReset(request)).await
-    }
-
-    /// Deletes a deployment with its cursors. Its topics are kept.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
-        self.call(ops::ModuleDelete { name }).await
-    }
-
-    /// Reads a page of module state, by lane and key; an empty page is the end. The next page
-    /// starts `after` the last entry of this one.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment, unknown topic; corrupt if some state may be lost.
-    pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
-        self.call(ops::ModuleState(query)).await
-    }
-
-    /// Reads a deployment's log.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: unknown deployment.
-    pub async fn module_logs(
-        &self,
-        name: DeploymentName,
-        query: LogQuery,
-    ) -> Result<Vec<ModuleLogLine>, Error> {
-        let LogQuery { after, max, wait } = query;
-        self.call(ops::ModuleLogs { name, after, max, wait_ms: as_ms(wait) }).await
     }
 
     /// Runs any operation of [`ops`] on the shard that owns its resource.

@@ -5,7 +5,8 @@ use logmill_model::{
     TopicPolicy,
 };
 use logmill_wire::{
-    Fault, Frame, Hello, Message, PartitionDescription, TopicDescription, Welcome, ops,
+    Fault, Frame, Hello, Message, ModuleLogLine, PartitionDescription, TopicDescription, Welcome,
+    ops,
 };
 
 use super::*;

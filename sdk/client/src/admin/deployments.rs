@@ -1,0 +1,175 @@
+//! Deployments: modules, queues and webhooks.
+
+use logmill_model::{DeploymentName, LimitsChange, ModuleLimits};
+use logmill_wire::{
+    CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine, MovedLane,
+    QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry, StateQuery,
+    VersionDescription, WebhookSecret, ops,
+};
+
+use crate::clock::as_ms;
+use crate::{Admin, Error, LogQuery};
+
+impl Admin {
+    /// Deploys an uploaded module, or a new version of a deployment.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown module, deployment refused.
+    pub async fn deploy(&self, request: DeployRequest) -> Result<Deployed, Error> {
+        self.call(ops::ModuleDeploy(Box::new(request))).await
+    }
+
+    /// Lists all deployments, by name.
+    pub async fn deployments(&self) -> Result<Vec<DeploymentDescription>, Error> {
+        self.call_all(ops::ModuleLs).await
+    }
+
+    /// Describes a deployment.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn deployment(&self, name: DeploymentName) -> Result<DeploymentDescription, Error> {
+        self.call(ops::ModuleDescribe { name }).await
+    }
+
+    /// Pauses a deployment until it is resumed.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn pause(&self, name: DeploymentName) -> Result<(), Error> {
+        self.call(ops::ModulePause { name }).await
+    }
+
+    /// Resumes a deployment. A lane stays lost if retention removed its next record.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn resume(&self, name: DeploymentName) -> Result<(), Error> {
+        self.call(ops::ModuleResume { name, skip_lost: false }).await.map(drop)
+    }
+
+    /// Resumes a deployment, and its lost lanes after the removed records. Returns these lanes.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn resume_skipping_lost(
+        &self,
+        name: DeploymentName,
+    ) -> Result<Vec<SkippedLane>, Error> {
+        self.call(ops::ModuleResume { name, skip_lost: true }).await.map(Option::unwrap_or_default)
+    }
+
+    /// Resets cursors of a deployment. Parked records are cleared.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, a position that does not exist, an offset for more
+    /// than one lane.
+    pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
+        self.call(ops::ModuleReset(request)).await
+    }
+
+    /// Deletes a deployment with its cursors. Its topics are kept.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
+        self.call(ops::ModuleDelete { name }).await
+    }
+
+    /// Reads a page of module state, by lane and key; an empty page is the end. The next page
+    /// starts `after` the last entry of this one.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, unknown topic; corrupt if some state may be lost.
+    pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
+        self.call(ops::ModuleState(query)).await
+    }
+
+    /// Reads a deployment's log.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn module_logs(
+        &self,
+        name: DeploymentName,
+        query: LogQuery,
+    ) -> Result<Vec<ModuleLogLine>, Error> {
+        let LogQuery { after, max, wait } = query;
+        self.call(ops::ModuleLogs { name, after, max, wait_ms: as_ms(wait) }).await
+    }
+
+    /// Lists the versions of a deployment, newest first.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment.
+    pub async fn versions(&self, name: DeploymentName) -> Result<Vec<VersionDescription>, Error> {
+        self.call(ops::ModuleVersions { name }).await
+    }
+
+    /// Returns the settings that differ between two versions.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment; deployment refused if a version is not kept.
+    pub async fn compare_versions(
+        &self,
+        name: DeploymentName,
+        from: u32,
+        to: u32,
+    ) -> Result<Vec<SettingChange>, Error> {
+        self.call(ops::ModuleDiff { name, from, to }).await
+    }
+
+    /// Activates an earlier version; None is the one before the active one.
+    /// Removing a source that has module state or unprocessed records must be `confirmed`.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment; deployment refused if the version is not kept.
+    pub async fn rollback(
+        &self,
+        name: DeploymentName,
+        to: Option<u32>,
+        confirmed: bool,
+    ) -> Result<Deployed, Error> {
+        self.call(ops::ModuleRollback { name, to, confirmed }).await
+    }
+
+    /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;
+    /// None keeps a limit. Returns all limits.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, deployment refused.
+    pub async fn set_limits(
+        &self,
+        name: DeploymentName,
+        change: LimitsChange,
+    ) -> Result<ModuleLimits, Error> {
+        let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
+        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes }).await
+    }
+
+    /// Settles this client's leases and leases more records. Applications normally use a
+    /// [`Worker`](crate::Worker) instead.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, or bad request if it is not a queue.
+    pub async fn poll_queue(&self, poll: QueuePoll) -> Result<QueueReply, Error> {
+        self.call(ops::QueuePoll(Box::new(poll))).await
+    }
+
+    /// Creates a webhook, which sends each record of its topics to a URL. The secret is returned
+    /// only by this call.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: deployment refused, with the reason.
+    pub async fn create_webhook(&self, webhook: CreateWebhook) -> Result<WebhookSecret, Error> {
+        self.call(ops::WebhookCreate(Box::new(webhook))).await
+    }
+
+    /// Replaces the secret of a webhook. Requests are signed with both for a day.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, or deployment refused if it is not a webhook.
+    pub async fn rotate_webhook(&self, name: DeploymentName) -> Result<WebhookSecret, Error> {
+        self.call(ops::WebhookRotate { name }).await
+    }
+}
