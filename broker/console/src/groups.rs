@@ -39,11 +39,6 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     render(&List { frame, groups, deployments })
 }
 
-/// Returns a group's total lag.
-fn lag(group: &GroupDescription) -> u64 {
-    group.partitions.iter().map(|partition| partition.lag).sum()
-}
-
 #[derive(Template)]
 #[template(path = "group.html")]
 struct Show {

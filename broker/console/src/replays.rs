@@ -90,11 +90,7 @@ async fn list(
 
 /// How much of a replay is done, in percent.
 fn progress(replay: &ReplayDescription) -> u64 {
-    let sum = |field: fn(&logmill_wire::ReplayPartition) -> u64| {
-        replay.partitions.iter().map(field).sum::<u64>()
-    };
-    let all = sum(|range| range.from.distance_to(range.to));
-    let handled = sum(|range| range.from.distance_to(range.next));
+    let (handled, all) = replay.progress();
     (100 * handled).checked_div(all).unwrap_or(100)
 }
 
@@ -207,10 +203,7 @@ impl From<&ReplayDifference> for Difference {
 }
 
 fn outcome(outcome: &ReplayOutcome) -> String {
-    let mut lines = vec![match &outcome.detail {
-        Some(detail) => format!("{}: {detail}", outcome.verdict),
-        None => outcome.verdict.to_string(),
-    }];
+    let mut lines = vec![outcome.to_string()];
     for output in &outcome.outputs {
         lines.push(format!("→ {} {}", output.topic, value::preview(output.key.as_deref())));
         lines.push(value::text(output.value.as_deref()));

@@ -33,12 +33,9 @@ async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     render(&List { frame: Frame::new(&*broker, "/topics", "Topics"), topics })
 }
 
-/// The number of records in a topic, and their bytes.
-fn size(topic: &TopicDescription) -> (u64, u64) {
-    let partitions = topic.partitions.iter();
-    partitions.fold((0, 0), |(records, bytes), partition| {
-        (records + partition.records(), bytes + partition.bytes)
-    })
+/// The stored size of a topic, in bytes.
+fn bytes(topic: &TopicDescription) -> u64 {
+    topic.partitions.iter().map(|partition| partition.bytes).sum()
 }
 
 #[derive(Template)]
@@ -46,7 +43,6 @@ fn size(topic: &TopicDescription) -> (u64, u64) {
 struct Show {
     frame: Frame,
     topic: TopicDescription,
-    size: (u64, u64),
     wanted: RecordQuery,
     list: RecordList,
     readers: Vec<DeploymentDescription>,
@@ -64,8 +60,7 @@ async fn show(
     let mut readers = broker.call_all(ops::ModuleLs).await.unwrap_or_default();
     readers.retain(|reader| reader.sources.contains(&topic.name));
     let frame = Frame::new(&*broker, "/topics", topic.name.as_str());
-    let size = size(&topic);
-    render(&Show { frame, topic, size, wanted, list, readers })
+    render(&Show { frame, topic, wanted, list, readers })
 }
 
 #[derive(Deserialize)]

@@ -349,6 +349,12 @@ pub struct Counts {
 }
 
 impl Counts {
+    /// The number of records that have a final outcome.
+    #[must_use]
+    pub fn settled(&self) -> u64 {
+        self.done + self.dropped + self.dead_lettered + self.duplicates
+    }
+
     /// Adds the counts of another lane.
     pub fn add(&mut self, other: &Self) {
         self.done += other.done;

@@ -21,7 +21,6 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::broker::{Stop, temporary_dir};
 use crate::commands::dlq::DeadLetterPages;
 use crate::commands::module::deploy::{Flags, deploy};
-use crate::commands::topic::record_count;
 use crate::project::{self, Component};
 use crate::{Output, Result, Session, terminal};
 use check::{Outcomes, Wait};
@@ -265,8 +264,7 @@ async fn outcomes(client: &Client, name: &DeploymentName) -> Result<u64> {
     let consumer = client.admin().deployment(name.clone()).await?;
     let reason = consumer.reason.unwrap_or_default();
     ensure!(consumer.state != DeploymentStatus::Failed, "{name} failed: {reason}");
-    let counts = consumer.counts;
-    Ok(counts.done + counts.dropped + counts.dead_lettered + counts.duplicates)
+    Ok(consumer.counts.settled())
 }
 
 /// Returns the record count per topic, after checking that `source` has all sent records.
@@ -277,7 +275,7 @@ async fn topics(
 ) -> Result<BTreeMap<TopicName, u64>> {
     let topics = client.admin().topics().await?;
     let topics: BTreeMap<TopicName, u64> =
-        topics.into_iter().map(|topic| (topic.name.clone(), record_count(&topic))).collect();
+        topics.into_iter().map(|topic| (topic.name.clone(), topic.records())).collect();
     let found = topics.get(source).copied().unwrap_or_default();
     ensure!(found == sent as u64, "{sent} records were sent, but {source} has {found}");
     Ok(topics)

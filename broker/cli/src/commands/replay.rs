@@ -177,11 +177,7 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         if now.state != ReplayState::Running {
             return Ok(Some(admin.describe_replay(replay, true).await?));
         }
-        let sum = |field: fn(&logmill_wire::ReplayPartition) -> u64| {
-            now.partitions.iter().map(field).sum::<u64>()
-        };
-        let done = sum(|range| range.from.distance_to(range.next));
-        let all = sum(|range| range.from.distance_to(range.to));
+        let (done, all) = now.progress();
         let differences = counted(now.counts.differences, "difference");
         line.set_message(format!("replay {replay}: {done} of {all} records, {differences}"));
         tokio::select! {

@@ -90,11 +90,7 @@ async fn wait_for_quit(terminal: &mut DefaultTerminal, view: &View) -> Result<bo
 impl Totals {
     fn new(status: &BrokerStatus) -> Self {
         let partitions = status.topics.iter().flat_map(|topic| &topic.partitions);
-        let handled = |deployment: &DeploymentDescription| {
-            let counts = &deployment.counts;
-            let handled = counts.done + counts.dropped + counts.dead_lettered + counts.duplicates;
-            (deployment.name.to_string(), handled)
-        };
+        let handled = |of: &DeploymentDescription| (of.name.to_string(), of.counts.settled());
         Self {
             produced: partitions.map(|partition| partition.end.0).sum(),
             handled: status.deployments.iter().map(handled).collect(),

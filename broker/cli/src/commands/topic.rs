@@ -162,7 +162,7 @@ impl Commands {
             Self::Delete { topic, confirm } => {
                 confirm.check(&format!("delete topic {topic} and its records"))?;
                 let admin = session.admin().await?;
-                let records = record_count(&admin.topic(topic.clone()).await?);
+                let records = admin.topic(topic.clone()).await?.records();
                 let delayed = match admin.schedules(Some(topic.clone()), 0).await?.total {
                     0 => String::new(),
                     count => format!(", and cancel {}", counted(count, "delayed record")),
@@ -197,18 +197,13 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     output.table(&["partition", "start", "end", "records", "bytes"], rows.collect())
 }
 
-/// The number of records in a topic.
-pub(crate) fn record_count(topic: &TopicDescription) -> u64 {
-    topic.partitions.iter().map(PartitionDescription::records).sum()
-}
-
 /// Prints the topics with their partitions and records.
 pub(crate) fn show(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
     // Omit the column if all topics are in the first shard.
     let has_shards = topics.iter().any(|topic| topic.shard.is_some_and(|shard| shard.0 > 0));
     let rows = topics.iter().map(|topic| {
         let partitions = topic.partitions.len();
-        let records = record_count(topic);
+        let records = topic.records();
         let mut row = vec![topic.name.to_string(), partitions.to_string(), records.to_string()];
         row.extend(topic.shard.filter(|_| has_shards).map(|shard| shard.to_string()));
         row

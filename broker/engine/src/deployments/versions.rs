@@ -196,7 +196,7 @@ impl Deployments {
         let lanes = self.db.views.lanes_of(deployment).into_iter();
         let lanes = lanes.filter(|(lane, _)| counted(lane.source.topic));
         lanes.for_each(|(_, cursor)| counts.add(&cursor.record.counts));
-        counts.done + counts.dropped + counts.dead_lettered + counts.duplicates
+        counts.settled()
     }
 
     /// Number of records settled since the active version was activated.

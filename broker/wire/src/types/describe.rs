@@ -46,6 +46,14 @@ pub struct PartitionDescription {
     pub lost: u64,
 }
 
+impl TopicDescription {
+    /// The number of records in all partitions.
+    #[must_use]
+    pub fn records(&self) -> u64 {
+        self.partitions.iter().map(PartitionDescription::records).sum()
+    }
+}
+
 impl PartitionDescription {
     /// Number of records by offsets; compaction may have removed some.
     pub fn records(&self) -> u64 {

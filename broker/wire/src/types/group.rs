@@ -37,6 +37,14 @@ pub struct GroupDescription {
     pub partitions: Vec<GroupPartition>,
 }
 
+impl GroupDescription {
+    /// The lag of all partitions.
+    #[must_use]
+    pub fn lag(&self) -> u64 {
+        self.partitions.iter().map(|partition| partition.lag).sum()
+    }
+}
+
 /// A member of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMember {

@@ -204,6 +204,16 @@ pub struct ReplayDescription {
     pub examples: Vec<ReplayDifference>,
 }
 
+impl ReplayDescription {
+    /// The number of offsets replayed so far, and their total.
+    #[must_use]
+    pub fn progress(&self) -> (u64, u64) {
+        let done = self.partitions.iter().map(|range| range.from.distance_to(range.next));
+        let all = self.partitions.iter().map(|range| range.from.distance_to(range.to));
+        (done.sum(), all.sum())
+    }
+}
+
 /// A replay's range and progress on one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayPartition {
@@ -374,4 +384,13 @@ pub struct ReplayOutcome {
     pub outputs: Vec<ReplayOutput>,
     /// Why `outputs` is incomplete, if it is.
     pub missing: Option<String>,
+}
+
+impl fmt::Display for ReplayOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.detail {
+            Some(detail) => write!(f, "{}: {detail}", self.verdict),
+            None => write!(f, "{}", self.verdict),
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Human-readable diffs of a record's outcome.
 
 use logmill_model::HttpOutput;
-use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayOutput};
+use logmill_wire::{ReplayDifference, ReplayOutput};
 use serde_json::Value;
 
 use crate::record_json::OutputJson;
@@ -12,8 +12,7 @@ const PARTS_MAX: usize = 20;
 /// The lines for a difference.
 pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     let ReplayDifference { topic, partition, offset, before, after } = difference;
-    let mut lines =
-        vec![format!("{topic}/{partition}@{offset}: {} → {}", text(before), text(after))];
+    let mut lines = vec![format!("{topic}/{partition}@{offset}: {before} → {after}")];
     let all = before.outputs.len().max(after.outputs.len());
     for at in 0..all {
         match (before.outputs.get(at), after.outputs.get(at)) {
@@ -29,13 +28,6 @@ pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
         lines.extend(outcome.missing.as_ref().map(|why| format!("    {when}: {why}")));
     }
     lines
-}
-
-fn text(outcome: &ReplayOutcome) -> String {
-    match &outcome.detail {
-        Some(detail) => format!("{}: {detail}", outcome.verdict),
-        None => outcome.verdict.to_string(),
-    }
 }
 
 fn shown(output: &ReplayOutput) -> String {
@@ -93,7 +85,7 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use logmill_model::{FailureReason, Offset};
-    use logmill_wire::Decision;
+    use logmill_wire::{Decision, ReplayOutcome};
 
     use super::*;
 
