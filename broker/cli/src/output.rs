@@ -12,6 +12,12 @@ use serde::Serialize;
 use crate::terminal::{escaped, escaped_json};
 use crate::{Failure, Result};
 
+/// Builds a table row from values that implement [`Display`].
+macro_rules! row {
+    ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
+}
+pub(crate) use row;
+
 /// The format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
@@ -70,8 +76,24 @@ impl Output {
         self.raw(escaped_json(&line))
     }
 
+    /// Prints each item with `-o json`, and otherwise a table with a row for each.
+    pub(crate) fn list<T: Serialize>(
+        &mut self,
+        items: &[T],
+        head: &[&str],
+        row: impl Fn(&T) -> Vec<String>,
+    ) -> Result<()> {
+        items.iter().try_for_each(|item| self.json(item))?;
+        self.table(head, items.iter().map(row))
+    }
+
     /// Prints a table; nothing with `-o json` or without rows.
-    pub(crate) fn table(&mut self, head: &[&str], rows: Vec<Vec<String>>) -> Result<()> {
+    pub(crate) fn table(
+        &mut self,
+        head: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> Result<()> {
+        let rows: Vec<_> = rows.into_iter().collect();
         if self.is_json() || rows.is_empty() {
             return Ok(());
         }

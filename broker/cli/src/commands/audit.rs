@@ -4,6 +4,7 @@ use logmill_client::ops;
 use logmill_model::{StartPosition, Timestamp};
 use logmill_wire::{AuditEntry, AuditQuery};
 
+use crate::output::row;
 use crate::quantity::format_time;
 use crate::{Result, Session, terminal, usage};
 
@@ -39,32 +40,21 @@ fn parse_time(text: &str) -> Result<Timestamp> {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { from, to, principal, max } = self;
-        let entries = session
-            .admin()
-            .await?
-            .call_all(ops::AuditLs(AuditQuery { from, to, principal, max }))
-            .await?;
+        let query = AuditQuery { from, to, principal, max };
+        let entries = session.admin().await?.call_all(ops::AuditLs(query)).await?;
         if entries.len() == max as usize {
             terminal::note(&format!(
                 "showing the newest {max} entries; --max or --to shows older ones"
             ));
         }
-        entries.iter().try_for_each(|entry| session.output.json(entry))?;
         let columns = ["time", "principal", "protocol", "address", "result", "operation"];
-        session.output.table(&columns, entries.into_iter().map(row).collect())
+        session.output.list(&entries, &columns, row)
     }
 }
 
-fn row(entry: AuditEntry) -> Vec<String> {
-    let summary = entry.summary();
-    let omitted =
-        entry.suppressed.map(|count| format!(" ({count} more omitted)")).unwrap_or_default();
-    vec![
-        format_time(entry.ts),
-        entry.principal,
-        entry.protocol.to_string(),
-        entry.address,
-        entry.result + &omitted,
-        summary,
-    ]
+fn row(entry: &AuditEntry) -> Vec<String> {
+    let AuditEntry { ts, principal, protocol, address, result, suppressed, .. } = entry;
+    let omitted = suppressed.map(|count| format!(" ({count} more omitted)")).unwrap_or_default();
+    let result = format!("{result}{omitted}");
+    row![format_time(*ts), principal, protocol, address, result, entry.summary()]
 }

@@ -1,6 +1,7 @@
 //! `logmill binding`: copies records to additional topics, without code.
 
 use clap::Subcommand;
+use itertools::Itertools as _;
 use logmill_model::{
     BuiltIn, DeploymentName, ModuleDigest, OutputGrant, RecordConditions, TopicName, Unrouted,
     World,
@@ -9,6 +10,7 @@ use logmill_wire::DeployRequest;
 
 use crate::commands::module::deploy::{format_changes, parse_unrouted};
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::parse_assignment;
 use crate::{Result, Session, usage};
 
@@ -105,28 +107,20 @@ impl Commands {
             Self::Ls => {
                 let mut bindings = session.admin().await?.deployments().await?;
                 bindings.retain(|binding| binding.world == World::Binding);
-                bindings.iter().try_for_each(|binding| session.output.json(binding))?;
-                let rows = bindings.iter().map(|binding| {
+                let columns = ["binding", "state", "on", "copies", "to", "unrouted", "failures"];
+                session.output.list(&bindings, &columns, |binding| {
                     let conditions = match &binding.settings.built_in {
                         Some(BuiltIn::Binding(conditions)) => format(conditions),
                         _ => String::new(),
                     };
                     let to = binding.settings.out.iter().map(|grant| &grant.topic);
-                    vec![
-                        binding.name.to_string(),
-                        binding.state.as_str().to_owned(),
-                        joined(&binding.sources),
-                        conditions,
-                        joined(to),
-                        binding.settings.unrouted.to_string(),
-                        binding
-                            .expression_failures
-                            .as_ref()
-                            .map_or_else(|| "0".to_owned(), ToString::to_string),
-                    ]
-                });
-                let columns = ["binding", "state", "on", "copies", "to", "unrouted", "failures"];
-                session.output.table(&columns, rows.collect())
+                    let to = to.format(", ");
+                    let unrouted = &binding.settings.unrouted;
+                    let on = binding.sources.iter().format(", ");
+                    let failures = binding.expression_failures.as_ref();
+                    let failures = failures.map_or_else(|| "0".to_owned(), ToString::to_string);
+                    row![binding.name, binding.state, on, conditions, to, unrouted, failures]
+                })
             }
             Self::Delete { name, confirm } => {
                 confirm.check(&format!("delete the binding {name}"))?;
@@ -143,10 +137,6 @@ impl Commands {
             }
         }
     }
-}
-
-fn joined<'a>(topics: impl IntoIterator<Item = &'a TopicName>) -> String {
-    topics.into_iter().map(TopicName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the conditions of a binding.

@@ -1,7 +1,8 @@
 //! `logmill cluster status`: shows the members of a cluster.
 
-use logmill_wire::BrokerDescription;
+use itertools::Itertools as _;
 
+use crate::output::row;
 use crate::{Result, Session};
 
 /// Show the brokers of a cluster
@@ -19,16 +20,10 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let Self::Status = self;
         let cluster = session.admin().await?.cluster().await?;
-        cluster.brokers.iter().try_for_each(|broker| session.output.json(broker))?;
-        let row = |broker: &BrokerDescription| {
-            let owns = match &broker.shards[..] {
-                [] => "-".to_owned(),
-                shards => shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
-            };
+        session.output.list(&cluster.brokers, &["broker", "http", "shards", "state"], |broker| {
+            let shards = broker.shards.iter().join(", ");
             let state = if broker.is_leaving { "stopping" } else { "alive" };
-            vec![broker.address.clone(), broker.http.clone(), owns, state.to_owned()]
-        };
-        let rows = cluster.brokers.iter().map(row).collect();
-        session.output.table(&["broker", "http", "shards", "state"], rows)
+            row![broker.address, broker.http, if shards.is_empty() { "-" } else { &shards }, state]
+        })
     }
 }

@@ -1,11 +1,13 @@
 //! `logmill cron`: produces records on a recurring schedule.
 
 use clap::Subcommand;
+use itertools::Itertools as _;
 use logmill_model::{CronName, Header, Record, TopicName};
 use logmill_wire::{CronDescription, CronEntry};
 
 use super::produce::parse_header;
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::format_time;
 use crate::record_json::CronJson;
 use crate::{Result, Session};
@@ -79,12 +81,9 @@ impl Commands {
                 crons.iter().try_for_each(|cron| session.output.json(&CronJson::from(cron)))?;
                 let rows = crons.iter().map(|cron| {
                     let CronEntry { name, topic, expression, timezone, .. } = &cron.entry;
-                    let name = name.to_string();
-                    let topic = topic.to_string();
-                    vec![name, topic, expression.clone(), timezone.clone(), next(cron)]
+                    row![name, topic, expression, timezone, next(cron)]
                 });
-                let head = ["name", "topic", "expression", "timezone", "next"];
-                session.output.table(&head, rows.collect())
+                session.output.table(&["name", "topic", "expression", "timezone", "next"], rows)
             }
             Self::Delete { name, confirm } => {
                 confirm.require(&format!("delete cron entry {name}"))?;
@@ -97,6 +96,6 @@ impl Commands {
 }
 
 fn next(cron: &CronDescription) -> String {
-    let next: Vec<String> = cron.next.iter().map(|time| format_time(*time)).collect();
-    if next.is_empty() { "never".to_owned() } else { next.join(", ") }
+    let next = cron.next.iter().copied().map(format_time).join(", ");
+    if next.is_empty() { "never".to_owned() } else { next }
 }

@@ -21,6 +21,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::broker::{Stop, temporary_dir};
 use crate::commands::dlq::DeadLetterPages;
 use crate::commands::module::deploy::{Flags, deploy};
+use crate::output::row;
 use crate::project::{self, Component};
 use crate::{Output, Result, Session, terminal};
 use check::{Outcomes, Wait};
@@ -217,9 +218,8 @@ impl Demo<'_> {
     fn show(&mut self, report: &Report) -> Result<()> {
         let Report { outcomes, wait, topics, .. } = report;
         self.output.text("")?;
-        let rows =
-            topics.iter().map(|(topic, records)| vec![topic.to_string(), records.to_string()]);
-        self.output.table(&["topic", "records"], rows.collect())?;
+        let rows = topics.iter().map(|(topic, records)| row![topic, records]);
+        self.output.table(&["topic", "records"], rows)?;
         let Outcomes { inputs, done, dropped, duplicates, redriven, .. } = outcomes;
         let dead_lettered = outcomes.open_dead_letters();
         self.output.lines(format_args!(

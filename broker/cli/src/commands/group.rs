@@ -2,9 +2,10 @@
 
 use clap::Subcommand;
 use logmill_model::{GroupName, StartPosition, TopicName};
-use logmill_wire::{GroupDescription, GroupReset};
+use logmill_wire::{GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition};
 
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::format_duration;
 use crate::{Output, Result, Session};
 
@@ -64,34 +65,24 @@ impl Commands {
         match self {
             Self::Ls => {
                 let groups = session.admin().await?.groups().await?;
-                groups.iter().try_for_each(|group| session.output.json(group))?;
-                let rows = groups.iter().map(|group| {
-                    let lag: u64 = group.partitions.iter().map(|partition| partition.lag).sum();
-                    let state = group.state.to_string();
-                    let members = group.members.len().to_string();
-                    vec![group.group.to_string(), state, members, lag.to_string()]
-                });
-                session.output.table(&["group", "state", "members", "lag"], rows.collect())
+                session.output.list(&groups, &["group", "state", "members", "lag"], |group| {
+                    row![group.group, group.state, group.members.len(), group.lag()]
+                })
             }
             Self::Describe { group } => {
                 let group = session.admin().await?.group(group).await?;
                 describe(&mut session.output, &group)
             }
             Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
-                let what = format!("move group {group} to {to} in {topic}");
                 if !dry_run {
-                    confirm.require(&what)?;
+                    confirm.require(&format!("move group {group} to {to} in {topic}"))?;
                 }
                 let reset = GroupReset { group, topic, partition, to, dry_run };
                 for moved in session.admin().await?.reset_group(reset).await? {
-                    let before = moved
-                        .from
-                        .map_or_else(|| "nothing".to_owned(), |offset| offset.to_string());
+                    let MovedOffset { topic, partition, from, to, .. } = &moved;
+                    let from = from.map_or_else(|| "nothing".to_owned(), |from| from.to_string());
                     let verb = if dry_run { "would move" } else { "moved" };
-                    let text = format!(
-                        "{}/{} {verb} from {before} to {}",
-                        moved.topic, moved.partition, moved.to
-                    );
+                    let text = format!("{topic}/{partition} {verb} from {from} to {to}");
                     session.output.show(&moved, text)?;
                 }
                 Ok(())
@@ -108,25 +99,14 @@ impl Commands {
 
 fn describe(output: &mut Output, group: &GroupDescription) -> Result<()> {
     output.show(group, format_args!("{}: {}", group.group, group.state))?;
-    let reader = |topic: &TopicName, partition: u32| {
-        let reads = |member: &&logmill_wire::GroupMember| {
-            member
-                .partitions
-                .iter()
-                .any(|assigned| assigned.topic == *topic && assigned.partition == partition)
-        };
-        group.members.iter().find(reads).map(|member| format!("{} ({})", member.client, member.id))
-    };
     let rows = group.partitions.iter().map(|partition| {
-        vec![
-            format!("{}/{}", partition.topic, partition.partition),
-            partition.committed.map_or_else(|| "-".to_owned(), |offset| offset.to_string()),
-            partition.end.to_string(),
-            partition.lag.to_string(),
-            partition.lag_ms.map(format_duration).unwrap_or_default(),
-            reader(&partition.topic, partition.partition).unwrap_or_default(),
-        ]
+        let GroupPartition { topic, partition, committed, end, lag, lag_ms, .. } = partition;
+        let this = TopicPartition { topic: topic.clone(), partition: *partition };
+        let member = group.members.iter().find(|member| member.partitions.contains(&this));
+        let member = member.map(|member| format!("{} ({})", member.client, member.id));
+        let committed = committed.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
+        let time = lag_ms.map(format_duration).unwrap_or_default();
+        row![format!("{topic}/{partition}"), committed, end, lag, time, member.unwrap_or_default()]
     });
-    let columns = ["partition", "committed", "end", "lag", "time lag", "member"];
-    output.table(&columns, rows.collect())
+    output.table(&["partition", "committed", "end", "lag", "time lag", "member"], rows)
 }

@@ -124,8 +124,7 @@ impl Commands {
             Self::Deploy(args) => args.run(session).await,
             Self::Ls => {
                 let deployments = session.admin().await?.deployments().await?;
-                deployments.iter().try_for_each(|deployment| session.output.json(deployment))?;
-                describe::show_all(&mut session.output, &deployments)
+                describe::list(&mut session.output, &deployments)
             }
             Self::Describe { name } => {
                 let deployment = session.admin().await?.deployment(name).await?;

@@ -180,8 +180,7 @@ impl Commands {
             Self::Ls => {
                 let mut queues = admin.deployments().await?;
                 queues.retain(|deployment| deployment.world == World::Queue);
-                queues.iter().try_for_each(|queue| output.json(queue))?;
-                describe::show_all(output, &queues)
+                describe::list(output, &queues)
             }
             Self::Describe { queue } => {
                 describe::show(output, &describe_queue(&admin, queue).await?)

@@ -4,14 +4,16 @@ mod difference;
 
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_model::{DeploymentName, RecordSource, StartPosition, TopicName};
 use logmill_wire::{
     ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use serde_json::json;
 
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::{counted, format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal};
@@ -211,11 +213,8 @@ fn differences(replay: &ReplayDescription) -> String {
     let outputs = counts.differences.saturating_sub(verdicts);
     let describe =
         |count, what| (count > 0).then(|| format!("{} another {what}", counted(count, "record")));
-    let parts: Vec<_> = [describe(verdicts, "verdict"), describe(outputs, "output")]
-        .into_iter()
-        .flatten()
-        .collect();
-    format!("it would give {}", parts.join(" and "))
+    let parts = [describe(verdicts, "verdict"), describe(outputs, "output")];
+    format!("it would give {}", parts.iter().flatten().join(" and "))
 }
 
 /// The last line of `-o json`.
@@ -244,8 +243,7 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
 
 /// Shows the differences, then the counts.
 pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
-    let counts = &replay.counts;
-    let id = replay.replay;
+    let ReplayDescription { replay: id, name, mode, state, counts, .. } = replay;
     for (at, difference) in replay.examples.iter().enumerate() {
         output.json(&DifferenceJson::from(difference))?;
         if at < examples {
@@ -261,27 +259,15 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     }
     output.json(&summary(replay))?;
     let kinds = counts.changes.iter().map(|change| {
-        let example = format!(
-            "{}/{}@{}",
-            change.example.topic, change.example.partition, change.example.offset
-        );
-        let records = change.records.to_string();
-        vec![
-            change.before.to_string(),
-            change.after.to_string(),
-            change.outputs.to_string(),
-            records,
-            example,
-        ]
+        let RecordSource { topic, partition, offset } = &change.example;
+        let example = format!("{topic}/{partition}@{offset}");
+        row![change.before, change.after, change.outputs, change.records, example]
     });
-    output.table(&["before", "after", "outputs", "records", "example"], kinds.collect())?;
-    let name = &replay.name;
+    output.table(&["before", "after", "outputs", "records", "example"], kinds)?;
     let version = match replay.is_candidate {
         true => "a candidate".to_owned(),
         false => format!("version {}", replay.version),
     };
-    let mode = replay.mode;
-    let state = replay.state;
     let records = counted(counts.records, "record");
     let time = format_duration(replay.elapsed_ms);
     output.text(format_args!(
@@ -319,19 +305,11 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
 fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
     replays.iter().try_for_each(|replay| output.json(&summary(replay)))?;
     let rows = replays.iter().map(|replay| {
-        let records = replay.counts.records;
-        let differences = replay.counts.differences;
-        vec![
-            replay.replay.to_string(),
-            replay.name.to_string(),
-            if replay.is_candidate { "candidate".to_owned() } else { replay.version.to_string() },
-            replay.mode.to_string(),
-            replay.state.to_string(),
-            records.to_string(),
-            differences.to_string(),
-            format_time(replay.created_ts),
-        ]
+        let ReplayDescription { name, version, mode, state, counts, .. } = replay;
+        let version = if replay.is_candidate { "candidate" } else { &version.to_string() };
+        let started = format_time(replay.created_ts);
+        row![replay.replay, name, version, mode, state, counts.records, counts.differences, started]
     });
     let head = ["replay", "name", "version", "mode", "state", "records", "differences", "started"];
-    output.table(&head, rows.collect())
+    output.table(&head, rows)
 }

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use logmill_model::{DeliverAt, ScheduleId, Timestamp, TopicName};
 use serde_json::json;
 
+use crate::output::row;
 use crate::quantity::{format_time, parse_ms};
 use crate::record_json::DelayedJson;
 use crate::{Failure, Result, Session};
@@ -88,31 +89,20 @@ impl Commands {
         match self {
             Self::Ls { topic, max } => {
                 let page = session.admin().await?.schedules(topic, max).await?;
-                page.schedules.iter().try_for_each(|schedule| session.output.json(schedule))?;
-                let shown = page.schedules.len() as u64;
-                let rows = page.schedules.iter().map(|schedule| {
-                    vec![
-                        schedule.id.to_string(),
-                        schedule.topic.to_string(),
-                        format_time(schedule.deliver_ts),
-                    ]
-                });
-                session.output.table(&["id", "topic", "delivery"], rows.collect())?;
-                match page.total > shown {
-                    true => session.output.text(format!("{} more", page.total - shown)),
-                    false => Ok(()),
+                session.output.list(&page.schedules, &["id", "topic", "delivery"], |schedule| {
+                    row![schedule.id, schedule.topic, format_time(schedule.deliver_ts)]
+                })?;
+                match page.total.saturating_sub(page.schedules.len() as u64) {
+                    0 => Ok(()),
+                    more => session.output.text(format_args!("{more} more")),
                 }
             }
             Self::Describe { id } => {
                 let delayed = session.admin().await?.delayed_record(id).await?;
                 let topic = &delayed.schedule.topic;
-                let time = delayed.schedule.deliver_ts;
+                let time = format_time(delayed.schedule.deliver_ts);
                 let value = delayed.record.value.as_deref().map(String::from_utf8_lossy);
-                let text = format!(
-                    "{id} for {topic} at {}: {}",
-                    format_time(time),
-                    value.unwrap_or_default()
-                );
+                let text = format!("{id} for {topic} at {time}: {}", value.unwrap_or_default());
                 session.output.show(&DelayedJson::from(&delayed), text)
             }
             Self::Cancel { id } => {

@@ -42,13 +42,17 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
             None => output.lines(format_args!("{kind}: {text}"))?,
         }
     }
+    // The JSON report already includes the topics and deployments.
+    if output.is_json() {
+        return Ok(());
+    }
     output.text("")?;
-    topic::show(output, &status.topics)?;
+    topic::list(output, &status.topics)?;
     if status.deployments.is_empty() {
         return Ok(());
     }
     output.text("")?;
-    describe::show_all(output, &status.deployments)
+    describe::list(output, &status.deployments)
 }
 
 /// Disk usage by kind.

@@ -3,10 +3,12 @@
 use std::num::NonZeroU64;
 
 use clap::Subcommand;
+use itertools::Itertools as _;
 use logmill_client::ops;
 use logmill_model::{Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern};
 
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
 use crate::{Result, Session, usage};
 
@@ -115,19 +117,15 @@ impl From<RightsFlags> for Rights {
 fn row(token: &TokenDescription) -> Vec<String> {
     let Rights { allow, topic, grants, quotas } = &token.rights;
     let allowed = allow.iter().map(|right| format!("{right}:topic:{topic}"));
-    let grants: Vec<_> = allowed.chain(grants.iter().map(Grant::to_string)).collect();
+    let grants = allowed.chain(grants.iter().map(Grant::to_string)).join(" ");
     let quotas = [
         quotas.bytes_per_second.map(|bytes| format!("{}/s", format_bytes(bytes.get()))),
         quotas.deployments.map(|count| counted(count, "deployment")),
         quotas.module_memory_bytes.map(|bytes| format!("{} of module memory", format_bytes(bytes))),
     ];
-    vec![
-        token.name.to_string(),
-        grants.join(" "),
-        format_time(token.created_ts),
-        token.expires_ts.map_or_else(|| "never".to_owned(), format_time),
-        quotas.into_iter().flatten().collect::<Vec<_>>().join(", "),
-    ]
+    let quotas = quotas.iter().flatten().join(", ");
+    let expires = token.expires_ts.map_or_else(|| "never".to_owned(), format_time);
+    row![token.name, grants, format_time(token.created_ts), expires, quotas]
 }
 
 impl Commands {
@@ -153,23 +151,15 @@ impl Commands {
                 confirm.require(&format!(
                     "replace all grants and quotas of token {name} and disconnect its clients"
                 ))?;
-                session
-                    .admin()
-                    .await?
-                    .call(ops::TokenAlter { name: name.clone(), rights: rights.into() })
-                    .await?;
-                session.output.show(
-                    &serde_json::json!({"altered": name}),
-                    format_args!("altered token {name}"),
-                )
+                let alter = ops::TokenAlter { name: name.clone(), rights: rights.into() };
+                session.admin().await?.call(alter).await?;
+                let altered = serde_json::json!({"altered": name});
+                session.output.show(&altered, format_args!("altered token {name}"))
             }
             Self::Ls => {
                 let tokens = session.admin().await?.tokens().await?;
-                tokens.iter().try_for_each(|token| session.output.json(token))?;
-                session.output.table(
-                    &["token", "grants", "created", "expires", "quotas"],
-                    tokens.iter().map(row).collect(),
-                )
+                let head = ["token", "grants", "created", "expires", "quotas"];
+                session.output.list(&tokens, &head, row)
             }
             Self::Revoke { name, confirm } => {
                 confirm.require(&format!("revoke token {name} and disconnect its clients"))?;

@@ -9,6 +9,7 @@ use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription};
 
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time};
 use crate::{Output, Result, Session, terminal, usage};
 use policy::{Flags, show_policy};
@@ -152,8 +153,7 @@ impl Commands {
             }
             Self::Ls => {
                 let topics = session.admin().await?.topics().await?;
-                topics.iter().try_for_each(|topic| session.output.json(topic))?;
-                show(&mut session.output, &topics)
+                list(&mut session.output, &topics)
             }
             Self::Describe { topic } => {
                 let topic = session.admin().await?.topic(topic).await?;
@@ -186,28 +186,20 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
     }
     let rows = topic.partitions.iter().map(|partition| {
-        vec![
-            partition.partition.to_string(),
-            partition.start.to_string(),
-            partition.end.to_string(),
-            partition.records().to_string(),
-            format_bytes(partition.bytes),
-        ]
+        let PartitionDescription { start, end, bytes, .. } = partition;
+        row![partition.partition, start, end, partition.records(), format_bytes(*bytes)]
     });
-    output.table(&["partition", "start", "end", "records", "bytes"], rows.collect())
+    output.table(&["partition", "start", "end", "records", "bytes"], rows)
 }
 
 /// Prints the topics with their partitions and records.
-pub(crate) fn show(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
+pub(crate) fn list(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
     // Omit the column if all topics are in the first shard.
     let has_shards = topics.iter().any(|topic| topic.shard.is_some_and(|shard| shard.0 > 0));
-    let rows = topics.iter().map(|topic| {
-        let partitions = topic.partitions.len();
-        let records = topic.records();
-        let mut row = vec![topic.name.to_string(), partitions.to_string(), records.to_string()];
+    let head = ["topic", "partitions", "records", "shard"];
+    output.list(topics, &head[..3 + usize::from(has_shards)], |topic| {
+        let mut row = row![topic.name, topic.partitions.len(), topic.records()];
         row.extend(topic.shard.filter(|_| has_shards).map(|shard| shard.to_string()));
         row
-    });
-    let head = ["topic", "partitions", "records", "shard"];
-    output.table(&head[..3 + usize::from(has_shards)], rows.collect())
+    })
 }

@@ -1,10 +1,12 @@
 //! `logmill webhook`: sends the records of topics to URLs.
 
 use clap::{Args, Subcommand};
+use itertools::Itertools as _;
 use logmill_model::{Backoff, BuiltIn, DeploymentName, Order, StartPosition, TopicName, World};
 use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookSecret};
 
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::format_time;
 use crate::{Result, Session, usage};
 
@@ -110,11 +112,9 @@ impl Commands {
             Self::Ls => {
                 let mut webhooks = session.admin().await?.deployments().await?;
                 webhooks.retain(|deployment| deployment.world == World::Webhook);
-                webhooks.iter().try_for_each(|deployment| session.output.json(deployment))?;
-                let rows = webhooks.iter().map(row).collect();
                 let columns =
                     ["webhook", "url", "state", "on", "lag", "done", "dead-lettered", "failures"];
-                session.output.table(&columns, rows)
+                session.output.list(&webhooks, &columns, row)
             }
             Self::Delete { name, confirm } => {
                 confirm.check(&format!("delete webhook {name} and its cursors"))?;
@@ -144,17 +144,10 @@ fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {
         "previous_until_ts": previous_until,
     });
     session.output.show(&object, &secret)?;
-    match previous_until {
-        Some(until) => {
-            let until = format_time(*until);
-            session.output.text(format_args!(
-                "requests are also signed with the previous secret until {until}"
-            ))
-        }
-        None => session
-            .output
-            .text("receivers verify signatures with this secret; it is not shown again"),
-    }
+    session.output.text(match previous_until.map(format_time) {
+        Some(until) => format!("requests are also signed with the previous secret until {until}"),
+        None => "receivers verify signatures with this secret; it is not shown again".to_owned(),
+    })
 }
 
 fn row(deployment: &DeploymentDescription) -> Vec<String> {
@@ -162,15 +155,9 @@ fn row(deployment: &DeploymentDescription) -> Vec<String> {
         Some(BuiltIn::Webhook(webhook)) => webhook.url.clone(),
         _ => String::new(),
     };
-    let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
-    vec![
-        deployment.name.to_string(),
-        url,
-        deployment.display_state(),
-        sources.join(","),
-        deployment.lag().to_string(),
-        deployment.counts.done.to_string(),
-        deployment.counts.dead_lettered.to_string(),
-        deployment.expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string),
-    ]
+    let DeploymentDescription { name, counts, expression_failures, .. } = deployment;
+    let state = deployment.display_state();
+    let on = deployment.sources.iter().join(",");
+    let failures = expression_failures.as_ref().map_or_else(|| "0".to_owned(), ToString::to_string);
+    row![name, url, state, on, deployment.lag(), counts.done, counts.dead_lettered, failures]
 }

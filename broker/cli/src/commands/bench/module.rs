@@ -28,6 +28,7 @@ use super::report::rounded;
 use super::target::Target;
 use crate::broker::Stop;
 use crate::codec::Codec;
+use crate::output::row;
 use crate::quantity::format_bytes;
 use crate::{Output, Result, Session, terminal, usage};
 use consumer::Task;
@@ -150,10 +151,10 @@ impl Args {
 
 impl Report {
     fn row(&self) -> Vec<String> {
-        vec![
-            self.task.as_str().to_owned(),
+        row![
+            self.task.as_str(),
             format_bytes(self.size as u64),
-            if self.handler == Handler::Wasm { "Wasm" } else { "native" }.to_owned(),
+            if self.handler == Handler::Wasm { "Wasm" } else { "native" },
             format!("{:.0}", self.records_per_s),
             format!("{:.1}", self.mb_per_s),
             format!("{:.0}", self.raw.calls_per_s),
@@ -211,10 +212,8 @@ async fn measure(
             }
         }
     }
-    output.table(
-        &["task", "size", "handler", "records/s", "MB/s", "baseline calls/s", "ratio"],
-        rows,
-    )?;
+    let head = ["task", "size", "handler", "records/s", "MB/s", "baseline calls/s", "ratio"];
+    output.table(&head, rows)?;
     output.lines(format_args!(
         "\nThe baseline calls the module without a broker. Native code has no module state; short values are not JSON.\n\
          machine  {} cores, {}",

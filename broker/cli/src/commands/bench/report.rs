@@ -11,6 +11,7 @@ use super::raw_disk::RawDisk;
 use super::raw_quic::RawQuic;
 use super::run::Work;
 use super::target::Target;
+use crate::output::row;
 use crate::quantity::{counted, format_bytes};
 use crate::{Output, Result};
 
@@ -170,16 +171,9 @@ impl Report {
     }
 
     fn rows(&self) -> Vec<Vec<String>> {
-        let row = |name: &str, mb_s: f64, rest: [String; 6]| {
-            let mut row = vec![name.to_owned(), mb(mb_s)];
-            row.extend(rest);
-            row
-        };
-        let none = String::new;
-        let tail = |tail: Option<Tail>| {
-            let (p50, p99) =
-                tail.map_or_else(Default::default, |tail| (us(tail.p50), us(tail.p99)));
-            [none(), p50, none(), p99, none(), none()]
+        let baseline = |name: &str, mb_s: f64, tail: Option<Tail>| {
+            let [p50, p99] = tail.map(|tail| [tail.p50, tail.p99].map(us)).unwrap_or_default();
+            row![name, mb(mb_s), "", p50, "", p99, "", ""]
         };
         let raw = &self.raw;
         let [p50, p90, p99, p999, max] = self.latency_us.map_or_else(Default::default, |latency| {
@@ -190,9 +184,9 @@ impl Report {
             Some(from) => format!("{} from {from}", self.work),
             None => self.work.to_owned(),
         };
-        let mut rows = vec![row(&name, self.mb_per_s, [records, p50, p90, p99, p999, max])];
-        rows.extend(raw.disk_mb_s.map(|mb_s| row("raw disk", mb_s, tail(raw.fdatasync_us))));
-        rows.push(row("raw QUIC", raw.quic_mb_s, tail(raw.quic_echo_us)));
+        let mut rows = vec![row![name, mb(self.mb_per_s), records, p50, p90, p99, p999, max]];
+        rows.extend(raw.disk_mb_s.map(|mb_s| baseline("raw disk", mb_s, raw.fdatasync_us)));
+        rows.push(baseline("raw QUIC", raw.quic_mb_s, raw.quic_echo_us));
         rows
     }
 

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools as _;
 use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 
 use super::selection::{Filter, Selection};
+use crate::output::row;
 use crate::{Result, Session};
 
 #[derive(Debug, Serialize)]
@@ -18,30 +20,22 @@ struct Summary {
 
 pub(super) async fn run(session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    let mut rows = Vec::new();
-    for deployment in admin.deployments().await? {
-        if !deployment.world.has_lanes() {
-            continue;
-        }
+    let mut summaries = Vec::new();
+    let mut deployments = admin.deployments().await?;
+    deployments.retain(|deployment| deployment.world.has_lanes());
+    for deployment in deployments.into_iter().map(|deployment| deployment.name) {
         let mut reasons = BTreeMap::new();
-        let all = Filter::default();
-        let mut selection = Selection::open(admin.clone(), &deployment.name, all).await?;
+        let mut selection = Selection::open(admin.clone(), &deployment, Filter::default()).await?;
         while let Some((_, dead_letters)) = selection.next().await? {
             for dead_letter in dead_letters {
                 *reasons.entry(dead_letter.reason).or_insert(0) += 1;
             }
         }
-        let topic = deployment.settings.dlq;
-        let deployment = deployment.name;
         let open = reasons.values().sum();
-        let texts: Vec<_> = reasons.iter().map(|(why, count)| format!("{count} {why}")).collect();
-        rows.push(vec![
-            deployment.to_string(),
-            topic.to_string(),
-            u64::to_string(&open),
-            texts.join(", "),
-        ]);
-        session.output.json(&Summary { deployment, topic, open, reasons })?;
+        summaries.push(Summary { deployment, topic: selection.topic, open, reasons });
     }
-    session.output.table(&["deployment", "topic", "open", "reasons"], rows)
+    session.output.list(&summaries, &["deployment", "topic", "open", "reasons"], |summary| {
+        let reasons = summary.reasons.iter().map(|(why, count)| format!("{count} {why}"));
+        row![summary.deployment, summary.topic, summary.open, reasons.format(", ")]
+    })
 }

@@ -2,32 +2,33 @@
 
 use std::fmt::Display;
 
+use itertools::Itertools as _;
 use logmill_model::{BuiltIn, Counts, Order, OutputGrant, World, format_duration};
-use logmill_wire::{DeploymentDescription, RequestsDescription};
+use logmill_wire::{DeploymentDescription, LaneDescription, RequestsDescription};
 
 use crate::commands::binding;
+use crate::output::row;
 use crate::quantity::format_bytes;
 use crate::{Output, Result};
 
-/// Prints a table of deployments.
-pub(crate) fn show_all(output: &mut Output, deployments: &[DeploymentDescription]) -> Result<()> {
-    let rows = deployments.iter().map(|deployment| {
-        let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
-        vec![
-            deployment.name.to_string(),
-            deployment.world.to_string(),
-            deployment.display_state(),
-            deployment.active_version.to_string(),
-            sources.join(","),
-            deployment.lag().to_string(),
-            deployment.counts.done.to_string(),
-            deployment.counts.dead_lettered.to_string(),
+/// Prints the deployments.
+pub(crate) fn list(output: &mut Output, deployments: &[DeploymentDescription]) -> Result<()> {
+    let head = ["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"];
+    output.list(deployments, &head, |deployment| {
+        let DeploymentDescription { name, world, active_version, counts, .. } = deployment;
+        let state = deployment.display_state();
+        let on = deployment.sources.iter().join(",");
+        row![
+            name,
+            world,
+            state,
+            active_version,
+            on,
+            deployment.lag(),
+            counts.done,
+            counts.dead_lettered
         ]
-    });
-    output.table(
-        &["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"],
-        rows.collect(),
-    )
+    })
 }
 
 /// Prints a deployment with its settings, lanes and counts.
@@ -35,9 +36,7 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     let state = deployment.display_state();
     let state =
         deployment.reason.as_ref().map_or_else(|| state.clone(), |why| format!("{state}: {why}"));
-    let name = &deployment.name;
-    let world = deployment.world;
-    let version = deployment.active_version;
+    let DeploymentDescription { name, world, active_version: version, .. } = deployment;
     output.show(deployment, format_args!("{name}, a {world}, version {version}, {state}"))?;
     for (name, value) in settings(deployment) {
         if !value.is_empty() {
@@ -45,20 +44,11 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
         }
     }
     let rows = deployment.lanes.iter().map(|lane| {
-        vec![
-            format!("{}/{}", lane.topic, lane.partition),
-            lane.cursor.to_string(),
-            lane.lag.to_string(),
-            lane.parked.to_string(),
-            lane.in_flight.to_string(),
-            lane.state.as_str().to_owned(),
-            lane.waiting.clone().unwrap_or_default(),
-        ]
+        let LaneDescription { topic, partition, cursor, lag, parked, in_flight, state, .. } = lane;
+        let waiting = lane.waiting.as_deref().unwrap_or_default();
+        row![format!("{topic}/{partition}"), cursor, lag, parked, in_flight, state, waiting]
     });
-    output.table(
-        &["lane", "cursor", "lag", "parked", "in flight", "state", "waiting"],
-        rows.collect(),
-    )
+    output.table(&["lane", "cursor", "lag", "parked", "in flight", "state", "waiting"], rows)
 }
 
 /// The settings and counts that apply to its world.
@@ -129,7 +119,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
 }
 
 fn joined(list: impl IntoIterator<Item = impl Display>) -> String {
-    list.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+    list.into_iter().join(", ")
 }
 
 fn grant(grant: &OutputGrant) -> String {

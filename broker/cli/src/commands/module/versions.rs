@@ -1,32 +1,27 @@
 //! `logmill module versions`, `diff`, `rollback` and `limits`.
 
+use itertools::Itertools as _;
 use logmill_client::Admin;
 use logmill_model::{DeploymentName, LimitsChange, format_duration};
 use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::{format_value, summary};
 use crate::confirm::ConfirmFlag;
+use crate::output::row;
 use crate::quantity::{format_bytes, format_time};
 use crate::{Output, Result};
 
 pub(super) async fn list(output: &mut Output, admin: &Admin, name: DeploymentName) -> Result<()> {
     let versions = admin.versions(name).await?;
-    versions.iter().try_for_each(|version| output.json(version))?;
-    let row = |version: &VersionDescription| {
-        let changed: Vec<&str> =
-            version.changed.iter().map(|change| change.setting.as_str()).collect();
-        vec![
-            version.version.to_string(),
-            if version.active { "active" } else { "" }.to_owned(),
-            format_time(version.created_ts),
-            version.records.to_string(),
-            version.digest.to_string()[..12].to_owned(),
-            changed.join(", "),
-            version.note.clone().unwrap_or_default(),
-        ]
-    };
     let head = ["version", "", "deployed", "records", "digest", "changed", "note"];
-    output.table(&head, versions.iter().map(row).collect())
+    output.list(&versions, &head, |description| {
+        let VersionDescription { version, created_ts, records, digest, note, .. } = description;
+        let active = if description.active { "active" } else { "" };
+        let digest = &digest.to_string()[..12];
+        let changed = description.changed.iter().map(|change| &change.setting).join(", ");
+        let note = note.as_deref().unwrap_or_default();
+        row![version, active, format_time(*created_ts), records, digest, changed, note]
+    })
 }
 
 pub(super) async fn diff(
