@@ -139,9 +139,16 @@ impl Stop {
     /// Installs handlers for both signals.
     pub(crate) fn on_signals() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot handle signals");
-        let terminate = SignalKind::terminate();
-        let interrupt = SignalKind::interrupt();
-        Ok(Self { terminate: listen(terminate)?, interrupt: listen(interrupt)? })
+        let terminate = listen(SignalKind::terminate())?;
+        Ok(Self { terminate, interrupt: listen(SignalKind::interrupt())? })
+    }
+
+    /// Runs `work` to completion, or drops it and returns `None` when a signal arrives.
+    pub(crate) async fn unless_requested<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            done = work => Some(done),
+            () = self.requested() => None,
+        }
     }
 
     pub(crate) async fn requested(&mut self) {

@@ -116,9 +116,7 @@ enum Commands {
 impl Cli {
     /// Parses the command line.
     pub(crate) fn read(args: &[OsString]) -> Result<Self, Failure> {
-        let matches = command().try_get_matches_from(args);
-        let cli = matches.and_then(|matches| Self::from_arg_matches(&matches));
-        cli.map_err(|error| {
+        parse(args).map_err(|error| {
             let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
             if is_help || !error.use_stderr() {
                 // Ignore a closed stdout.
@@ -169,9 +167,7 @@ pub(crate) async fn run_setup(lines: &[String], session: &mut Session) -> Result
 /// Runs one `setup` command. Arguments are split at whitespace, without quoting.
 async fn run_line(line: &str, session: &mut Session) -> Result<()> {
     let words = ["logmill"].into_iter().chain(line.split_whitespace());
-    let matches =
-        command().try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches));
-    matches?.command.run(session).await
+    parse(words)?.command.run(session).await
 }
 
 impl Commands {
@@ -212,8 +208,8 @@ impl Commands {
     }
 }
 
-/// The clap command. No flag is a digit, so negative numbers are always values.
-fn command() -> Command {
+/// Parses a command line. No flag is a digit, so negative numbers are always values.
+fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
     fn allow_negative_numbers(command: Command) -> Command {
         let command = command.mut_args(|arg| match arg.get_action().takes_values() {
             true => arg.allow_negative_numbers(true),
@@ -221,7 +217,7 @@ fn command() -> Command {
         });
         command.mut_subcommands(allow_negative_numbers)
     }
-    allow_negative_numbers(Cli::command())
+    Cli::from_arg_matches(&allow_negative_numbers(Cli::command()).try_get_matches_from(args)?)
 }
 
 /// Suggests how to pass a value that clap mistook for a flag. Clap's own tip shows only the first
@@ -236,7 +232,7 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     let at = args.iter().position(begins)?;
     let before = args[at.checked_sub(1)?].to_str()?;
     let value = args[at].to_str()?;
-    let works = |args: Vec<OsString>| command().try_get_matches_from(args).is_ok();
+    let works = |args: Vec<OsString>| parse(args).is_ok();
     let joined = format!("{before}={value}");
     let as_option_value = [&args[..at - 1], &[OsString::from(&joined)], &args[at + 1..]].concat();
     if before.starts_with("--") && works(as_option_value) {

@@ -96,6 +96,15 @@ impl Records {
         self.groups.recv().await
     }
 
+    /// Reads the source to its end.
+    pub(crate) async fn read_all(mut self) -> Result<Vec<Line>, Stop> {
+        let mut lines = Vec::new();
+        while let Some(group) = self.next().await {
+            lines.extend(group?);
+        }
+        Ok(lines)
+    }
+
     /// Unmatched pointers, after the end of the source.
     pub(crate) async fn misses(self) -> PointerMisses {
         // An error means that the process is exiting.

@@ -7,7 +7,8 @@ use logmill_model::{
 };
 use logmill_wire::{
     BytesJson, CronDescription, CronEntry, DeadLetterStatus, DelayedRecord, RecordJson,
-    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, StateEntry, StateKey,
+    ReplayDifference, ReplayOutcome, ReplayOutput, ReplayVerdict, ScheduleDescription, StateEntry,
+    StateKey,
 };
 use serde::Serialize;
 
@@ -134,8 +135,7 @@ pub(crate) struct DelayedJson<'a> {
 
 impl<'a> From<&'a DelayedRecord> for DelayedJson<'a> {
     fn from(DelayedRecord { schedule, record }: &'a DelayedRecord) -> Self {
-        let id = schedule.id;
-        let deliver_ts = schedule.deliver_ts;
+        let ScheduleDescription { id, deliver_ts, .. } = *schedule;
         let create_ts = record.create_ts;
         Self { id, deliver_ts, record: OutputJson::new(&schedule.topic, record), create_ts }
     }
@@ -176,9 +176,7 @@ impl<'a> From<&'a ReplayOutcome> for OutcomeJson<'a> {
 
 impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
     fn from(difference: &'a ReplayDifference) -> Self {
-        let ReplayDifference { topic, partition, offset, before, after } = difference;
-        let partition = *partition;
-        let offset = *offset;
+        let &ReplayDifference { ref topic, partition, offset, ref before, ref after } = difference;
         Self { topic, partition, offset, before: before.into(), after: after.into() }
     }
 }

@@ -73,14 +73,11 @@ impl Args {
             never = show_progress(&admin) => match never {},
         };
         let BackupReport { csn, files, to, .. } = &report;
-        let size = format_bytes(report.bytes);
-        let copied = format_bytes(report.copied_bytes);
-        session.output.show(
-            &report,
-            format_args!(
-                "backed up everything up to commit {csn}: {files} files, {size} ({copied} copied), to {to}"
-            ),
-        )
+        let [size, copied] = [report.bytes, report.copied_bytes].map(format_bytes);
+        let text = format!(
+            "backed up everything up to commit {csn}: {files} files, {size} ({copied} copied), to {to}"
+        );
+        session.output.show(&report, text)
     }
 }
 
@@ -94,11 +91,8 @@ async fn show_progress(admin: &Admin) -> std::convert::Infallible {
         if let Ok(status) = admin.status().await
             && let Some(backup) = status.backup
         {
-            line.set_message(format!(
-                "{} of {}",
-                format_bytes(backup.done_bytes),
-                format_bytes(backup.total_bytes)
-            ));
+            let [done, total] = [backup.done_bytes, backup.total_bytes].map(format_bytes);
+            line.set_message(format!("{done} of {total}"));
         }
     }
 }

@@ -124,16 +124,13 @@ impl Commands {
             }
             Self::Delete { name, confirm } => {
                 confirm.check(&format!("delete the binding {name}"))?;
-                let admin = session.admin().await?;
-                let world = admin.deployment(name.clone()).await?.world;
+                let world = session.admin().await?.deployment(name.clone()).await?.world;
                 if world != World::Binding {
                     let text = format!("{name} is a {world}; use `logmill module delete {name}`");
                     return Err(usage(text));
                 }
                 confirm.require(&format!("delete the binding {name}"))?;
-                admin.delete_deployment(name.clone()).await?;
-                let deleted = serde_json::json!({"deleted": name});
-                session.output.show(&deleted, format_args!("deleted {name}"))
+                super::module::delete(session, name).await
             }
         }
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use logmill_client::{Client, Offset};
 use logmill_model::{DeploymentName, Record, TopicName};
 use logmill_wire::{DeadLetterStatus, DeploymentStatus};
@@ -49,11 +49,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let started = Instant::now();
     let output = &mut session.output;
     let mut demo = Demo { output: &mut *output, dir: dir.path(), example: &example };
-    let result = tokio::select! {
-        result = demo.run() => result,
-        () = stop.requested() => bail!("the demo was canceled"),
-    };
-    match result {
+    match stop.unless_requested(Box::pin(demo.run())).await.context("the demo was canceled")? {
         Ok(report) => {
             output.json(&report)?;
             output.lines(format_args!("\nIt took {:.1?}. {NEXT}", started.elapsed()))
@@ -171,7 +167,7 @@ impl Demo<'_> {
         }
         let different: HashSet<String> = sent.iter().map(delivery_id).collect();
         let count = sent.len();
-        let sent_again = sent.len() - different.len();
+        let sent_again = count - different.len();
         self.print(format_args!(
             "Produced {count} webhook deliveries to {} in {:.1?}, {sent_again} of them duplicates; \
              each was acknowledged after fdatasync",

@@ -61,14 +61,13 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Verify { dir } => verify::run(
-                session,
-                &dir,
-                &Directory::open(&dir, DiskStorage::read_only(&dir)).await?,
-            ),
+            Self::Verify { dir } => {
+                let directory = Directory::open(&dir, DiskStorage::read_only(&dir)).await?;
+                verify::run(session, &dir, &directory)
+            }
             Self::Dump { dir, topic } => {
                 let directory = Directory::open(&dir, DiskStorage::read_only(&dir)).await?;
-                dump::run(session, &dir, &directory, topic.as_deref())
+                dump::run(&mut session.output, &dir, &directory, topic.as_deref())
             }
             Self::Repair { dir, accept_loss: _ } => {
                 repair(session, &Directory::open(&dir, DiskStorage::open(&dir)).await?)

@@ -138,41 +138,35 @@ impl Commands {
             }
             Self::Resume(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,
-            Self::Versions { name } => {
-                let admin = session.admin().await?;
-                versions::list(&mut session.output, &admin, name).await
-            }
-            Self::Diff { name, from, to } => {
-                let admin = session.admin().await?;
-                versions::diff(&mut session.output, &admin, name, from, to).await
-            }
+            Self::Versions { name } => versions::list(session, name).await,
+            Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
             Self::Rollback { name, to, confirm } => {
                 let admin = session.admin().await?;
-                versions::rollback(&mut session.output, &admin, name, to, confirm).await
+                let rollback = async |confirmed| admin.rollback(name.clone(), to, confirmed).await;
+                let deployed = confirm.send(rollback).await?;
+                session.output.show_lines(&deployed, deploy::summary(&deployed, "activated"))
             }
-            Self::Limits { name, memory, deadline, max_state } => {
-                let change = LimitsChange {
-                    memory_bytes: memory,
-                    deadline_ms: deadline,
-                    max_state_bytes: max_state,
-                };
-                let admin = session.admin().await?;
-                versions::limits(&mut session.output, &admin, name, change).await
+            Self::Limits { name, memory: memory_bytes, deadline: deadline_ms, max_state } => {
+                let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes: max_state };
+                versions::limits(session, name, change).await
             }
             Self::State(args) => args.run(session).await,
             Self::Delete { name, confirm } => {
-                confirm.check(&format!(
-                    "delete {name} and its cursors, module state, idempotency keys and versions"
-                ))?;
-                let admin = session.admin().await?;
-                let world = admin.deployment(name.clone()).await?.world;
-                confirm.require(&format!("delete the {world} {name} and its cursors, module state, idempotency keys and versions"))?;
-                admin.delete_deployment(name.clone()).await?;
-                let deleted = serde_json::json!({"deleted": name});
-                session.output.show(&deleted, format_args!("deleted {name}"))
+                let what =
+                    format!("{name} and its cursors, module state, idempotency keys and versions");
+                confirm.check(&format!("delete {what}"))?;
+                let world = session.admin().await?.deployment(name.clone()).await?.world;
+                confirm.require(&format!("delete the {world} {what}"))?;
+                delete(session, name).await
             }
         }
     }
+}
+
+/// Deletes a deployment and reports it. The caller has asked for confirmation.
+pub(super) async fn delete(session: &mut Session, name: DeploymentName) -> Result<()> {
+    session.admin().await?.delete_deployment(name.clone()).await?;
+    session.output.show(&serde_json::json!({"deleted": name}), format_args!("deleted {name}"))
 }
 
 async fn build(session: &mut Session, dir: &Path) -> Result<()> {

@@ -5,7 +5,7 @@ mod sending;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use logmill_client::{Producer, ProducerOptions};
+use logmill_client::{Ack, Producer, ProducerOptions};
 use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TopicName};
 use logmill_wire::{ScheduleDescription, ScheduleRequest};
 use serde::Serialize;
@@ -214,11 +214,9 @@ async fn produce_one(
     partition: Option<u32>,
     record: Record,
 ) -> Result<()> {
-    let ack = send(producer, partition, record).await?.wait().await?;
+    let delivery = send(producer, partition, record).await?;
+    let Ack { partition, offset, duplicate, .. } = delivery.wait().await?;
     let topic = producer.topic();
-    let partition = ack.partition;
-    let offset = ack.offset;
-    let duplicate = ack.duplicate;
     let object = serde_json::json!({
         "topic": topic, "partition": partition, "offset": offset, "duplicate": duplicate,
     });
@@ -250,9 +248,8 @@ async fn produce_lines(
     progress.finish_and_clear();
     let Sent { records, duplicates, bytes, misses } = sent?;
     let elapsed = started.elapsed();
-    let elapsed_ms = elapsed.as_millis();
     let missing = misses.pointers();
-    let report = Report { records, duplicates, bytes, elapsed_ms, missing };
+    let report = Report { records, duplicates, bytes, elapsed_ms: elapsed.as_millis(), missing };
     let size = format_bytes(bytes);
     let topic = producer.topic();
     let suffix = match duplicates {

@@ -189,10 +189,8 @@ impl Commands {
                 describe_queue(&admin, queue.clone()).await?;
                 confirm.require(&format!("delete queue {queue}"))?;
                 admin.delete_deployment(queue.clone()).await?;
-                output.show(
-                    &serde_json::json!({"deleted": queue}),
-                    format_args!("deleted queue {queue}"),
-                )
+                let deleted = serde_json::json!({"deleted": queue});
+                output.show(&deleted, format_args!("deleted queue {queue}"))
             }
             Self::Receive(receive) => receive.run(&admin, output).await,
             Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
@@ -212,10 +210,9 @@ impl Commands {
 
 async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescription> {
     let found = admin.deployment(queue).await?;
-    let name = &found.name;
-    let world = found.world;
+    let DeploymentDescription { name, world, .. } = &found;
     anyhow::ensure!(
-        world == World::Queue,
+        *world == World::Queue,
         "{name} is a {world}, not a queue; see `logmill module`"
     );
     Ok(found)

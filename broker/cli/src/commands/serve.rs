@@ -60,10 +60,9 @@ impl Args {
         let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
         let data = settings.data.clone();
         let listen = settings.listen;
-        let starting = broker::start(settings, MissingTopics::Reject, &session.hooks);
-        let server = tokio::select! {
-            server = starting => server?,
-            () = stop.requested() => return Ok(()),
+        let starting = Box::pin(broker::start(settings, MissingTopics::Reject, &session.hooks));
+        let Some(server) = stop.unless_requested(starting).await.transpose()? else {
+            return Ok(());
         };
         if let Some(warning) = broker::UNOPTIMIZED_WARNING {
             tracing::warn!("{warning}");

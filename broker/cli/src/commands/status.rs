@@ -26,15 +26,13 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
 }
 
 fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
-    let status = report.status;
+    let Report { status, lag } = report;
     let BrokerStatus { version, epoch, cluster, .. } = status;
     let up = format_duration(status.uptime_ms);
     let text = format!("logmill {version}, up {up}, epoch {epoch}, cluster {cluster}");
     output.show(report, text)?;
     output.lines(disk(status))?;
-    let lag = report.lag;
-    let open = status.open_dead_letters;
-    let commits = status.durable_csn;
+    let BrokerStatus { open_dead_letters: open, durable_csn: commits, .. } = status;
     output.text(format_args!("lag {lag}, open dead letters {open}, durable commits {commits}"))?;
     for Problem { kind, deployment, text } in status.problems() {
         match deployment {

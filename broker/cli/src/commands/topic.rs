@@ -6,7 +6,7 @@ mod webhook;
 use clap::Subcommand;
 use logmill_client::TopicChange;
 use logmill_model::{PolicyChange, ShardId, TopicName, TopicPolicy};
-use logmill_wire::{PartitionDescription, TopicDescription};
+use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -100,11 +100,9 @@ impl Commands {
         match self {
             Self::Create { topic, partitions, policy, shard } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
-                let admin = session.admin().await?;
-                let topic = match shard.map(ShardId) {
-                    Some(shard) => admin.create_topic_in(shard, topic, partitions, policy).await?,
-                    None => admin.create_topic_with(topic, partitions, policy).await?,
-                };
+                let create =
+                    ops::TopicCreate { topic, partitions, policy, shard: shard.map(ShardId) };
+                let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("created topic {} with {partitions}", topic.name);
                 session.output.show(&topic, text)
@@ -121,14 +119,14 @@ impl Commands {
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
                 let confirm = ConfirmFlag { yes };
+                let change = TopicChange {
+                    policy: change,
+                    partitions,
+                    accepts_moved_keys: yes,
+                    confirmed: false,
+                };
                 let alter = async |confirmed| {
-                    let change = TopicChange {
-                        policy: change,
-                        partitions,
-                        accepts_moved_keys: yes,
-                        confirmed,
-                    };
-                    admin.alter_topic(topic.clone(), change).await
+                    admin.alter_topic(topic.clone(), TopicChange { confirmed, ..change }).await
                 };
                 let mut topic = confirm.send(alter).await?;
                 if let Some(webhook) = webhook {

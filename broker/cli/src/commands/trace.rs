@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 
 use logmill_model::{DeploymentName, FailureReason, Offset, StartPosition, TopicName};
 use logmill_wire::{
-    DecisionQuery, Trace, TracedAttempt, TracedDecision, TracedOutput, TracedSource, Waiting,
+    DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedDecision, TracedOutput,
+    TracedSource, Waiting,
 };
+use serde_json::json;
 
 use crate::quantity::{counted, format_time};
 use crate::{Output, Result, Session, terminal, usage};
@@ -71,8 +73,7 @@ impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         if let Some(name) = self.of {
             let from = self.from.unwrap_or(StartPosition::Earliest);
-            let version = self.version;
-            let reason = self.reason;
+            let Self { version, reason, .. } = self;
             return list(session, DecisionQuery { name, version, reason, from, next: None }).await;
         }
         let (topic, partition, offset) = self.position()?;
@@ -128,13 +129,10 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
             }
         };
         for attempt in &trace.attempts {
-            let record =
-                serde_json::json!({"topic": topic, "partition": partition, "offset": offset});
             let mut object = serde_json::to_value(attempt)?;
-            object["record"] = record;
+            object["record"] = json!({"topic": topic, "partition": partition, "offset": offset});
             session.output.json(&object)?;
-            let position = format!("{topic}/{partition}@{offset}");
-            show_attempt(&mut session.output, attempt, &format!("{position}: "))?;
+            show_attempt(&mut session.output, attempt, &format!("{topic}/{partition}@{offset}: "))?;
         }
         next.extend(outputs(&trace));
     }
@@ -149,21 +147,13 @@ fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Re
         "{ts}  {record}{deployment} v{version} attempt {attempt}: {verdict}{reason}"
     ))?;
     for TracedOutput { delayed, http, request, topic, partition, offset } in outputs {
-        if *http {
-            output.text(match request {
-                Some(request) => format!("    made the HTTP request {request}"),
-                None => "    made an HTTP request".to_owned(),
-            })?;
-            continue;
-        }
-        if *delayed {
-            output.text("    delayed a record")?;
-            continue;
-        }
         let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
-        output.text(match offset {
-            Some(offset) => format!("    wrote {topic}/{partition}@{offset}"),
-            None => format!("    wrote to {topic}/{partition}; the record was removed"),
+        output.text(match (request, offset) {
+            (Some(request), _) if *http => format!("    made the HTTP request {request}"),
+            _ if *http => "    made an HTTP request".to_owned(),
+            _ if *delayed => "    delayed a record".to_owned(),
+            (_, Some(offset)) => format!("    wrote {topic}/{partition}@{offset}"),
+            (_, None) => format!("    wrote to {topic}/{partition}; the record was removed"),
         })?;
     }
     Ok(())
@@ -173,7 +163,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     for source in &trace.sources {
         let TracedSource { deployment, version, topic, partition, offset } = source;
         let text = format!("made from {topic}/{partition}@{offset} by {deployment} v{version}");
-        output.show(&serde_json::json!({"source": source}), text)?;
+        output.show(&json!({"source": source}), text)?;
     }
     for attempt in &trace.attempts {
         output.json(attempt)?;
@@ -184,7 +174,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
             Some(at) => format!("next attempt at {}", format_time(*at)),
             None => "not handled yet".to_owned(),
         };
-        let waiting = serde_json::json!({
+        let waiting = json!({
             "deployment": deployment,
             "verdict": "waiting",
             "attempts": attempts,
@@ -208,9 +198,7 @@ async fn show_untraced(session: &mut Session, topic: &TopicName) -> Result<()> {
     if readers.is_empty() {
         return session.output.text("no consumer handles this record; a dead letter is reprocessed after `logmill dlq redrive`");
     }
-    for reader in readers {
-        let name = &reader.name;
-        let world = reader.world;
+    for DeploymentDescription { name, world, .. } in readers {
         session.output.text(format!("{world} {name} reads this topic, but has no recorded attempt at this record; `logmill module describe {name}` shows its progress"))?;
     }
     Ok(())

@@ -118,17 +118,14 @@ impl Commands {
             }
             Self::Delete { name, confirm } => {
                 confirm.check(&format!("delete webhook {name} and its cursors"))?;
-                let admin = session.admin().await?;
-                let world = admin.deployment(name.clone()).await?.world;
+                let world = session.admin().await?.deployment(name.clone()).await?.world;
                 if world != World::Webhook {
                     let text =
                         format!("{name} is a {world}; delete it with `logmill module delete`");
                     return Err(usage(text));
                 }
                 confirm.require(&format!("delete webhook {name} and its cursors"))?;
-                admin.delete_deployment(name.clone()).await?;
-                let deleted = serde_json::json!({"deleted": name});
-                session.output.show(&deleted, format_args!("deleted {name}"))
+                super::module::delete(session, name).await
             }
         }
     }

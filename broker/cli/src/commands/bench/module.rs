@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use clap::value_parser;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
@@ -41,6 +41,7 @@ const IN_FLIGHT: usize = 16;
 const BATCH: u32 = 500;
 /// Interval for polling the deployment's counts.
 const POLL: Duration = Duration::from_millis(2);
+const CANCELED: &str = "canceled; the remaining benchmarks were skipped";
 
 /// Benchmark consumer module throughput
 ///
@@ -107,32 +108,24 @@ struct Ratio {
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         if session.connect.is_some() {
-            let text = "bench module uses an in-process broker; remove --connect";
-            return Err(usage(text.to_owned()));
+            return Err(usage("bench module uses an in-process broker; remove --connect"));
         }
         let plans: Vec<Plan> =
             self.size.iter().map(|size| self.plan(*size).check()).collect::<Result<_>>()?;
         let mut stop = Stop::on_signals()?;
-        let component = tokio::select! {
-            built = consumer::build() => built?,
-            () = stop.requested() => return Err(canceled()),
-        };
+        let component = stop.unless_requested(consumer::build()).await.context(CANCELED)??;
         let native: Arc<Mutex<Option<Task>>> = Arc::default();
         let current = Arc::clone(&native);
         let hooks = session.hooks.clone().consume_with(move |message| {
             let task = *current.lock();
             task.and_then(|task| consumer::handle(task, message))
         });
-        let target = Target::start_new(&hooks, self.data.clone()).await?;
+        let target = Target::start(&hooks, self.data.clone()).await?;
         super::warn_if_unoptimized();
-        let machine = Machine::here(target.data.as_deref().ok());
-        let output = &mut session.output;
-        let done = tokio::select! {
-            done = measure(&plans, output, &target, &component, &native, &machine) => done,
-            () = stop.requested() => Err(canceled()),
-        };
+        let measuring = measure(&plans, &mut session.output, &target, &component, &native);
+        let done = stop.unless_requested(Box::pin(measuring)).await;
         target.end().await?;
-        done
+        done.context(CANCELED)?
     }
 
     fn plan(&self, size: usize) -> Plan {
@@ -169,10 +162,10 @@ async fn measure(
     target: &Target,
     component: &[u8],
     native: &Mutex<Option<Task>>,
-    machine: &Machine,
 ) -> Result<()> {
     let engine = target.engine().context("the broker must run in-process")?;
-    let data = target.data.as_deref().ok().context("the data directory must be local")?;
+    let data = target.data.as_deref().context("the data directory must be local")?;
+    let machine = Machine::here(Some(data));
     let mut rows = Vec::new();
     for plan @ Plan { size, batch, .. } in plans.iter().copied() {
         let payload = Payload::new(size);
@@ -185,10 +178,10 @@ async fn measure(
                 fdatasync_us: disk.syncs.p50_and_p99(),
             };
             for handler in [Handler::Wasm, Handler::Native] {
-                if handler == Handler::Native && !task.is_native() {
+                let is_native = handler == Handler::Native;
+                if is_native && !task.is_native() {
                     continue;
                 }
-                let is_native = handler == Handler::Native;
                 *native.lock() = is_native.then_some(task);
                 let name = format!("bench-{size}-{}-{is_native}", task.as_str());
                 let elapsed = consume(engine, component, &payload, plan, task, &name).await?;
@@ -220,10 +213,6 @@ async fn measure(
         machine.cores,
         machine.cpu.as_deref().unwrap_or("unknown CPU")
     ))
-}
-
-fn canceled() -> anyhow::Error {
-    anyhow!("canceled; the remaining benchmarks were skipped")
 }
 
 /// Calls the module without a broker and returns the calls per second.

@@ -45,20 +45,18 @@ pub(super) fn parse_size(text: &str) -> Result<usize, String> {
 impl Plan {
     /// Rejects parameters that no broker accepts.
     pub(super) fn check(self) -> Result<Self> {
-        let record = Payload::record_bytes(self.size);
-        if record > RECORD_BYTES_MAX {
-            let most = RECORD_BYTES_MAX - Payload::record_bytes(0);
+        let size = self.size;
+        let most = RECORD_BYTES_MAX - Payload::record_bytes(0);
+        if size > most {
             return Err(usage(format!(
-                "--size {} is too large; at most {most} bytes fit a record",
-                self.size
+                "--size {size} is too large; at most {most} bytes fit a record"
             )));
         }
         let batch = self.batch as usize;
-        let most = Payload::records_max(self.size);
+        let most = Payload::records_max(size);
         if batch > most {
             return Err(usage(format!(
-                "--batch {batch} is too large; at most {most} records of {} bytes fit a batch",
-                self.size
+                "--batch {batch} is too large; at most {most} records of {size} bytes fit a batch"
             )));
         }
         let in_flight_bytes = u64::from(self.connections)

@@ -74,10 +74,7 @@ impl Readers {
         let mut clients = Vec::new();
         for ((client, subscriber), connection) in self.subscribers.into_iter().zip(0..) {
             clients.push(client);
-            let plan = self.plan;
-            let sent = sent.clone();
-            let progress = progress.clone();
-            reading.spawn(read(plan, connection, subscriber, sent, progress));
+            reading.spawn(read(self.plan, connection, subscriber, sent.clone(), progress.clone()));
         }
         let mut latencies = Latencies::new();
         while let Some(read) = reading.join_next().await {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use indicatif::ProgressBar;
 use logmill_model::{StartPosition, TopicName};
 use logmill_server::{Config, Settings};
@@ -67,7 +67,7 @@ impl Args {
         let mut stop = Stop::on_signals()?;
         let target = Target::find(session, self.data).await?;
         super::warn_if_unoptimized();
-        let machine = Machine::here(target.data.as_deref().ok());
+        let machine = Machine::here(target.data.as_deref());
         if machine.fs.as_deref().is_some_and(is_memory) {
             terminal::note(
                 "note: the data directory is in memory, so syncs are free; choose a disk with --data D",
@@ -76,13 +76,12 @@ impl Args {
         let run = async {
             for work in works {
                 let topic = target.create_topic(plan.connections).await?;
-                let measured = tokio::select! {
-                    measured = measure(*work, plan, &target, &topic) => measured,
-                    () = stop.requested() => Err(anyhow!("canceled; nothing was measured")),
-                };
+                let measuring = Box::pin(measure(*work, plan, &target, &topic));
+                let measured = stop.unless_requested(measuring).await;
                 let deleted = target.delete_topic(topic).await;
-                let report = Report::new(*work, plan, &measured?, &target, machine.clone());
-                report.show(&mut session.output)?;
+                let measured = measured.context("canceled; nothing was measured")??;
+                Report::new(*work, plan, &measured, &target, machine.clone())
+                    .show(&mut session.output)?;
                 deleted?;
             }
             Ok(())
@@ -101,7 +100,7 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
     let batch = payload.batch(0, plan.batch, now)?;
     let chunk = batch.compress(plan.compression.into()).bytes().clone();
     let settings = Settings::check(Config::new(PathBuf::new()))?;
-    let data = target.data.as_deref().ok();
+    let data = target.data.as_deref();
 
     let quic = raw_quic::measure(&settings, plan.connections, chunk.clone()).await?;
     let mut disk = raw_disk(data, chunk.clone()).await?;
@@ -164,9 +163,7 @@ async fn synced(
     data: Option<&Path>,
     chunk: &[u8],
 ) -> Result<Option<Synced>> {
-    let Some(bytes) = bytes.checked_div(syncs) else {
-        return Ok(None);
-    };
+    let Some(bytes) = bytes.checked_div(syncs) else { return Ok(None) };
     let length = usize::try_from(bytes).unwrap_or(chunk.len());
     let group: Vec<u8> = chunk.iter().copied().cycle().take(length).collect();
     let disk = raw_disk(data, group.into()).await?;

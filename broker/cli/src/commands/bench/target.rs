@@ -19,50 +19,44 @@ pub(super) struct Target {
     pub(super) options: ConnectOptions,
     /// The broker that was started for the run, and its directory if that is temporary.
     own: Option<(Server, Option<TempDir>)>,
-    /// The data directory, or the reason it is unavailable.
-    pub(super) data: Result<PathBuf, &'static str>,
+    /// The data directory, if it is on this machine.
+    pub(super) data: Option<PathBuf>,
 }
 
 impl Target {
     /// Uses the broker given by `--connect`, a discovered one, or a new one, in that order. With
     /// `data`, always starts a new broker on that directory.
     pub(super) async fn find(session: &Session, data: Option<PathBuf>) -> Result<Self> {
-        if let Some(data) = data {
+        if data.is_some() {
             if let Some(named) = &session.connect {
-                let text = format!(
+                return Err(usage(format!(
                     "--data starts a broker, but --connect names one: {named}; use only one of them"
-                );
-                return Err(usage(text));
+                )));
             }
-            return Self::start(&session.hooks, data, None).await;
+            return Self::start(&session.hooks, data).await;
         }
         match session.discover() {
             Ok(options) => {
-                let data =
-                    local_data_dir(&options).ok_or("its data directory is not on this machine");
+                let data = local_data_dir(&options);
                 Ok(Self { options: options.client_name(CLIENT), own: None, data })
             }
             Err(Error::NoBroker | Error::BrokerStopped { .. }) => {
-                Self::start_new(&session.hooks, None).await
+                Self::start(&session.hooks, None).await
             }
             Err(error) => Err(error.into()),
         }
     }
 
     /// Starts a new broker on `data` or a temporary directory.
-    pub(super) async fn start_new(hooks: &Hooks, data: Option<PathBuf>) -> Result<Self> {
-        if let Some(data) = data {
-            return Self::start(hooks, data, None).await;
-        }
-        let dir = temporary_dir()?;
-        Self::start(hooks, dir.path().to_owned(), Some(dir)).await
-    }
-
-    async fn start(hooks: &Hooks, data: PathBuf, temporary: Option<TempDir>) -> Result<Self> {
+    pub(super) async fn start(hooks: &Hooks, data: Option<PathBuf>) -> Result<Self> {
+        let (data, temporary) = match data {
+            Some(data) => (data, None),
+            None => temporary_dir().map(|dir| (dir.path().to_owned(), Some(dir)))?,
+        };
         let settings = Settings::check(Config::with_free_ports(data.clone()))?;
         let server = broker::start(settings, MissingTopics::Reject, hooks).await?;
         let options = broker::connect_options(&server)?.client_name(CLIENT);
-        Ok(Self { options, data: Ok(data), own: Some((server, temporary)) })
+        Ok(Self { options, data: Some(data), own: Some((server, temporary)) })
     }
 
     /// The engine of a broker in this process.
@@ -75,9 +69,9 @@ impl Target {
         let address = self.options.address();
         match (&self.own, &self.data) {
             (Some((_, Some(_))), _) => "started in this process, on temporary data".to_owned(),
-            (Some(_), Ok(path)) => format!("started in this process, on {}", path.display()),
-            (None, Ok(path)) => format!("{address}, on {}", path.display()),
-            (_, Err(why)) => format!("{address}; {why}"),
+            (Some(_), Some(path)) => format!("started in this process, on {}", path.display()),
+            (None, Some(path)) => format!("{address}, on {}", path.display()),
+            (_, None) => format!("{address}; its data directory is not on this machine"),
         }
     }
 
@@ -88,7 +82,7 @@ impl Target {
 
     /// Durable bytes and syncs so far; None for a broker in another process.
     pub(super) fn synced(&self) -> Option<(u64, u64)> {
-        let stats = self.own.as_ref()?.0.engine().log_stats();
+        let stats = self.engine()?.log_stats();
         Some((stats.bytes, stats.syncs))
     }
 
@@ -96,9 +90,7 @@ impl Target {
     pub(super) async fn create_topic(&self, partitions: u32) -> Result<TopicName> {
         let client = Client::connect(self.options.clone()).await?;
         let started = logmill_engine::clock::now().0;
-        let topic: TopicName = format!("bench-{started}-{}", std::process::id())
-            .parse()
-            .context("cannot name a topic")?;
+        let topic: TopicName = format!("bench-{started}-{}", std::process::id()).parse()?;
         client.admin().create_topic(topic.clone(), partitions).await?;
         client.close().await;
         Ok(topic)

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::{Context as _, ensure};
 use logmill_client::{Client, ConsumedRecord, SubscribeOptions};
-use logmill_model::{Counts, DeploymentName, FailureReason, Offset, Record, Timestamp, TopicName};
+use logmill_model::{
+    Counts, DeploymentName, FailureReason, Offset, Record, RecordSource, Timestamp, TopicName,
+};
 use logmill_wire::{DeadLetterStatus, DeploymentDescription};
 use serde::Serialize;
 
@@ -78,13 +80,10 @@ pub(super) async fn read_back(client: &Client, name: &DeploymentName) -> Result<
     let consumer = client.admin().deployment(name.clone()).await?;
     let mut found = Found::default();
     for topic in &consumer.sources {
-        for consumed in read(client, topic).await? {
+        for ConsumedRecord { partition, offset, record, .. } in read(client, topic).await? {
             found.outcomes.inputs += 1;
-            let topic = topic.to_string();
-            let key = key(&consumed.record);
-            let input =
-                Input { topic, partition: consumed.partition, offset: consumed.offset, key };
-            found.inputs.entry(delivery_id(&consumed.record)).or_insert(input);
+            let input = Input { topic: topic.to_string(), partition, offset, key: key(&record) };
+            found.inputs.entry(delivery_id(&record)).or_insert(input);
         }
     }
     found.read_dead_letters(client, &consumer).await?;
@@ -105,10 +104,7 @@ impl Found {
     ) -> Result<()> {
         let mut dead_letters = DeadLetterPages::open(client, consumer).await?;
         while let Some(DeadLetterEntry { consumed, cause, status }) = dead_letters.next().await? {
-            let source = cause.source;
-            let topic = source.topic;
-            let partition = source.partition;
-            let offset = source.offset;
+            let RecordSource { topic, partition, offset } = cause.source;
             let input = Input { topic, partition, offset, key: key(&consumed.record) };
             if status == DeadLetterStatus::Redriven {
                 self.outcomes.redriven += 1;
@@ -183,24 +179,20 @@ impl Found {
         let pairs = attempts.windows(2).map(|pair| (pair[0].ts, &pair[1]));
         let longest = pairs.max_by_key(|(failed, next)| next.ts.0.saturating_sub(failed.0));
         let (failed, next) = longest.context("the record had only one attempt")?;
-        let in_partition = |handled: &&Handled| {
-            (&handled.input.topic, handled.input.partition) == (&stuck.topic, stuck.partition)
-        };
-        let handled = || self.handled.iter().filter(in_partition);
-        let meanwhile = |handled: &&Handled| {
-            handled.input.key != stuck.key && failed < handled.at && handled.at <= next.ts
-        };
-        let later = |handled: &&Handled| {
-            handled.input.key == stuck.key
-                && handled.input.offset > stuck.offset
-                && !handled.is_redriven
-        };
+        let in_partition = self.handled.iter().filter(|Handled { input, .. }| {
+            input.topic == stuck.topic && input.partition == stuck.partition
+        });
+        let (same_key, others): (Vec<_>, Vec<_>) =
+            in_partition.partition(|handled| handled.input.key == stuck.key);
+        let meanwhile = others.iter().filter(|other| failed < other.at && other.at <= next.ts);
+        let later =
+            same_key.iter().filter(|same| same.input.offset > stuck.offset && !same.is_redriven);
         let wait = Wait {
             key: stuck.key.clone(),
             attempt: next.attempt,
             waited_ms: next.ts.0.saturating_sub(failed.0),
-            others_meanwhile: handled().filter(meanwhile).count(),
-            later_of_key: handled().filter(later).count(),
+            others_meanwhile: meanwhile.count(),
+            later_of_key: later.count(),
         };
         let is_isolated = wait.others_meanwhile > 0 && wait.later_of_key > 0;
         ensure!(is_isolated, "{} blocked other keys: {wait:?}", wait.key);

@@ -39,10 +39,8 @@ impl Broker {
             .with_context(|| format!("cannot write {}", log.display()))?;
         let program = std::env::current_exe().context("cannot locate the current executable")?;
         let process = Command::new(&program)
-            .arg("serve")
-            .arg("--data")
+            .args(["serve", "--free-ports", "--output", "json", "--data"])
             .arg(&data)
-            .args(["--free-ports", "--output", "json"])
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !is_broker_setting(name)))
             .stdin(Stdio::null())
@@ -54,10 +52,8 @@ impl Broker {
         let mut broker = Self { process, log };
         let ready = timeout(STARTUP_TIMEOUT, broker.ready()).await;
         ready.map_err(|_| broker.failed("was not ready in time"))??;
-        let file = ConnectionFile::load(&data.join("connection.json"))?;
-        let client =
-            Client::connect(ConnectOptions::from(file).client_name("logmill demo")).await?;
-        Ok((broker, client))
+        let options = ConnectOptions::from(ConnectionFile::load(&data)?);
+        Ok((broker, Client::connect(options.client_name("logmill demo")).await?))
     }
 
     /// Waits for the `ready` line.

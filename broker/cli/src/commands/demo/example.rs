@@ -90,13 +90,9 @@ pub(super) fn delivery_id(record: &Record) -> String {
 }
 
 async fn read(file: &Path, mapping: Mapping) -> Result<Vec<Record>> {
-    let mut lines = Records::open(file, mapping)?;
-    let mut records = Vec::new();
-    while let Some(group) = lines.next().await {
-        let group = group.context("cannot read the example's input")?;
-        records.extend(group.into_iter().map(|line| line.record));
-    }
-    Ok(records)
+    let lines = Records::open(file, mapping)?.read_all().await;
+    let lines = lines.context("cannot read the example's input")?;
+    Ok(lines.into_iter().map(|line| line.record).collect())
 }
 
 /// Copies a delivery to another repository by suffixing its ID, key and repository name.

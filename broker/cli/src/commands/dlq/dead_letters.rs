@@ -6,7 +6,7 @@ use logmill_client::{
     Admin, Client, ConsumedRecord, DeadLetterStatus, Error, ErrorCode, Offset, SubscribeOptions,
     Subscriber,
 };
-use logmill_model::{DeadLetter, DeploymentName, TopicName};
+use logmill_model::{DeadLetter, DeploymentName};
 use logmill_wire::DeploymentDescription;
 
 use crate::Result;
@@ -42,10 +42,13 @@ struct Statuses {
 
 impl DeadLetterPages {
     pub(crate) async fn open(client: &Client, deployment: &DeploymentDescription) -> Result<Self> {
-        let records = open(client, deployment.settings.dlq.clone()).await?;
+        let options = SubscribeOptions::new(deployment.settings.dlq.clone()).until_end();
+        let records = match client.subscribe(options).await {
+            Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => None,
+            opened => Some(opened?),
+        };
         let deployment = deployment.name.clone();
-        let admin = client.admin();
-        Ok(Self { deployment, admin, records, statuses: BTreeMap::new() })
+        Ok(Self { deployment, admin: client.admin(), records, statuses: BTreeMap::new() })
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<DeadLetterEntry>> {
@@ -66,10 +69,8 @@ impl DeadLetterPages {
         let statuses = self.statuses.entry(partition).or_default();
         if offset >= statuses.next {
             let range = offset..Offset(u64::MAX);
-            let page = self
-                .admin
-                .dead_letters(self.deployment.clone(), partition, range, STATUSES_MAX)
-                .await?;
+            let name = self.deployment.clone();
+            let page = self.admin.dead_letters(name, partition, range, STATUSES_MAX).await?;
             let by_offset =
                 page.dead_letters.into_iter().map(|summary| (summary.offset, summary.status));
             statuses.by_offset = by_offset.collect();
@@ -77,13 +78,5 @@ impl DeadLetterPages {
             statuses.next = page.next.unwrap_or(Offset(u64::MAX)).max(offset.next());
         }
         Ok(statuses.by_offset.get(&offset).copied().unwrap_or_default())
-    }
-}
-
-async fn open(client: &Client, topic: TopicName) -> Result<Option<Subscriber>> {
-    match client.subscribe(SubscribeOptions::new(topic).until_end()).await {
-        Ok(records) => Ok(Some(records)),
-        Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => Ok(None),
-        Err(error) => Err(error.into()),
     }
 }

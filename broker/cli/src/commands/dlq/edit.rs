@@ -56,9 +56,8 @@ impl Args {
                 )));
             }
         };
-        let name = self.name;
         let edited_from = Offset(self.offset);
-        let edit = DeadLetterEdit { name, partition, offset: edited_from };
+        let edit = DeadLetterEdit { name: self.name, partition, offset: edited_from };
         let offset = admin.edit_dead_letter(edit, value).await?;
         let topic = topic.name.as_str();
         let text =

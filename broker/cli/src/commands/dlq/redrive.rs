@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use indicatif::ProgressBar;
+use itertools::Itertools as _;
 use logmill_client::{
     Admin, DeadLetterSummary, DeadLettersMarked, DeploymentStatus, Offset, SkippedDeadLetters,
 };
-use logmill_model::{DeploymentName, TopicName, limits::DEAD_LETTERS_MAX};
+use logmill_model::limits::DEAD_LETTERS_MAX;
+use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -48,9 +50,9 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Report {
-    deployment: DeploymentName,
+    deployment: String,
     /// In a dry run, the number that would be redriven.
     redriven: u64,
     /// Dead letters that were already redriven or purged.
@@ -66,6 +68,7 @@ struct Report {
 
 struct Work {
     admin: Admin,
+    name: DeploymentName,
     rate: Rate,
     report: Report,
     progress: ProgressBar,
@@ -81,15 +84,10 @@ impl Args {
         let admin = session.admin().await?;
         let is_named = filter.has_offsets();
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
-        let redriven = 0;
-        let not_open = 0;
-        let skipped = 0;
-        let left = 0;
-        let reasons = BTreeMap::new();
-        let report =
-            Report { deployment: name, redriven, not_open, skipped, left, reasons, dry_run };
+        let report = Report { deployment: name.to_string(), dry_run, ..Report::default() };
         let mut work = Work {
             admin,
+            name,
             rate: Rate::new(rate.filter(|_| !dry_run)),
             report,
             progress: terminal::counter("dead letters redriven"),
@@ -175,11 +173,10 @@ impl Work {
         if chunk.is_empty() {
             return Ok(DeadLettersMarked::default());
         }
-        let admin = &self.admin;
-        let name = &self.report.deployment;
+        let Self { admin, name, report, .. } = &*self;
         let offsets: Vec<Offset> = chunk.iter().map(|dead_letter| dead_letter.offset).collect();
         let marked = retry_conflicts(async || {
-            admin.redrive(name.clone(), partition, offsets.clone(), self.report.dry_run).await
+            admin.redrive(name.clone(), partition, offsets.clone(), report.dry_run).await
         })
         .await?;
         self.rate.count(marked.marked);
@@ -190,12 +187,10 @@ impl Work {
 
     /// Whether the deployment is halted, so that waiting doesn't help.
     async fn is_halted(&mut self) -> Result<bool> {
-        let deployment = self.admin.deployment(self.report.deployment.clone()).await?;
-        let state = deployment.state;
+        let name = &self.name;
+        let state = self.admin.deployment(name.clone()).await?.state;
         if matches!(state, DeploymentStatus::Paused | DeploymentStatus::Failed) {
-            let name = &self.report.deployment;
-            let why =
-                format!("{name} is {}, and its lanes are full until it is resumed", state.as_str());
+            let why = format!("{name} is {state}, and its lanes are full until it is resumed");
             self.report.reasons.insert(why, 0);
             return Ok(true);
         }
@@ -246,7 +241,7 @@ impl Report {
 
     /// Fails if dead letters remain, or if explicitly selected ones were skipped.
     fn ensure_done(&self, is_named: bool) -> Result<()> {
-        let why = || self.reasons.keys().map(String::as_str).collect::<Vec<_>>().join("; ");
+        let why = || self.reasons.keys().join("; ");
         let Self { left, skipped, .. } = self;
         ensure!(*left == 0, "dead letters left: {left}: {}; run this again afterwards", why());
         ensure!(!is_named || *skipped == 0, "dead letters not redriven: {skipped}: {}", why());
@@ -255,16 +250,14 @@ impl Report {
 }
 
 fn show(output: &mut Output, report: &Report, topic: &TopicName) -> Result<()> {
-    let Report { redriven, not_open, skipped, deployment, .. } = report;
+    let Report { redriven, not_open, deployment, .. } = report;
     let what = if report.dry_run { "would be redriven" } else { "redriven" };
     output.show(report, format_args!("{what} to {deployment}: {redriven} of {topic}"))?;
     if *not_open > 0 {
         output.text(format_args!("  {not_open} were already redriven or purged"))?;
     }
-    if *skipped > 0 {
-        for (why, count) in report.reasons.iter().filter(|(_, count)| **count > 0) {
-            output.text(format_args!("  {count} skipped: {why}"))?;
-        }
+    for (why, count) in report.reasons.iter().filter(|(_, count)| **count > 0) {
+        output.text(format_args!("  {count} skipped: {why}"))?;
     }
     Ok(())
 }

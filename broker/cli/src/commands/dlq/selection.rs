@@ -125,22 +125,13 @@ impl Selection {
 fn ranges(topic: &TopicDescription, filter: &Filter) -> Result<VecDeque<(u32, Range<Offset>)>> {
     let name = &topic.name;
     let count = topic.partitions.len();
-    let partitions = match filter.partition {
-        Some(requested) => {
-            let found =
-                topic.partitions.iter().filter(|description| description.partition == requested);
-            found.collect::<Vec<_>>()
-        }
-        None => topic.partitions.iter().collect(),
-    };
+    let mut partitions = topic.partitions.clone();
+    partitions.retain(|found| filter.partition.is_none_or(|only| only == found.partition));
     if partitions.is_empty() {
         return Err(usage(format!("topic {name} has partitions 0 to {}", count - 1)));
     }
     if !filter.has_offsets() {
-        let all = partitions
-            .into_iter()
-            .map(|description| (description.partition, description.start..description.end));
-        return Ok(all.collect());
+        return Ok(partitions.iter().map(|all| (all.partition, all.start..all.end)).collect());
     }
     let [partition] = partitions[..] else {
         return Err(usage(format!(

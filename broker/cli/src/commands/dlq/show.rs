@@ -1,5 +1,6 @@
 //! `logmill dlq show`: prints dead letters with their causes.
 
+use logmill_client::ConsumedRecord;
 use logmill_model::{DeadLetter, DeploymentName, LaterFailure};
 use logmill_wire::DeadLetterStatus;
 
@@ -54,24 +55,18 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
         let record = PositionedRecord::new(topic, consumed).with_dead_letter(cause, *status);
         return output.json(&record);
     }
+    let ConsumedRecord { partition, offset, .. } = consumed;
+    let DeadLetter { reason, detail, source, deployment, version, .. } = cause;
     let at = format_time(cause.last_failed_ts);
-    let source = &cause.source;
     let status = match status {
         DeadLetterStatus::Open => String::new(),
         status => format!("{}: ", status.as_str()),
     };
-    output.text(format_args!(
-        "{topic}/{}@{}  {at}  {status}{} after {}: {}",
-        consumed.partition,
-        consumed.offset,
-        cause.reason,
-        counted(cause.attempts, "attempt"),
-        cause.detail
-    ))?;
-    output.text(format_args!(
-        "  source {}/{}@{}, dead-lettered by {} version {}",
-        source.topic, source.partition, source.offset, cause.deployment, cause.version
-    ))?;
+    let failure = format!("{reason} after {}: {detail}", counted(cause.attempts, "attempt"));
+    output.text(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
+    let source = format!("{}/{}@{}", source.topic, source.partition, source.offset);
+    output
+        .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
     for later in &cause.history {
         output.text(format_args!("  {}", later_failure(later)))?;
     }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::{Directory, failed};
 use crate::quantity::format_time;
 use crate::record_json::PositionedRecord;
-use crate::{Result, Session, record_text};
+use crate::{Output, Result, record_text};
 
 #[derive(Serialize)]
 struct Entry<'a> {
@@ -40,7 +40,7 @@ struct Batch<'a> {
 }
 
 pub(super) fn run(
-    session: &mut Session,
+    output: &mut Output,
     dir: &Path,
     directory: &Directory,
     topic: Option<&str>,
@@ -61,7 +61,7 @@ pub(super) fn run(
         }
         if topic.is_none() || !entry.batches.is_empty() {
             let topics: Vec<String> = entry.batches.iter().map(name).collect();
-            result = show(session, &entry, &topics);
+            result = show(output, &entry, &topics);
         }
         if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
@@ -69,29 +69,27 @@ pub(super) fn run(
     result
 }
 
-fn show(session: &mut Session, entry: &DumpedEntry, topics: &[String]) -> Result<()> {
-    if session.output.is_json() {
+fn show(output: &mut Output, entry: &DumpedEntry, topics: &[String]) -> Result<()> {
+    if output.is_json() {
         let records: Vec<_> = entry.batches.iter().map(records_of).collect();
-        return session.output.json(&as_json(entry, topics, &records));
+        return output.json(&as_json(entry, topics, &records));
     }
     let DumpedEntry { path, position, kind, csn, bytes, batches, .. } = entry;
     let at = format_time(entry.time);
-    session
-        .output
-        .text(format_args!("{path} at byte {position}: {kind} {csn}, {bytes} bytes, {at}"))?;
-    batches.iter().zip(topics).try_for_each(|(batch, topic)| show_batch(session, batch, topic))
+    output.text(format_args!("{path} at byte {position}: {kind} {csn}, {bytes} bytes, {at}"))?;
+    batches.iter().zip(topics).try_for_each(|(batch, topic)| show_batch(output, batch, topic))
 }
 
-fn show_batch(session: &mut Session, batch: &DumpedBatch, topic: &str) -> Result<()> {
+fn show_batch(output: &mut Output, batch: &DumpedBatch, topic: &str) -> Result<()> {
     let partition = batch.partition.index;
     let Some(records) = records_of(batch) else {
         let base = batch.envelope.base_offset;
         let end = batch.envelope.end_offset();
-        return session.output.text(format_args!("  {topic}/{partition} {base} to {end}: corrupt"));
+        return output.text(format_args!("  {topic}/{partition} {base} to {end}: corrupt"));
     };
     for ConsumedRecord { offset, record, .. } in records {
         let record = record_text::format_record(&record);
-        session.output.text(format_args!("  {topic}/{partition} {offset}: {record}"))?;
+        output.text(format_args!("  {topic}/{partition} {offset}: {record}"))?;
     }
     Ok(())
 }

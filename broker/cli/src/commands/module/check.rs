@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use itertools::Itertools as _;
 use logmill_model::World;
 use logmill_wasm::{Runtime, Settings};
 use serde::Serialize;
@@ -79,14 +80,13 @@ fn examine(name: String, component: Component) -> Finding {
 
 fn show(session: &mut Session, finding: &Finding) -> Result<()> {
     let Some(compile_ms) = finding.compile_ms else { return Ok(()) };
-    let exports: Vec<_> = finding.exports.iter().map(ToString::to_string).collect();
     let imports =
         if finding.imports.is_empty() { "nothing".to_owned() } else { finding.imports.join(", ") };
     let output = &mut session.output;
     output.text(format_args!("{}: {}", finding.name, finding.path.display()))?;
     output.text(format_args!("  size      {}", format_bytes(finding.bytes)))?;
     output.text(format_args!("  digest    {}", finding.digest))?;
-    output.text(format_args!("  exports   {}", exports.join(", ")))?;
+    output.text(format_args!("  exports   {}", finding.exports.iter().join(", ")))?;
     output.text(format_args!("  imports   {imports}"))?;
     output.text(format_args!("  compiled  in {compile_ms} ms"))
 }

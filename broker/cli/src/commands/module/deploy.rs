@@ -110,8 +110,7 @@ pub(crate) async fn deploy_all(
         }
         let inherits_hosts = module.has_project_file && request.allow_http.is_none();
         let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
-        session.output.json(&deployed)?;
-        session.output.lines(summary(&deployed, "deployed"))?;
+        session.output.show_lines(&deployed, summary(&deployed, "deployed"))?;
         if inherits_hosts && deployed.previous_version.is_some() {
             report_inherited_hosts(&admin, &deployed.name).await?;
         }

@@ -1,7 +1,7 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
 use logmill_model::{DeploymentName, StartPosition, TopicName};
-use logmill_wire::{MovedLane, ResetRequest};
+use logmill_wire::{DeploymentDescription, MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
 use crate::{Result, Session};
@@ -46,19 +46,11 @@ impl Args {
         let what = format!("move cursors of {name} to {to}");
         confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys"))?;
         let admin = session.admin().await?;
-        let deployment = admin.deployment(name.clone()).await?;
-        let world = deployment.world;
-        let state = deployment.state.as_str();
+        let DeploymentDescription { world, state, .. } = admin.deployment(name.clone()).await?;
         confirm.require(&format!("{what}; it is a {world}, {state}"))?;
-        let request = ResetRequest {
-            name,
-            to,
-            topic,
-            partition,
-            forget_claims,
-            forget_state,
-            confirmed: false,
-        };
+        let confirmed = false;
+        let request =
+            ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed };
         let reset =
             async |confirmed| admin.reset(ResetRequest { confirmed, ..request.clone() }).await;
         for lane in confirm.send(reset).await? {

@@ -1,7 +1,7 @@
 //! `logmill module resume`: resumes a deployment.
 
 use logmill_model::{DeploymentName, TopicName};
-use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane};
+use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane, ops};
 use serde::Serialize;
 
 use crate::{Output, Result, Session};
@@ -46,12 +46,8 @@ struct CorruptLane {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let admin = session.admin().await?;
-        let mut skipped = Vec::new();
-        if self.skip_lost {
-            skipped = admin.resume_skipping_lost(self.name.clone()).await?;
-        } else {
-            admin.resume(self.name.clone()).await?;
-        }
+        let resume = ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost };
+        let skipped = admin.call(resume).await?.unwrap_or_default();
         let mut lost = Vec::new();
         let mut corrupt = Vec::new();
         let lanes = admin.deployment(self.name.clone()).await?.lanes;
@@ -62,11 +58,8 @@ impl Args {
                     lost.push(SkippedLane { topic, partition, lost: offsets });
                 }
                 (LaneState::Corrupt, _) => {
-                    corrupt.push(CorruptLane {
-                        topic,
-                        partition,
-                        why: waiting.unwrap_or_default(),
-                    });
+                    let why = waiting.unwrap_or_default();
+                    corrupt.push(CorruptLane { topic, partition, why });
                 }
                 _ => {}
             }

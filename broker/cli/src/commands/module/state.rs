@@ -3,10 +3,10 @@
 use anyhow::bail;
 use clap::Subcommand;
 use logmill_model::{DeploymentName, TopicName};
-use logmill_wire::{StateEntry, StateQuery};
+use logmill_wire::{StateEntry, StateKey, StateQuery};
 
 use crate::record_json::StateJson;
-use crate::{Output, Result, Session, record_text, terminal};
+use crate::{Output, Result, Session, record_text};
 
 /// Show a module's durable state: the keys and values of its lanes
 #[derive(Debug, clap::Args)]
@@ -80,8 +80,6 @@ impl Args {
 fn show(output: &mut Output, entry: &StateEntry, is_list: bool) -> Result<()> {
     let StateEntry { place, value } = entry;
     let value = if is_list { record_text::excerpt_of(value) } else { record_text::text(value) };
-    let topic = &place.topic;
-    let partition = place.partition;
-    let key = terminal::escaped(&place.key);
+    let StateKey { topic, partition, key } = place;
     output.show(&StateJson::from(entry), format_args!("{topic}/{partition}  {key}  {value}"))
 }

@@ -63,7 +63,8 @@ impl Args {
                 self.dir.display()
             )));
         };
-        let lines = read(&input).await?;
+        let lines = Records::open(&input.file, input.mapping)?.read_all().await;
+        let lines = lines.with_context(|| input.file.display().to_string())?;
         let mut modules = Vec::new();
         for module in project.modules {
             let component = project::component(&module).await?;
@@ -107,15 +108,6 @@ impl Args {
             false => Err(Failure::Negative(failed.join("; ")).into()),
         }
     }
-}
-
-async fn read(input: &ProjectInput) -> Result<Vec<Line>> {
-    let mut records = Records::open(&input.file, input.mapping.clone())?;
-    let mut lines = Vec::new();
-    while let Some(group) = records.next().await {
-        lines.extend(group.with_context(|| input.file.display().to_string())?);
-    }
-    Ok(lines)
 }
 
 fn prepare(runtime: &Runtime, module: &Module, bytes: &[u8]) -> Result<Tested> {
@@ -176,16 +168,15 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
     let found: BTreeMap<u64, ExpectedLine<'_>> = found.collect();
     let each = time.checked_div(u32::try_from(records.saturating_sub(1)).unwrap_or(u32::MAX));
     let each = each.unwrap_or_default();
-    let each_us = each.as_micros() as u64;
-    let slowest_us = slowest.as_micros() as u64;
+    let cost = format!("{each:.1?} each, at most {slowest:.1?} of {deadline:?}, memory {used}");
+    let mut report = json!({
+        "name": name, "records": records, "us": each.as_micros() as u64,
+        "slowest_us": slowest.as_micros() as u64, "memory_bytes": memory,
+    });
+    let records = counted(*records, "record");
     let Some(path) = &module.expect else {
-        output.show(
-            &json!({"name": name, "records": records, "us": each_us, "slowest_us": slowest_us, "memory_bytes": memory}),
-            format_args!(
-                "{name}: {}, {each:.1?} each, at most {slowest:.1?} of {deadline:?}, memory {used}; to check its results, add `[expect]` with `file = \"expected.ndjson\"` to logmill.toml, and run this with --update",
-                counted(*records, "record")
-            ),
-        )?;
+        let hint = "to check its results, add `[expect]` with `file = \"expected.ndjson\"` to logmill.toml, and run this with --update";
+        output.show(&report, format_args!("{name}: {records}, {cost}; {hint}"))?;
         return Ok(0);
     };
     if update {
@@ -209,18 +200,9 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         output.text(format_args!("  - {}", shown(expected.get(*line))))?;
         output.text(format_args!("  + {}", shown(found.get(*line))))?;
     }
-    let object = json!({
-        "name": name, "records": records, "differences": differ.len(), "us": each_us, "slowest_us": slowest_us,
-        "memory_bytes": memory,
-    });
-    output.show(
-        &object,
-        format_args!(
-            "{name}: {}, {} as expected, {each:.1?} each, at most {slowest:.1?} of {deadline:?}, memory {used}",
-            counted(*records, "record"),
-            counted((found.len().max(expected.len()) - differ.len()) as u64, "result"),
-        ),
-    )?;
+    report["differences"] = differ.len().into();
+    let same = counted((found.len().max(expected.len()) - differ.len()) as u64, "result");
+    output.show(&report, format_args!("{name}: {records}, {same} as expected, {cost}"))?;
     Ok(differ.len())
 }
 

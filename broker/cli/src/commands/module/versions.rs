@@ -1,20 +1,18 @@
-//! `logmill module versions`, `diff`, `rollback` and `limits`.
+//! `logmill module versions`, `diff` and `limits`.
 
 use itertools::Itertools as _;
-use logmill_client::Admin;
 use logmill_model::{DeploymentName, LimitsChange, format_duration};
 use logmill_wire::{SettingChange, VersionDescription};
 
-use super::deploy::{format_value, summary};
-use crate::confirm::ConfirmFlag;
+use super::deploy::format_value;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_time};
-use crate::{Output, Result};
+use crate::{Result, Session};
 
-pub(super) async fn list(output: &mut Output, admin: &Admin, name: DeploymentName) -> Result<()> {
-    let versions = admin.versions(name).await?;
+pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<()> {
+    let versions = session.admin().await?.versions(name).await?;
     let head = ["version", "", "deployed", "records", "digest", "changed", "note"];
-    output.list(&versions, &head, |description| {
+    session.output.list(&versions, &head, |description| {
         let VersionDescription { version, created_ts, records, digest, note, .. } = description;
         let active = if description.active { "active" } else { "" };
         let digest = &digest.to_string()[..12];
@@ -25,50 +23,33 @@ pub(super) async fn list(output: &mut Output, admin: &Admin, name: DeploymentNam
 }
 
 pub(super) async fn diff(
-    output: &mut Output,
-    admin: &Admin,
+    session: &mut Session,
     name: DeploymentName,
     from: u32,
     to: u32,
 ) -> Result<()> {
-    let changes = admin.compare_versions(name.clone(), from, to).await?;
+    let changes = session.admin().await?.compare_versions(name.clone(), from, to).await?;
     for change in &changes {
         let SettingChange { setting, before, after } = change;
         let before = format_value(before.as_deref());
         let after = format_value(after.as_deref());
-        output.show(change, format_args!("{setting}: {before} -> {after}"))?;
+        session.output.show(change, format_args!("{setting}: {before} -> {after}"))?;
     }
     if changes.is_empty() {
-        output.text(format_args!("versions {from} and {to} of {name} are the same"))?;
+        session.output.text(format_args!("versions {from} and {to} of {name} are the same"))?;
     }
     Ok(())
 }
 
-pub(super) async fn rollback(
-    output: &mut Output,
-    admin: &Admin,
-    name: DeploymentName,
-    to: Option<u32>,
-    confirm: ConfirmFlag,
-) -> Result<()> {
-    let deployed =
-        confirm.send(async |confirmed| admin.rollback(name.clone(), to, confirmed).await).await?;
-    output.json(&deployed)?;
-    output.lines(summary(&deployed, "activated"))
-}
-
 pub(super) async fn limits(
-    output: &mut Output,
-    admin: &Admin,
+    session: &mut Session,
     name: DeploymentName,
     change: LimitsChange,
 ) -> Result<()> {
-    let limits = admin.set_limits(name.clone(), change).await?;
+    let limits = session.admin().await?.set_limits(name.clone(), change).await?;
     let memory = format_bytes(limits.memory_bytes);
     let deadline = format_duration(limits.deadline_ms);
     let state = format_bytes(limits.max_state_bytes);
-    output.show(
-        &limits,
-        format_args!("{name}: memory {memory}, deadline {deadline}, max state {state}"),
-    )
+    let text = format!("{name}: memory {memory}, deadline {deadline}, max state {state}");
+    session.output.show(&limits, text)
 }

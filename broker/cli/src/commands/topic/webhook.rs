@@ -27,17 +27,14 @@ impl FromStr for WebhookFlag {
         let (scheme, source) = text.split_once(':').unwrap_or((text, ""));
         let scheme = WebhookScheme::ALL.into_iter().find(|known| known.as_str() == scheme);
         let scheme = scheme.ok_or("must start with github: or standard:, or be off")?;
-        match source.split_once(':') {
-            Some(("env", name)) if !name.is_empty() => {
-                Ok(Self(Some((scheme, Source::Variable(name.to_owned())))))
-            }
-            Some(("file", path)) if !path.is_empty() => {
-                Ok(Self(Some((scheme, Source::File(path.into())))))
-            }
+        let source = match source.split_once(':') {
+            Some(("env", name)) if !name.is_empty() => Source::Variable(name.to_owned()),
+            Some(("file", path)) if !path.is_empty() => Source::File(path.into()),
             _ => Err(format!(
                 "other users could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
-            )),
-        }
+            ))?,
+        };
+        Ok(Self(Some((scheme, source))))
     }
 }
 
