@@ -1,5 +1,6 @@
 //! The broker interface used by pages.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -28,12 +29,11 @@ pub trait Broker: Send + Sync {
         max: usize,
     ) -> Result<ReadRecords, ErrorResponse>;
 
-    /// Appends a record and returns its position once it is durable. Without a `partition`, chooses
-    /// one by key, or any.
+    /// Appends a record and returns its position once it is durable. The key, if any, selects the
+    /// partition.
     async fn produce(
         &self,
         topic: &TopicName,
-        partition: Option<u32>,
         record: Record,
     ) -> Result<RecordSource, ErrorResponse>;
 
@@ -52,6 +52,9 @@ pub trait Broker: Send + Sync {
     /// The signed-in user.
     fn visitor(&self) -> &Visitor;
 }
+
+/// Extracts the broker that the server attaches to each request.
+pub(crate) type BrokerExt = axum::Extension<Arc<dyn Broker>>;
 
 /// The user viewing a page.
 #[derive(Debug, Clone, Default)]
@@ -133,6 +136,27 @@ impl dyn Broker + '_ {
             operation.merge(&mut all, typed(response)?);
         }
         Ok(all)
+    }
+
+    /// Calls `visit` for each record in a range. One read may return only a part of it.
+    pub(crate) async fn scan(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        range: Range<Offset>,
+        mut visit: impl FnMut(&ReadRecord),
+    ) -> Result<(), ErrorResponse> {
+        let mut at = range.start;
+        while at < range.end {
+            let max = usize::try_from(at.distance_to(range.end)).unwrap_or(usize::MAX);
+            let read = self.read(topic, partition, StartPosition::Offset(at), max).await?;
+            read.records.iter().take_while(|stored| stored.offset < range.end).for_each(&mut visit);
+            if read.next <= at {
+                break;
+            }
+            at = read.next;
+        }
+        Ok(())
     }
 }
 

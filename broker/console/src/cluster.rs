@@ -1,13 +1,11 @@
 //! The cluster page: this broker and its peers.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::routing::get;
 use axum::{Extension, Router};
 use logmill_wire::{BrokerStatus, ClusterDescription, ops};
 
-use crate::broker::Broker;
+use crate::broker::BrokerExt;
 use crate::layout::{Frame, Page, render};
 
 pub(crate) fn routes() -> Router {
@@ -23,7 +21,7 @@ struct Show {
     cluster: Option<ClusterDescription>,
 }
 
-async fn show(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
+async fn show(Extension(broker): BrokerExt) -> Page {
     let status = broker.call_all(ops::Status).await?;
     let cluster = broker.call(ops::ClusterStatus).await.ok();
     render(&Show { frame: Frame::new(&*broker, "/cluster", "Cluster"), status, cluster })

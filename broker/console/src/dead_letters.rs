@@ -4,7 +4,6 @@ mod detail;
 mod search;
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::{Path, Query};
@@ -17,10 +16,10 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
-use crate::broker::{Broker, ErrorResponse};
+use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{History, deployments, form, text};
-use search::{DeadLetters, Entry, Group, mark};
+use search::{Entry, Group, mark};
 
 const ENTRIES_SHOWN: usize = 50;
 const GROUPS_SHOWN: usize = 100;
@@ -41,28 +40,22 @@ struct List {
     deployments: Vec<deployments::Row>,
 }
 
-async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
+async fn list(Extension(broker): BrokerExt) -> Page {
     let mut all = broker.call_all(ops::ModuleLs).await?;
     all.retain(|deployment| deployment.open_dead_letters > 0);
-    let deployments = all
-        .iter()
-        .map(|deployment| deployments::Row::new(deployment, &History::default()))
-        .collect();
+    let deployments = deployments::rows(&all, &History::default());
     render(&List { frame: Frame::new(&*broker, "/dead-letters", "Dead letters"), deployments })
 }
 
 /// The dead letters that a page or action applies to: all open ones, or those with one cause.
 #[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
 struct Selected {
-    #[serde(default)]
     reason: String,
-    #[serde(default)]
     detail: String,
     /// The dry run whose result is shown.
-    #[serde(default)]
     replay: String,
     /// Failure time of the newest dead letter that the user has seen. Actions ignore later ones.
-    #[serde(default)]
     until: String,
 }
 
@@ -103,18 +96,17 @@ async fn describe(broker: &dyn Broker, name: &str) -> Result<DeploymentDescripti
 }
 
 async fn show(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(name): Path<String>,
     Query(selected): Query<Selected>,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &deployment).await?;
-    let mut groups = found.groups();
+    let mut entries = search::find(&*broker, &deployment).await?;
+    let mut groups = search::groups(&entries);
     let more_groups = groups.len().saturating_sub(GROUPS_SHOWN);
     groups.truncate(GROUPS_SHOWN);
-    let older = deployment.open_dead_letters.saturating_sub(found.entries.len() as u64);
-    let mut entries: Vec<_> =
-        found.entries.into_iter().filter(|entry| selected.matches(entry)).collect();
+    let older = deployment.open_dead_letters.saturating_sub(entries.len() as u64);
+    entries.retain(|entry| selected.matches(entry));
     let count = entries.len();
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
     let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
@@ -141,13 +133,13 @@ async fn show(
 
 /// Starts a dry run on the records of all open dead letters.
 async fn dry_run(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(name): Path<String>,
     Form(Selected { reason, detail, .. }): Form<Selected>,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &deployment).await?;
-    let oldest = found.entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
+    let found = search::find(&*broker, &deployment).await?;
+    let oldest = found.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
     let from = oldest.map_or(StartPosition::Earliest, StartPosition::Time);
     let request = ReplayRequest { failed: true, ..ReplayRequest::new(deployment.name, from) };
     let replay = broker.call(ops::ReplayStart(request)).await?.replay;
@@ -158,12 +150,12 @@ async fn dry_run(
 }
 
 async fn change(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path((name, action)): Path<(String, String)>,
     Form(selected): Form<Selected>,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
-    let found = DeadLetters::find(&*broker, &deployment).await?;
+    let found = search::find(&*broker, &deployment).await?;
     let until = form::parse("time", &selected.until)?.map(Timestamp);
     let until = until.ok_or_else(|| {
         ErrorResponse::bad(
@@ -171,7 +163,7 @@ async fn change(
         )
     })?;
     let is_seen = |entry: &&Entry| selected.matches(entry) && entry.cause.last_failed_ts <= until;
-    let entries: Vec<_> = found.entries.iter().filter(is_seen).collect();
+    let entries: Vec<_> = found.iter().filter(is_seen).collect();
     let text = mark(&*broker, &deployment.name, &action, &entries).await?;
     done(&format!("/dead-letters/{name}"), &text)
 }

@@ -1,7 +1,6 @@
 //! Deployment pages: lag, versions, limits, logs and controls.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::Path;
@@ -15,7 +14,7 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
-use crate::broker::{Broker, ErrorResponse};
+use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{History, chart, form, text};
 
@@ -44,8 +43,13 @@ pub(crate) struct Row {
     pub(crate) class: &'static str,
 }
 
+/// Returns a row for each deployment.
+pub(crate) fn rows(deployments: &[DeploymentDescription], history: &History) -> Vec<Row> {
+    deployments.iter().map(|deployment| Row::new(deployment, history)).collect()
+}
+
 impl Row {
-    pub(crate) fn new(deployment: &DeploymentDescription, history: &History) -> Self {
+    fn new(deployment: &DeploymentDescription, history: &History) -> Self {
         let rates = history.by_deployment.get(deployment.name.as_str());
         let on: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
         let class = match deployment.state {
@@ -77,10 +81,8 @@ struct List {
     deployments: Vec<Row>,
 }
 
-async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
-    let history = broker.history();
-    let deployments = broker.call_all(ops::ModuleLs).await?;
-    let deployments = deployments.iter().map(|deployment| Row::new(deployment, &history)).collect();
+async fn list(Extension(broker): BrokerExt) -> Page {
+    let deployments = rows(&broker.call_all(ops::ModuleLs).await?, &broker.history());
     render(&List { frame: Frame::new(&*broker, "/deployments", "Deployments"), deployments })
 }
 
@@ -101,18 +103,13 @@ struct Show {
     call_ms: Option<f32>,
 }
 
-async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
+async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let name: DeploymentName = name.parse()?;
     let mut deployment = broker.call(ops::ModuleDescribe { name: name.clone() }).await?;
     let versions = broker.call(ops::ModuleVersions { name: name.clone() }).await?;
-    let after = None;
-    let max = LOG_LINES;
-    let wait_ms = 0;
+    let logs = ops::ModuleLogs { name: name.clone(), after: None, max: LOG_LINES, wait_ms: 0 };
     // A deployment that never ran has no log.
-    let log = broker
-        .call(ops::ModuleLogs { name: name.clone(), after, max, wait_ms })
-        .await
-        .unwrap_or_default();
+    let log = broker.call(logs).await.unwrap_or_default();
     let log = log.into_iter().rev().take(LOG_LINES_SHOWN).collect();
     let history = broker.history();
     let row = Row::new(&deployment, &history);
@@ -172,75 +169,59 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
 }
 
 /// The form submitted by a deployment's buttons.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Change {
     /// The version to switch to.
-    #[serde(default)]
     to: String,
-    #[serde(default)]
     skip_lost: bool,
-    #[serde(default)]
     confirmed: bool,
     /// In MiB.
-    #[serde(default)]
     memory: String,
     /// In milliseconds.
-    #[serde(default)]
     deadline: String,
 }
 
 async fn change(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path((name, action)): Path<(String, String)>,
     Form(change): Form<Change>,
 ) -> Page {
     let name: DeploymentName = name.parse()?;
-    let (request, text) = match action.as_str() {
-        "pause" => (ops::ModulePause { name: name.clone() }.into(), format!("{name} is paused.")),
+    let Change { skip_lost, confirmed, .. } = change;
+    let target = name.clone();
+    let text = match action.as_str() {
+        "pause" => {
+            broker.call(ops::ModulePause { name }).await?;
+            format!("{target} is paused.")
+        }
         "resume" => {
-            let skip_lost = change.skip_lost;
-            (
-                ops::ModuleResume { name: name.clone(), skip_lost }.into(),
-                format!("{name} was resumed."),
-            )
+            broker.call(ops::ModuleResume { name, skip_lost }).await?;
+            format!("{target} was resumed.")
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let request = ops::ModuleRollback {
-                name: name.clone(),
-                to: Some(to),
-                confirmed: change.confirmed,
+            match broker.call(ops::ModuleRollback { name, to: Some(to), confirmed }).await {
+                Err(ErrorResponse { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
+                    let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
+                    let consequence = ErrorCode::consequence(&text);
+                    return render(&ConfirmRollback { frame, name: target, to, consequence });
+                }
+                result => result.map(|_| format!("{target} now runs version {to}."))?,
             }
-            .into();
-            (request, format!("{name} now runs version {to}."))
         }
         "limits" => {
             let memory = form::parse::<u64>("memory", &change.memory)?;
             let memory_bytes = memory.map(|mib| mib.saturating_mul(1 << 20));
             let deadline_ms = form::parse("time limit", &change.deadline)?;
-            let request = ops::ModuleLimits {
-                name: name.clone(),
-                memory_bytes,
-                deadline_ms,
-                max_state_bytes: None,
-            }
-            .into();
-            (request, format!("The limits of {name} were updated."))
+            let limits =
+                ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes: None };
+            broker.call(limits).await?;
+            format!("The limits of {target} were updated.")
         }
         _ => return Err(ErrorResponse::bad(format!("unknown deployment action {action:?}"))),
     };
-    match broker.dispatch(request).await {
-        Err(ErrorResponse { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
-            let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
-            render(&ConfirmRollback {
-                frame,
-                name,
-                to: change.to,
-                consequence: ErrorCode::consequence(&text),
-            })
-        }
-        result => result.and_then(|_| done(&format!("/deployments/{name}"), &text)),
-    }
+    done(&format!("/deployments/{target}"), &text)
 }
 
 #[derive(Template)]
@@ -248,7 +229,7 @@ async fn change(
 struct ConfirmRollback<'a> {
     frame: Frame,
     name: DeploymentName,
-    to: String,
+    to: u32,
     consequence: &'a str,
 }
 

@@ -1,7 +1,5 @@
 //! Pages for consumer groups and queues: members, assignments and lag.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
@@ -10,7 +8,7 @@ use logmill_model::{GroupName, StartPosition, World};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
-use crate::broker::Broker;
+use crate::broker::BrokerExt;
 use crate::layout::{Frame, Page, done, render};
 use crate::{deployments, form, text};
 
@@ -29,12 +27,11 @@ struct List {
     deployments: Vec<deployments::Row>,
 }
 
-async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
+async fn list(Extension(broker): BrokerExt) -> Page {
     let groups = broker.call(ops::GroupLs).await?;
     let mut queues = broker.call_all(ops::ModuleLs).await?;
     queues.retain(|queue| queue.world == World::Queue);
-    let history = broker.history();
-    let deployments = queues.iter().map(|queue| deployments::Row::new(queue, &history)).collect();
+    let deployments = deployments::rows(&queues, &broker.history());
     let frame = Frame::new(&*broker, "/groups", "Groups and queues");
     render(&List { frame, groups, deployments })
 }
@@ -48,7 +45,7 @@ struct Show {
     all: usize,
 }
 
-async fn show(Extension(broker): Extension<Arc<dyn Broker>>, Path(name): Path<String>) -> Page {
+async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let group: GroupName = name.parse()?;
     let mut group = broker.call(ops::GroupDescribe { group }).await?;
     let all = group.partitions.len();
@@ -64,12 +61,12 @@ struct Reset {
 }
 
 async fn reset(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(name): Path<String>,
     Form(reset): Form<Reset>,
 ) -> Page {
-    let (group, to): (GroupName, _) =
-        (name.parse()?, form::required::<StartPosition>("position", &reset.to)?);
+    let group: GroupName = name.parse()?;
+    let to: StartPosition = form::required("position", &reset.to)?;
     let reset =
         GroupReset { group, topic: reset.topic.parse()?, partition: None, to, dry_run: false };
     let moved = broker.call(ops::GroupReset(reset)).await?;

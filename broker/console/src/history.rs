@@ -95,13 +95,10 @@ fn push(series: &mut VecDeque<f32>, value: f32) {
 
 /// Returns the p99 between two readings of a histogram, in seconds.
 fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
-    let counts: Vec<_> = after
-        .iter()
-        .enumerate()
-        .map(|(index, (limit, count))| {
-            (*limit, count - before.get(index).map_or(0.0, |bucket| bucket.1))
-        })
-        .collect();
+    let earlier = |index: usize| before.get(index).map_or(0.0, |bucket| bucket.1);
+    let buckets = after.iter().enumerate();
+    let counts: Vec<_> =
+        buckets.map(|(at, (limit, count))| (*limit, count - earlier(at))).collect();
     let wanted = counts.last().map_or(0.0, |(_, all)| all * 0.99);
     let mut from = 0.0;
     let mut below = 0.0;
@@ -109,11 +106,8 @@ fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
         if count >= wanted && count > below {
             // Interpolate linearly within the bucket.
             let part = (wanted - below) / (count - below);
-            return if limit.is_finite() {
-                (from + (limit - from) * part) as f32
-            } else {
-                from as f32
-            };
+            let width = if limit.is_finite() { limit - from } else { 0.0 };
+            return (from + width * part) as f32;
         }
         (from, below) = (limit, count);
     }

@@ -1,7 +1,5 @@
 //! The layout shared by all pages, and response helpers.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::Extension;
 use axum::body::to_bytes;
@@ -12,7 +10,7 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 
-use crate::broker::{Broker, ErrorResponse, Visitor};
+use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
 use crate::text::encoded;
 
 /// The navigation entries.
@@ -122,7 +120,7 @@ struct ErrorPage {
 
 /// Middleware that renders error responses as a page with a back link.
 pub(crate) async fn show_errors(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     request: Request,
     next: Next,
 ) -> Response {

@@ -1,7 +1,6 @@
 //! The overview page: problems that need attention, broker health, and recent events.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use askama::Template;
 use axum::http::StatusCode;
@@ -11,7 +10,7 @@ use axum::{Extension, Router};
 use logmill_model::Timestamp;
 use logmill_wire::{AuditQuery, BrokerStatus, Problem, ProblemKind, ops};
 
-use crate::broker::Broker;
+use crate::broker::BrokerExt;
 use crate::layout::{Frame, Page, render};
 use crate::{Event, History, chart, deployments, text};
 
@@ -87,14 +86,13 @@ impl Disk {
     }
 }
 
-async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
+async fn overview(Extension(broker): BrokerExt) -> Page {
     let status = match broker.call_all(ops::Status).await {
-        Ok(status) => status,
         // The token is restricted to some topics.
         Err(rejection) if rejection.status == StatusCode::FORBIDDEN => {
             return Ok(Redirect::to("/topics").into_response());
         }
-        Err(rejection) => return Err(rejection),
+        status => status?,
     };
     let now = broker.now();
     let history = broker.history();
@@ -111,11 +109,10 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
         1 => "1 problem needs attention".to_owned(),
         more => format!("{more} problems need attention"),
     };
+    let per_second = |rate| format!("{}/s", text::rate(&rate));
     let charts = [
-        Chart::new("Produced", &history.produced, |rate| format!("{}/s", text::rate(&rate))),
-        Chart::new("Handled by modules", &history.handled, |rate| {
-            format!("{}/s", text::rate(&rate))
-        }),
+        Chart::new("Produced", &history.produced, per_second),
+        Chart::new("Handled by modules", &history.handled, per_second),
         Chart::new("Ack p99", &history.ack_ms, |latency| match latency {
             0.0 => "–".to_owned(),
             ms => format!("{ms:.1} ms"),
@@ -123,22 +120,15 @@ async fn overview(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
     ];
     let disk = Disk::new(&status, &history);
     let all = status.deployments.len();
-    let mut rows: Vec<_> = status
-        .deployments
-        .iter()
-        .map(|deployment| deployments::Row::new(deployment, &history))
-        .collect();
+    let mut rows = deployments::rows(&status.deployments, &history);
     rows.sort_by(|a, b| b.rate.total_cmp(&a.rate));
     rows.truncate(DEPLOYMENTS_MAX);
     // Keep the row order stable.
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     let mut events = broker.warnings();
     if broker.visitor().is_administrator {
-        let query = AuditQuery {
-            from: Some(now.minus_ms(HOUR_MS)),
-            max: EVENTS_MAX as u32,
-            ..AuditQuery::default()
-        };
+        let from = Some(now.minus_ms(HOUR_MS));
+        let query = AuditQuery { from, max: EVENTS_MAX as u32, ..AuditQuery::default() };
         match broker.call_all(ops::AuditLs(query)).await {
             Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
             Err(rejection) => {

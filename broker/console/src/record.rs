@@ -1,7 +1,5 @@
 //! The page for one record: its lineage, and each consumer's attempts and outcome.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -10,7 +8,7 @@ use axum::{Extension, Router};
 use logmill_model::{Offset, StartPosition, TopicName};
 use logmill_wire::{Trace, TracedAttempt, TracedVerdict, ops};
 
-use crate::broker::{Broker, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord};
 use crate::layout::{Frame, Page, render};
 use crate::value;
 
@@ -34,9 +32,10 @@ impl Consumer {
         let mut before = self.attempts.iter().rev().skip(1);
         let dead = before.find(|attempt| attempt.verdict == TracedVerdict::DeadLetter)?;
         let dead_letter = dead.outputs.first()?;
-        let partition = dead_letter.partition;
-        let offset = dead_letter.offset?;
-        Some(format!("/dead-letters/{}/{partition}/{offset}", self.name))
+        Some(format!(
+            "/dead-letters/{}/{}/{}",
+            self.name, dead_letter.partition, dead_letter.offset?
+        ))
     }
 }
 
@@ -56,42 +55,33 @@ struct Show {
 }
 
 async fn show(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path((topic, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
     let (topic, offset): (TopicName, _) = (topic.parse()?, Offset(offset));
     let stored = read_one(&*broker, &topic, partition, offset).await?;
     let trace = broker.call(ops::Trace { topic: topic.clone(), partition, offset }).await?;
-    let mut consumers: Vec<Consumer> = Vec::new();
-    for attempt in &trace.attempts {
-        let name = attempt.deployment.as_str();
-        match consumers.last_mut().filter(|consumer| consumer.name == name) {
-            Some(same) => same.attempts.push(attempt.clone()),
-            None => {
-                consumers.push(Consumer { name: name.to_owned(), attempts: vec![attempt.clone()] })
-            }
-        }
-    }
+    let consumers = trace.attempts.chunk_by(|a, b| a.deployment == b.deployment);
+    let consumers: Vec<_> = consumers
+        .map(|same| Consumer { name: same[0].deployment.to_string(), attempts: same.to_vec() })
+        .collect();
     let record = &stored.record;
-    let headers = record.headers.iter();
+    let headers = record.headers.iter().map(|header| {
+        (value::preview(Some(header.name.as_bytes())), value::preview(Some(&header.value)))
+    });
     let frame = Frame::new(&*broker, "/topics", format!("{topic}/{partition}@{offset}"));
-    let show = Show {
+    render(&Show {
         frame,
         partition,
         value: value::text(record.value.as_deref()),
         key: value::preview(record.key.as_deref()),
-        headers: headers
-            .map(|header| {
-                (value::preview(Some(header.name.as_bytes())), value::preview(Some(&header.value)))
-            })
-            .collect(),
+        headers: headers.collect(),
         topic,
         stored,
         trace,
         redriven_from: consumers.iter().find_map(Consumer::redriven_from),
         consumers,
-    };
-    render(&show)
+    })
 }
 
 /// The record at an offset.

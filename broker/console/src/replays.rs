@@ -1,7 +1,5 @@
 //! Replay pages: start and monitor a replay, view its differences, and activate the tested version.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
@@ -13,7 +11,7 @@ use logmill_wire::{
 };
 use serde::Deserialize;
 
-use crate::broker::{Broker, ErrorResponse};
+use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{form, value};
 
@@ -28,16 +26,12 @@ pub(crate) fn routes() -> Router {
 
 /// The form for a new replay. A link can preselect the deployment and version.
 #[derive(Deserialize, Default)]
+#[serde(default)]
 struct ReplayForm {
-    #[serde(default)]
     name: String,
-    #[serde(default)]
     from: String,
-    #[serde(default)]
     version: String,
-    #[serde(default)]
     compare: String,
-    #[serde(default)]
     mode: String,
 }
 
@@ -63,10 +57,7 @@ impl List {
     }
 }
 
-async fn list(
-    Extension(broker): Extension<Arc<dyn Broker>>,
-    Query(new): Query<ReplayForm>,
-) -> Page {
+async fn list(Extension(broker): BrokerExt, Query(new): Query<ReplayForm>) -> Page {
     let mut replays = broker.call_all(ops::ReplayLs).await?;
     replays.reverse();
     let mut deployments = broker.call_all(ops::ModuleLs).await?;
@@ -94,7 +85,7 @@ fn progress(replay: &ReplayDescription) -> u64 {
     (100 * handled).checked_div(all).unwrap_or(100)
 }
 
-async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<ReplayForm>) -> Page {
+async fn start(Extension(broker): BrokerExt, Form(new): Form<ReplayForm>) -> Page {
     let from = form::position(&new.from)?.unwrap_or(StartPosition::Earliest);
     if let StartPosition::Offset(_) = from {
         let text = "offsets are per partition; start at a time, or replay one partition with `logmill replay --topic`";
@@ -117,11 +108,11 @@ async fn start(Extension(broker): Extension<Arc<dyn Broker>>, Form(new): Form<Re
 
 /// The query that selects which differences to show.
 #[derive(Deserialize, Default)]
+#[serde(default)]
 struct DifferenceQuery {
     /// The index of a kind of change.
     change: Option<usize>,
     /// The number of differences to skip.
-    #[serde(default)]
     skip: usize,
 }
 
@@ -145,7 +136,7 @@ struct Show {
 }
 
 async fn show(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(id): Path<String>,
     Query(wanted): Query<DifferenceQuery>,
 ) -> Page {
@@ -160,19 +151,14 @@ async fn show(
     let mut left = description.examples.iter().filter(is_wanted).skip(wanted.skip);
     let differences = left.by_ref().take(DIFFERENCES_SHOWN).map(Difference::from).collect();
     let more = left.count();
-    let active = match broker.call(ops::ModuleDescribe { name: description.name.clone() }).await {
-        Ok(deployment) => Some(deployment.active_version),
-        _ => None,
-    };
+    let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await;
+    let active = deployment.ok().map(|deployment| deployment.active_version);
     let frame =
         Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", description.name));
     render(&Show { frame, description, wanted, differences, more, active })
 }
 
-async fn change(
-    Extension(broker): Extension<Arc<dyn Broker>>,
-    Path((id, state)): Path<(String, String)>,
-) -> Page {
+async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, String)>) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
     let state = match state.as_str() {
         "pause" => ReplayState::Paused,
@@ -195,10 +181,8 @@ struct Difference {
 impl From<&ReplayDifference> for Difference {
     fn from(difference: &ReplayDifference) -> Self {
         let lines = value::difference(&outcome(&difference.before), &outcome(&difference.after));
-        let topic = difference.topic.clone();
-        let partition = difference.partition;
-        let offset = difference.offset;
-        Self { topic, partition, offset, lines }
+        let ReplayDifference { partition, offset, .. } = *difference;
+        Self { topic: difference.topic.clone(), partition, offset, lines }
     }
 }
 

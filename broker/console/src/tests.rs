@@ -175,7 +175,6 @@ impl Broker for FakeBroker {
     async fn produce(
         &self,
         topic: &TopicName,
-        _partition: Option<u32>,
         _record: Record,
     ) -> Result<RecordSource, ErrorResponse> {
         Ok(RecordSource { topic: topic.to_string(), partition: 0, offset: Offset(3) })

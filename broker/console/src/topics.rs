@@ -2,8 +2,6 @@
 
 mod list;
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::get;
@@ -12,7 +10,7 @@ use logmill_model::{Record, RecordSource, TopicName};
 use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 use serde::Deserialize;
 
-use crate::broker::Broker;
+use crate::broker::BrokerExt;
 use crate::layout::{Frame, Page, done, render};
 pub(crate) use list::earlier_of_key;
 use list::{RecordList, RecordQuery};
@@ -28,7 +26,7 @@ struct List {
     topics: Vec<TopicDescription>,
 }
 
-async fn list(Extension(broker): Extension<Arc<dyn Broker>>) -> Page {
+async fn list(Extension(broker): BrokerExt) -> Page {
     let topics = broker.call_all(ops::TopicLs).await?;
     render(&List { frame: Frame::new(&*broker, "/topics", "Topics"), topics })
 }
@@ -49,7 +47,7 @@ struct Show {
 }
 
 async fn show(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(topic): Path<String>,
     Query(wanted): Query<RecordQuery>,
 ) -> Page {
@@ -70,7 +68,7 @@ struct Produced {
 }
 
 async fn produce(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path(topic): Path<String>,
     Form(produced): Form<Produced>,
 ) -> Page {
@@ -82,7 +80,7 @@ async fn produce(
         create_ts: broker.now(),
         ..Record::default()
     };
-    let RecordSource { topic, partition, offset } = broker.produce(&topic, None, record).await?;
+    let RecordSource { topic, partition, offset } = broker.produce(&topic, record).await?;
     let text = format!("Record produced at {topic}/{partition}@{offset}.");
     done(&format!("/topics/{topic}/{partition}/{offset}"), &text)
 }

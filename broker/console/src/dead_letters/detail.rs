@@ -1,8 +1,6 @@
 //! The page for one dead letter: its lineage, a diff against its key's last good value, and
 //! actions.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::Path;
 use axum::routing::{get, post};
@@ -18,7 +16,7 @@ use serde::Deserialize;
 
 use super::describe;
 use super::search::{Entry, mark};
-use crate::broker::{Broker, ErrorResponse, ReadRecord};
+use crate::broker::{Broker, BrokerExt, ErrorResponse, ReadRecord};
 use crate::layout::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
@@ -64,7 +62,7 @@ struct Good {
 }
 
 async fn show(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path((name, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
     let deployment = describe(&*broker, &name).await?;
@@ -79,13 +77,8 @@ async fn show(
     });
     let key = value::preview(record.key.as_deref());
     let editable = value::editable(record.value.as_deref());
-    let request = ops::DlqLs {
-        name: deployment.name.clone(),
-        partition,
-        from: offset,
-        to: Some(offset.next()),
-        max: 1,
-    };
+    let to = Some(offset.next());
+    let request = ops::DlqLs { name: deployment.name.clone(), partition, from: offset, to, max: 1 };
     let page = broker.call(request).await?;
     let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |summary| summary.status);
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
@@ -140,12 +133,9 @@ async fn outcome(
     source: &RecordSource,
     after: Timestamp,
 ) -> Option<TracedAttempt> {
-    let topic = source.topic.parse().ok()?;
-    let partition = source.partition;
-    let offset = source.offset;
-    let trace = broker.call(ops::Trace { topic, partition, offset }).await;
-    let Ok(trace) = trace else { return None };
-    let attempts = trace.attempts.into_iter();
+    let RecordSource { partition, offset, .. } = *source;
+    let request = ops::Trace { topic: source.topic.parse().ok()?, partition, offset };
+    let attempts = broker.call(request).await.ok()?.attempts.into_iter();
     attempts.filter(|attempt| attempt.deployment == deployment.name && attempt.ts > after).last()
 }
 
@@ -159,13 +149,9 @@ async fn replacement(
     let from = StartPosition::Offset(offset.next());
     let read =
         broker.read(&deployment.settings.dlq, partition, from, REPLACEMENTS_SEARCHED).await?;
-    let is_replacement = |dead_letter: &DeadLetter| dead_letter.edited_from == Some(offset);
-    let mut all = read.records.iter();
-    Ok(all
-        .find(|stored| {
-            DeadLetter::from_record(&stored.record).is_some_and(|cause| is_replacement(&cause))
-        })
-        .map(|stored| stored.offset))
+    let edited_from = |stored: &ReadRecord| DeadLetter::from_record(&stored.record)?.edited_from;
+    let found = read.records.iter().find(|stored| edited_from(stored) == Some(offset));
+    Ok(found.map(|stored| stored.offset))
 }
 
 async fn read(
@@ -191,17 +177,11 @@ async fn last_good(
     let Ok(topic) = source.topic.parse::<TopicName>() else { return Ok(None) };
     let described = broker.call(ops::TopicDescribe { topic }).await;
     let Ok(topic) = described else { return Ok(None) };
-    let Some(description) =
-        topic.partitions.iter().find(|description| description.partition == source.partition)
-    else {
-        return Ok(None);
-    };
-    let before = source.offset;
-    let key = failed.key.as_ref();
-    let found = earlier_of_key(broker, &topic.name, description, before, key).await;
-    let Ok(offsets) = found else { return Ok(None) };
+    let RecordSource { partition, offset: before, .. } = *source;
+    let Some(description) = topic.partitions.get(partition as usize) else { return Ok(None) };
     let topic = topic.name;
-    let partition = source.partition;
+    let found = earlier_of_key(broker, &topic, description, before, failed.key.as_ref()).await;
+    let Ok(offsets) = found else { return Ok(None) };
     for offset in offsets.into_iter().take(TRACED_MAX) {
         let request = ops::Trace { topic: topic.clone(), partition, offset };
         let mut attempts = broker.call(request).await?.attempts.into_iter();
@@ -222,7 +202,7 @@ struct Change {
 }
 
 async fn change(
-    Extension(broker): Extension<Arc<dyn Broker>>,
+    Extension(broker): BrokerExt,
     Path((name, partition, offset, action)): Path<(String, u32, u64, String)>,
     Form(change): Form<Change>,
 ) -> Page {

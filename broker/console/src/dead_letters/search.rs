@@ -2,27 +2,21 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{
-    DeadLetter, DeploymentName, Offset, Record, StartPosition, Timestamp, TopicName,
-};
+use logmill_model::{DeadLetter, DeploymentName, Offset, Record, Timestamp};
 use logmill_wire::{
     DeadLetterStatus, DeadLettersMarked, DeploymentDescription, PartitionDescription, ops,
 };
 
-use crate::broker::{Broker, ErrorResponse};
+use crate::broker::{Broker, ErrorResponse, ReadRecord};
 use crate::{text, value};
 
 /// Maximum open dead letters found, and offsets searched, per partition, newest first.
 const FOUND_MAX: usize = 5000;
 const SEARCHED_MAX: u64 = 100_000;
 const PAGE_MAX: u32 = 1000;
-
-/// The newest open dead letters of a deployment, the newest first.
-pub(super) struct DeadLetters {
-    pub(super) entries: Vec<Entry>,
-}
 
 /// An open dead letter.
 pub(super) struct Entry {
@@ -44,92 +38,78 @@ pub(super) struct Group {
     pub(super) since: Timestamp,
 }
 
-impl DeadLetters {
-    pub(super) async fn find(
-        broker: &dyn Broker,
-        deployment: &DeploymentDescription,
-    ) -> Result<Self, ErrorResponse> {
-        let mut found = Self { entries: Vec::new() };
-        if deployment.open_dead_letters == 0 {
-            return Ok(found);
-        }
-        let topic = deployment.settings.dlq.clone();
-        let topic = broker.call(ops::TopicDescribe { topic }).await?;
-        for PartitionDescription { partition, start, end, .. } in topic.partitions {
-            let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
-            let before = found.entries.len();
-            let mut end = end;
-            // The remaining open dead letters may be old.
-            while end > oldest
-                && found.entries.len() < before + FOUND_MAX
-                && (found.entries.len() as u64) < deployment.open_dead_letters
-            {
-                let from = Offset(end.0.saturating_sub(u64::from(PAGE_MAX))).max(oldest);
-                found.search(broker, &deployment.name, &topic.name, partition, from, end).await?;
-                end = from;
-            }
-        }
-        found.entries.sort_by_key(|entry| Reverse((entry.cause.last_failed_ts, entry.offset)));
-        Ok(found)
+/// Returns the newest open dead letters of a deployment, the newest first.
+pub(super) async fn find(
+    broker: &dyn Broker,
+    deployment: &DeploymentDescription,
+) -> Result<Vec<Entry>, ErrorResponse> {
+    let mut found = Vec::new();
+    if deployment.open_dead_letters == 0 {
+        return Ok(found);
     }
+    let topic = broker.call(ops::TopicDescribe { topic: deployment.settings.dlq.clone() }).await?;
+    for PartitionDescription { partition, start, mut end, .. } in topic.partitions {
+        let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
+        let enough = deployment.open_dead_letters.min((found.len() + FOUND_MAX) as u64);
+        // The remaining open dead letters may be old.
+        while end > oldest && (found.len() as u64) < enough {
+            let from = Offset(end.0.saturating_sub(u64::from(PAGE_MAX))).max(oldest);
+            found.extend(search(broker, deployment, partition, from..end).await?);
+            end = from;
+        }
+    }
+    found.sort_by_key(|entry| Reverse((entry.cause.last_failed_ts, entry.offset)));
+    Ok(found)
+}
 
-    async fn search(
-        &mut self,
-        broker: &dyn Broker,
-        name: &DeploymentName,
-        topic: &TopicName,
-        partition: u32,
-        mut from: Offset,
-        end: Offset,
-    ) -> Result<(), ErrorResponse> {
-        while from < end {
-            let request =
-                ops::DlqLs { name: name.clone(), partition, from, to: Some(end), max: PAGE_MAX };
-            let page = broker.call(request).await?;
-            let open =
-                page.dead_letters.iter().filter(|summary| summary.status == DeadLetterStatus::Open);
-            let open: HashSet<Offset> = open.map(|summary| summary.offset).collect();
-            let to = page.next.unwrap_or(end);
-            let mut at = open.iter().min().copied().unwrap_or(to);
-            while at < to {
-                let position = StartPosition::Offset(at);
-                let max = at.distance_to(to) as usize;
-                let read = broker.read(topic, partition, position, max).await?;
-                let records = read.records.iter().filter(|stored| open.contains(&stored.offset));
-                self.entries.extend(records.filter_map(|stored| {
-                    Entry::from_record(partition, stored.offset, &stored.record)
-                }));
-                if read.next <= at {
-                    break;
-                }
-                at = read.next;
+/// Returns the open dead letters in a range of offsets.
+async fn search(
+    broker: &dyn Broker,
+    deployment: &DeploymentDescription,
+    partition: u32,
+    range: Range<Offset>,
+) -> Result<Vec<Entry>, ErrorResponse> {
+    let mut found = Vec::new();
+    let mut from = range.start;
+    while from < range.end {
+        let name = deployment.name.clone();
+        let request = ops::DlqLs { name, partition, from, to: Some(range.end), max: PAGE_MAX };
+        let mut page = broker.call(request).await?;
+        page.dead_letters.retain(|summary| summary.status == DeadLetterStatus::Open);
+        let open: HashSet<Offset> = page.dead_letters.iter().map(|open| open.offset).collect();
+        let to = page.next.unwrap_or(range.end);
+        let first = open.iter().min().copied().unwrap_or(to);
+        let visit = |stored: &ReadRecord| {
+            if open.contains(&stored.offset) {
+                found.extend(Entry::from_record(partition, stored.offset, &stored.record));
             }
-            from = to;
-        }
-        Ok(())
+        };
+        broker.scan(&deployment.settings.dlq, partition, first..to, visit).await?;
+        from = to;
     }
+    Ok(found)
+}
 
-    /// Groups the entries by cause, largest group first.
-    pub(super) fn groups(&self) -> Vec<Group> {
-        let mut groups: BTreeMap<(&str, &str), Group> = BTreeMap::new();
-        for Entry { cause, .. } in &self.entries {
-            let DeadLetter { reason, detail, version, first_failed_ts, .. } = cause;
-            let group = groups.entry((reason, detail)).or_insert_with(|| Group {
-                reason: reason.clone(),
-                detail: detail.clone(),
-                count: 0,
-                version: *version,
-                since: *first_failed_ts,
-            });
-            group.count += 1;
-            if *first_failed_ts < group.since {
-                (group.version, group.since) = (*version, *first_failed_ts);
-            }
+/// Groups dead letters by cause, largest group first.
+pub(super) fn groups(entries: &[Entry]) -> Vec<Group> {
+    let mut groups: BTreeMap<(&str, &str), Group> = BTreeMap::new();
+    for Entry { cause, .. } in entries {
+        let DeadLetter { reason, detail, version, first_failed_ts, .. } = cause;
+        let group = groups.entry((reason, detail)).or_insert_with(|| Group {
+            reason: reason.clone(),
+            detail: detail.clone(),
+            count: 0,
+            version: *version,
+            since: *first_failed_ts,
+        });
+        group.count += 1;
+        if *first_failed_ts < group.since {
+            (group.version, group.since) = (*version, *first_failed_ts);
         }
-        let mut groups: Vec<_> = groups.into_values().collect();
-        groups.sort_by_key(|group| Reverse(group.count));
-        groups
     }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|group| Reverse(group.count));
+    groups
 }
 
 impl Entry {
@@ -164,9 +144,8 @@ pub(super) async fn mark(
             let offsets = entries.iter().map(|entry| entry.offset).collect();
             let marked = match action {
                 "redrive" => {
-                    broker
-                        .call(ops::DlqRedrive { name, partition, offsets, dry_run: false })
-                        .await?
+                    let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false };
+                    broker.call(redrive).await?
                 }
                 "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await?,
                 _ => {
@@ -208,8 +187,7 @@ mod tests {
             cause.first_failed_ts = Timestamp(at);
             Entry::from_record(0, Offset(at), &cause.attach_to(&Record::default())).unwrap()
         };
-        let entries = vec![entry("b", 3, 9), entry("a", 2, 8), entry("b", 2, 7)];
-        let groups = DeadLetters { entries }.groups();
+        let groups = groups(&[entry("b", 3, 9), entry("a", 2, 8), entry("b", 2, 7)]);
         let groups: Vec<_> = groups
             .iter()
             .map(|group| (group.detail.as_str(), group.count, group.version, group.since.0))

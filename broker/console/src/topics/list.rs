@@ -28,15 +28,12 @@ const SEARCHED_BYTES_AT_ONCE: u64 = 1 << 20;
 
 /// Which records to show.
 #[derive(Deserialize, Default)]
+#[serde(default)]
 pub(super) struct RecordQuery {
-    #[serde(default)]
     pub(super) partition: String,
-    #[serde(default)]
     pub(super) from: String,
-    #[serde(default)]
     pub(super) key: String,
     /// Only records before this offset.
-    #[serde(default)]
     before: String,
 }
 
@@ -86,10 +83,8 @@ impl RecordQuery {
             let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
             chosen = chosen.or_else(|| Some(partition_of_key(key.as_bytes(), count)));
         }
-        let all = topic.partitions.iter();
-        let partitions: Vec<_> = all
-            .filter(|description| chosen.is_none_or(|one| one == description.partition))
-            .collect();
+        let mut partitions = topic.partitions.clone();
+        partitions.retain(|description| chosen.is_none_or(|one| one == description.partition));
         if let (Some(chosen), true) = (chosen, partitions.is_empty()) {
             return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
@@ -136,7 +131,7 @@ async fn find_by_key(
 async fn from_position(
     broker: &dyn Broker,
     topic: &TopicName,
-    partitions: &[&PartitionDescription],
+    partitions: &[PartitionDescription],
     from: StartPosition,
 ) -> Result<RecordList, ErrorResponse> {
     let mut rows = Vec::new();
@@ -170,7 +165,7 @@ async fn from_position(
 async fn find_newest(
     broker: &dyn Broker,
     topic: &TopicName,
-    partitions: &[&PartitionDescription],
+    partitions: &[PartitionDescription],
     before: Option<Offset>,
 ) -> Result<RecordList, ErrorResponse> {
     // Offsets are per partition.
@@ -201,13 +196,10 @@ async fn find_newest(
 
 /// Builds one pagination link per partition, because only partitions are ordered.
 fn links(queries: Vec<(u32, String)>, partitions: usize, only: &str) -> Vec<Link> {
-    let link = |(partition, query)| Link {
-        query: format!("partition={partition}&{query}"),
-        text: if partitions == 1 {
-            only.to_owned()
-        } else {
-            format!("{only} in partition {partition}")
-        },
+    let link = |(partition, query)| {
+        let place =
+            if partitions == 1 { String::new() } else { format!(" in partition {partition}") };
+        Link { query: format!("partition={partition}&{query}"), text: format!("{only}{place}") }
     };
     queries.into_iter().map(link).collect()
 }
@@ -239,22 +231,12 @@ async fn newest<T>(
     let mut seen = ScanProgress::new(description);
     while rows.len() < RECORDS_SHOWN && end > description.start && !seen.is_enough(bytes_max) {
         let from = Offset(end.0.saturating_sub(seen.next())).max(description.start);
-        let mut at = from;
         let mut found = Vec::new();
-        // A response may be short if its records are large.
-        while at < end {
-            let max = usize::try_from(at.distance_to(end)).unwrap_or(usize::MAX);
-            let read =
-                broker.read(topic, description.partition, StartPosition::Offset(at), max).await?;
-            for record in read.records.iter().take_while(|stored| stored.offset < end) {
-                seen.add(&record.record);
-                found.extend(take(record).map(|item| (record.offset, item)));
-            }
-            if read.next <= at {
-                break;
-            }
-            at = read.next;
-        }
+        let visit = |stored: &ReadRecord| {
+            seen.add(&stored.record);
+            found.extend(take(stored).map(|item| (stored.offset, item)));
+        };
+        broker.scan(topic, description.partition, from..end, visit).await?;
         rows.extend(found.into_iter().rev());
         seen.offsets += from.distance_to(end);
         end = from;

@@ -60,14 +60,11 @@ impl Broker for ConsoleBroker {
     async fn produce(
         &self,
         topic: &TopicName,
-        partition: Option<u32>,
         record: Record,
     ) -> Result<RecordSource, ErrorResponse> {
         let publish = async {
             let writer = self.caller.writer(topic)?;
-            writer
-                .publish(Batches::new(&[record], partition, writer.partitions(partition).await?)?)
-                .await
+            writer.publish(Batches::new(&[record], None, writer.partitions(None).await?)?).await
         };
         let Published { partition, offset, .. } = publish.await.map_err(rejection)?[0];
         Ok(RecordSource { topic: topic.to_string(), partition, offset })
