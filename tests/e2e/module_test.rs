@@ -61,6 +61,13 @@ async fn results_are_compared_with_the_expected_ones_and_a_backoff_takes_no_time
 }
 
 #[tokio::test]
+async fn a_line_that_only_one_side_has_is_not_as_expected() {
+    let dir = project(&["0 count a"], "{\"line\":7}\n").await;
+    let rejected = test(dir.path(), &[]).await.rejected(3, "2 results of m differ");
+    assert!(rejected.stdout.contains("m: 1 record, 0 results as expected"), "{}", rejected.stdout);
+}
+
+#[tokio::test]
 async fn the_webhook_example_has_its_expected_results_through_its_router() {
     let shown = test(&example("github-triage"), &[]).await.ok().stdout;
     assert!(shown.contains("as expected"), "{shown}");

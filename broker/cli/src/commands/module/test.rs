@@ -201,7 +201,8 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
         output.text(format_args!("  + {}", shown(found.get(*line))))?;
     }
     report["differences"] = differ.len().into();
-    let same = counted((found.len().max(expected.len()) - differ.len()) as u64, "result");
+    let same = found.iter().filter(|(line, result)| expected.get(line) == Some(result));
+    let same = counted(same.count() as u64, "result");
     output.show(&report, format_args!("{name}: {records}, {same} as expected, {cost}"))?;
     Ok(differ.len())
 }
