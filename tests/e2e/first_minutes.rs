@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
-use logmill_tests::{Broker, CommandResult, example, repository};
+use logmill_tests::{Broker, CommandResult, example, guest, repository};
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -145,6 +145,35 @@ async fn dev_runs_an_example_shows_its_outcomes_and_repeats_its_input() {
     assert!(dev.interrupt().await.success());
     let result = CommandResult::run(&mut logmill(dir.path(), "logmill topic ls"), b"").await;
     result.rejected(1, "no broker found");
+}
+
+#[tokio::test]
+async fn dev_shows_the_log_and_verdicts_of_a_module_that_is_added_later() {
+    let component = guest("stateful").await;
+    let module = |name: &str| {
+        format!(
+            "[[module]]\nname = \"{name}\"\ncomponent = {component:?}\n\
+             [module.deploy]\non = [\"in\"]\nout = [\"out\"]\nfrom = \"earliest\"\n"
+        )
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("logmill.toml");
+    let project = "[input]\nfile = \"in.ndjson\"\ntopic = \"in\"\nvalue = \"/v\"\n".to_owned()
+        + &module("first");
+    std::fs::write(&file, &project).unwrap();
+    // The module logs that the second record repeats the key.
+    std::fs::write(dir.path().join("in.ndjson"), "{\"v\":\"0 once k\"}\n".repeat(2)).unwrap();
+    let mut dev = Terminal::start(dir.path(), "logmill dev .");
+    dev.wait_for_line(&["first: in/0@0 done"]).await;
+
+    std::fs::write(&file, project + &module("added")).unwrap();
+    // Log lines and verdicts are not ordered relative to each other.
+    let mut missing = vec!["added: in/0@0 done", "added in/0@1: k was seen"];
+    while !missing.is_empty() {
+        let line = dev.wait_for_line(&["added"]).await;
+        missing.retain(|text| !line.contains(text));
+    }
+    assert!(dev.interrupt().await.success());
 }
 
 /// `dev` uses temporary data, so the topic is recreated after the restart.

@@ -1,6 +1,6 @@
 //! Runs a project on a broker: builds, deploys and feeds it, and shows its progress.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::BufRead as _;
 use std::path::Path;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use logmill_engine::clock::Clock;
 use logmill_model::{DeploymentName, StartPosition, Timestamp, World};
 use logmill_wire::{DecisionQuery, DeploymentDescription, ModuleLogLine, TracedDecision};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::watch::Watched;
@@ -53,17 +54,32 @@ pub(super) async fn run(session: &mut Session, project: Project) -> Result<()> {
     let mut input = project.input.as_ref().map(ProjectInput::new).transpose()?;
     let mut names = deploy_all(session, project.modules, &Flags::default()).await?;
     cli::run_setup(&project.setup, session).await?;
-    let mut events = watch(&client, &names, &dir, started);
+    let (sender, mut events) = mpsc::channel(EVENTS_MAX);
+    let mut sources = JoinSet::new();
+    sources.spawn(poll_counts(client.admin(), sender.clone()));
+    sources.spawn(watch_files(Watched::new(dir.clone()), sender.clone()));
+    let keys = sender.clone();
+    tokio::task::spawn_blocking(move || read_keys(&keys));
+    let mut followed = HashSet::new();
     // The last line shown for each deployment.
     let mut shown = HashMap::new();
     feed(&mut session.output, &client, input.as_ref()).await?;
     loop {
+        // A redeploy may add modules.
+        for name in names.iter().filter(|name| followed.insert((*name).clone())) {
+            sources.spawn(follow_log(client.admin(), name.clone(), sender.clone()));
+            sources.spawn(follow_decisions(client.admin(), name.clone(), started, sender.clone()));
+        }
         let output = &mut session.output;
         if events.is_empty() {
             output.flush()?;
         }
-        let Some(event) = events.recv().await else { return Ok(()) };
-        match event? {
+        let event = tokio::select! {
+            Some(event) = events.recv() => event,
+            // A source ends only if it fails.
+            Some(failed) = sources.join_next() => return failed?,
+        };
+        match event {
             Event::Logged(name, lines) => {
                 lines.iter().try_for_each(|line| logs::show(output, &name, line))?;
             }
@@ -136,10 +152,8 @@ fn show(
     shown: &mut HashMap<DeploymentName, String>,
 ) -> Result<()> {
     let DeploymentDescription { name, state, reason, .. } = deployment;
-    let mut now = match reason {
-        Some(reason) => format!("{}: {reason}", state.as_str()),
-        None => state.as_str().to_owned(),
-    };
+    let mut now =
+        reason.as_ref().map_or_else(|| state.to_string(), |why| format!("{state}: {why}"));
     let lag = deployment.lag();
     if deployment.world == World::Consumer {
         now = format!("{now}, {}, lag {lag}", counts(&deployment.counts));
@@ -155,45 +169,18 @@ fn show(
     Ok(())
 }
 
-/// Spawns a task for each event source. The tasks exit when the receiver is dropped.
-fn watch(
-    client: &Client,
-    names: &[DeploymentName],
-    dir: &Path,
-    since: Timestamp,
-) -> mpsc::Receiver<Result<Event>> {
-    let (sender, events) = mpsc::channel(EVENTS_MAX);
-    for name in names {
-        tokio::spawn(follow_log(client.admin(), name.clone(), sender.clone()));
-        tokio::spawn(follow_decisions(client.admin(), name.clone(), since, sender.clone()));
+async fn watch_files(mut watched: Watched, events: mpsc::Sender<Event>) -> Result<()> {
+    loop {
+        watched.changed().await;
+        events.send(Event::Changed).await?;
     }
-    tokio::spawn(poll_counts(client.admin(), sender.clone()));
-    let changes = (dir.to_owned(), sender.clone());
-    tokio::spawn(async move {
-        let (dir, sender) = changes;
-        let mut watched = Watched::new(dir);
-        loop {
-            watched.changed().await;
-            if sender.send(Ok(Event::Changed)).await.is_err() {
-                return;
-            }
-        }
-    });
-    tokio::task::spawn_blocking(move || read_keys(&sender));
-    events
 }
 
-async fn follow_log(admin: Admin, name: DeploymentName, events: mpsc::Sender<Result<Event>>) {
+async fn follow_log(admin: Admin, name: DeploymentName, events: mpsc::Sender<Event>) -> Result<()> {
     let mut log = ModuleLog::new(admin, name.clone());
     loop {
-        let lines = log.next(LOG_WAIT).await;
-        if lines.as_ref().is_ok_and(Vec::is_empty) {
-            continue;
-        }
-        let event = lines.map(|lines| Event::Logged(name.clone(), lines));
-        if events.send(event).await.is_err() {
-            return;
-        }
+        let lines = log.next(LOG_WAIT).await?;
+        events.send(Event::Logged(name.clone(), lines)).await?;
     }
 }
 
@@ -201,46 +188,32 @@ async fn follow_decisions(
     admin: Admin,
     name: DeploymentName,
     since: Timestamp,
-    events: mpsc::Sender<Result<Event>>,
-) {
+    events: mpsc::Sender<Event>,
+) -> Result<()> {
     let from = StartPosition::Time(since);
     let mut query = DecisionQuery { name, version: None, reason: None, from, next: None };
     loop {
         tokio::time::sleep(DECISIONS_INTERVAL).await;
-        let event = match admin.decisions(query.clone()).await {
-            Ok(page) => {
-                query.next = page.next.or(query.next);
-                if page.decisions.is_empty() {
-                    continue;
-                }
-                Ok(Event::Decided(query.name.clone(), page.decisions))
-            }
-            Err(error) => Err(error.into()),
-        };
-        if events.send(event).await.is_err() {
-            return;
-        }
+        let page = admin.decisions(query.clone()).await?;
+        query.next = page.next.or(query.next);
+        events.send(Event::Decided(query.name.clone(), page.decisions)).await?;
     }
 }
 
-async fn poll_counts(admin: Admin, events: mpsc::Sender<Result<Event>>) {
+async fn poll_counts(admin: Admin, events: mpsc::Sender<Event>) -> Result<()> {
     let mut clock = tokio::time::interval(COUNTS_INTERVAL);
     clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         clock.tick().await;
-        let deployments = admin.deployments().await;
-        let event = deployments.map(Event::Deployments).map_err(Into::into);
-        if events.send(event).await.is_err() {
-            return;
-        }
+        events.send(Event::Deployments(admin.deployments().await?)).await?;
     }
 }
 
 /// Reads stdin. EOF is ignored, because there may be no terminal.
-fn read_keys(events: &mpsc::Sender<Result<Event>>) {
+fn read_keys(events: &mpsc::Sender<Event>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { return };
-        if line.trim() == "r" && events.blocking_send(Ok(Event::Feed)).is_err() {
+        if line.trim() == "r" && events.blocking_send(Event::Feed).is_err() {
             return;
         }
     }
