@@ -20,8 +20,8 @@ use bytes::Bytes;
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    DeploymentName, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition, TopicName,
-    TopicPolicy, World,
+    DeploymentName, DeploymentPatch, Idempotency, ModuleDigest, Record, RecordBatch, StartPosition,
+    TopicName, TopicPolicy, World,
 };
 use logmill_tests::guest;
 use logmill_wire::DeployRequest;
@@ -57,10 +57,13 @@ impl Fixture {
         engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
         let request = DeployRequest {
             world: Some(World::Consumer),
-            on: Some(vec![topic.clone()]),
-            from: Some(StartPosition::Earliest),
-            idempotency,
             paused: true,
+            patch: DeploymentPatch {
+                on: Some(vec![topic.clone()]),
+                from: Some(StartPosition::Earliest),
+                idempotency,
+                ..DeploymentPatch::default()
+            },
             ..DeployRequest::new(DeploymentName::clone(&name), digest)
         };
         engine.deployments().deploy(&Principal::Operator, request).await.unwrap();

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    BatchBuilder, DeploymentName, Order, Record, StartPosition, TopicPolicy, World,
+    BatchBuilder, DeploymentName, DeploymentPatch, Order, Record, StartPosition, TopicPolicy, World,
 };
 use logmill_tests::guest;
 use logmill_wire::DeployRequest;
@@ -68,9 +68,12 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
             &Principal::Operator,
             DeployRequest {
                 world: Some(World::Consumer),
-                on: Some(vec![measure::topic()]),
-                from: Some(StartPosition::Earliest),
-                order: Some(Order::Key),
+                patch: DeploymentPatch {
+                    on: Some(vec![measure::topic()]),
+                    from: Some(StartPosition::Earliest),
+                    order: Some(Order::Key),
+                    ..DeploymentPatch::default()
+                },
                 ..DeployRequest::new(name.clone(), module.digest)
             },
         )

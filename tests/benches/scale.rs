@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
-use logmill_model::{DeploymentName, RecordBatch, StartPosition, World};
+use logmill_model::{DeploymentName, DeploymentPatch, RecordBatch, StartPosition, World};
 use logmill_tests::guest;
 use logmill_wire::DeployRequest;
 use tokio::task::JoinSet;
@@ -137,9 +137,12 @@ async fn deployments() {
         for name in &names {
             let request = DeployRequest {
                 world: Some(World::Consumer),
-                on: Some(vec![measure::topic()]),
-                from: Some(StartPosition::Earliest),
                 paused: true,
+                patch: DeploymentPatch {
+                    on: Some(vec![measure::topic()]),
+                    from: Some(StartPosition::Earliest),
+                    ..DeploymentPatch::default()
+                },
                 ..DeployRequest::new(name.clone(), module.digest)
             };
             engine.deployments().deploy(&Principal::Operator, request).await.unwrap();

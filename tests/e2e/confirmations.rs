@@ -1,6 +1,6 @@
 //! Destructive side effects are stated, and the broker requires their confirmation.
 
-use logmill_client::{ErrorCode, StartPosition, World};
+use logmill_client::{DeploymentPatch, ErrorCode, StartPosition, World};
 use logmill_tests::{Broker, Receiver, Reply, guest, sqs};
 use logmill_wire::{DeployRequest, DeploymentStatus, LaneState, ResetRequest};
 use serde_json::json;
@@ -20,7 +20,10 @@ async fn removing_a_source_with_state_needs_confirmation() {
     broker.try_deploy("m", World::Consumer, &module, "--on payment").await.rejected(2, warning);
     broker.run("module rollback m").await.rejected(2, warning);
     let on = Some(vec!["payment".parse().unwrap()]);
-    let request = DeployRequest { on, ..DeployRequest::new(deployed.name, deployed.digest) };
+    let request = DeployRequest {
+        patch: DeploymentPatch { on, ..DeploymentPatch::default() },
+        ..DeployRequest::new(deployed.name, deployed.digest.unwrap())
+    };
     let rejected = broker.admin().await.deploy(request).await.unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
     broker.produce("payments", &["2 count n"]).await;

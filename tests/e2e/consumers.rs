@@ -66,7 +66,7 @@ async fn a_dead_letter_has_its_provenance_and_the_unchanged_record() {
         ("source", serde_json::json!({"topic": "in", "partition": 0, "offset": 0})),
         ("deployment", "c".into()),
         ("version", 1.into()),
-        ("digest", deployed.digest.to_string().into()),
+        ("digest", deployed.digest.unwrap().to_string().into()),
         ("history", Value::Array(vec![])),
     ] {
         assert_eq!(dlq[name], expected, "{name}: {dlq}");

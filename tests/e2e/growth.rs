@@ -41,8 +41,8 @@ async fn a_module_is_removed_with_the_last_version_that_uses_it() {
         assert_eq!(deploy(number).await.version, number);
     }
     assert_eq!(modules(&data, "modules").len(), 2, "twenty versions are kept");
-    assert!(modules(&data, "modules").contains(&old.digest.to_string()));
-    let new = BTreeSet::from([deploy(21).await.digest.to_string()]);
+    assert!(modules(&data, "modules").contains(&old.digest.unwrap().to_string()));
+    let new = BTreeSet::from([deploy(21).await.digest.unwrap().to_string()]);
     assert_eq!(modules(&data, "modules"), new);
     assert_eq!(modules(&data, "cache"), new);
 

@@ -107,7 +107,7 @@ async fn sqs_requests_change_only_the_specified_settings() {
         .await;
     call("PurgeQueue", json!({"QueueUrl": "q"})).await;
     assert!(broker.admin().await.topic("q".parse().unwrap()).await.unwrap().policy.is_default());
-    assert_eq!(broker.describe("q").await.settings.max_attempts, 3);
+    assert_eq!(broker.describe("q").await.settings.delivery().unwrap().max_attempts, 3);
     assert_eq!(broker.json::<Value>("schedule ls").await["topic"], "q");
 }
 

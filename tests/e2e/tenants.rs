@@ -1,7 +1,7 @@
 //! A restricted token cannot reach other topics or secrets through the effects of its requests.
 
 use bytes::Buf as _;
-use logmill_client::{ErrorCode, ProducerOptions, StartPosition, World};
+use logmill_client::{DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, World};
 use logmill_model::OutputGrant;
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{Broker, Connector, Setup, guest, record, sqs};
@@ -23,15 +23,21 @@ async fn a_replay_candidate_needs_rights_on_its_topics() {
     let (broker, tenant) = start().await;
     broker.create_topic("b.pay", 1).await;
     let own = tenant.deploy("a.m", World::Consumer, &guest("scripted").await, "--on a.in").await;
-    let base = DeployRequest::new(own.name.clone(), own.digest);
+    let base = DeployRequest::new(own.name.clone(), own.digest.unwrap());
     let foreign = || "b.pay".parse().unwrap();
     for candidate in [
-        DeployRequest { on: Some(vec![foreign()]), ..base.clone() },
         DeployRequest {
-            out: Some(vec![OutputGrant { alias: None, topic: foreign() }]),
+            patch: DeploymentPatch { on: Some(vec![foreign()]), ..base.patch.clone() },
             ..base.clone()
         },
-        DeployRequest { dlq: Some(foreign()), ..base },
+        DeployRequest {
+            patch: DeploymentPatch {
+                out: Some(vec![OutputGrant { alias: None, topic: foreign() }]),
+                ..base.patch.clone()
+            },
+            ..base.clone()
+        },
+        DeployRequest { patch: DeploymentPatch { dlq: Some(foreign()), ..base.patch }, ..base },
     ] {
         let mut replay = ReplayRequest::new(own.name.clone(), StartPosition::Earliest);
         replay.deploy = Some(Box::new(candidate));

@@ -225,14 +225,14 @@ impl Life {
         };
         let mut request = DeployRequest::new(name.parse().unwrap(), digest);
         request.world = Some(world);
-        request.on = Some(on.iter().map(|topic| topic.parse().unwrap()).collect());
-        request.out = Some(out.iter().map(grant).collect());
+        request.patch.on = Some(on.iter().map(|topic| topic.parse().unwrap()).collect());
+        request.patch.out = Some(out.iter().map(grant).collect());
         more(&mut request);
         self.admin.deploy(request).await.unwrap();
     }
 
     async fn deploy_modules(&self, component: Bytes) {
-        let earliest = |it: &mut DeployRequest| it.from = Some(StartPosition::Earliest);
+        let earliest = |it: &mut DeployRequest| it.patch.from = Some(StartPosition::Earliest);
         let consumer = World::Consumer;
         let work = async |name: &str, on: &[&str], more: fn(&mut DeployRequest)| {
             let settings = |it: &mut DeployRequest| {
@@ -241,13 +241,13 @@ impl Life {
             };
             self.deploy(name, consumer, on, &["main=out"], settings, &component).await;
         };
-        work("worker", &["in"], |it| it.backoff = Some(Backoff::List(vec![5, 1]))).await;
+        work("worker", &["in"], |it| it.patch.backoff = Some(Backoff::List(vec![5, 1]))).await;
         let values = ["0 done", "1 drop", "2 flaky 2", "3 fail", "4 done 2"];
         self.put("in", 0, &values.map(|value| record("k", value))).await;
         self.settled("worker").await;
         let tagged = |it: &mut DeployRequest| {
-            it.config = Some(vec![("tag".to_owned(), "again".to_owned())]);
-            it.max_attempts = Some(2);
+            it.patch.config = Some(vec![("tag".to_owned(), "again".to_owned())]);
+            it.patch.max_attempts = Some(2);
         };
         self.deploy("worker", consumer, &["in"], &["out"], tagged, &component).await;
         self.put("in", 1, &["5 done", "6 fail", "7 reject"].map(|value| record("k", value))).await;
@@ -256,8 +256,8 @@ impl Life {
         work("gone", &["in"], |it| it.paused = true).await;
         self.admin.delete_deployment("gone".parse().unwrap()).await.unwrap();
         work("patient", &["slow"], |it| {
-            it.backoff = Some(Backoff::List(vec![3000, 1]));
-            it.max_attempts = Some(3);
+            it.patch.backoff = Some(Backoff::List(vec![3000, 1]));
+            it.patch.max_attempts = Some(3);
         })
         .await;
         self.put("slow", 0, &["0 fail", "1 done"].map(|value| record("k", value))).await;
@@ -267,7 +267,7 @@ impl Life {
 
         self.deploy("router", World::Router, &["routed"], &["elsewhere"], |_| (), &component).await;
         let keep = |it: &mut DeployRequest| {
-            it.config = Some(vec![("keep".to_owned(), "elsewhere".to_owned())]);
+            it.patch.config = Some(vec![("keep".to_owned(), "elsewhere".to_owned())]);
         };
         self.deploy("filter", World::Filter, &["routed"], &[], keep, &component).await;
         let values = ["0 to elsewhere", "1 none"].map(|value| record("k", value));

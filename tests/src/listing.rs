@@ -169,7 +169,8 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
     let _ = writeln!(text, "deployment {name}, {world}, version {version}");
     let reason = deployment.reason.as_deref().unwrap_or("none");
     let _ = writeln!(text, "  {}, reason {reason}", deployment.state.as_str());
-    let _ = writeln!(text, "  digest {}", deployment.digest);
+    let _ =
+        writeln!(text, "  digest {}", logmill_model::optional_digest::to_text(deployment.digest));
     let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
     let outputs =
         deployment.settings.out.iter().map(|grant| format!("{}={}", grant.name(), grant.topic));
@@ -177,15 +178,13 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
     let outputs = outputs.collect::<Vec<_>>().join(" ");
     let _ = writeln!(text, "  from {sources}; to {outputs}");
     let _ = writeln!(text, "  config {:?}", deployment.settings.config);
-    let attempts = deployment.settings.max_attempts;
-    let backoff = &deployment.settings.backoff;
-    let _ =
-        writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {}", deployment.settings.dlq);
-    let _ = writeln!(
-        text,
-        "  begun at {}, unrouted {:?}",
-        deployment.settings.from, deployment.settings.unrouted
-    );
+    // The JSON form has these settings for every kind.
+    let stored = serde_json::to_value(&deployment.settings).unwrap();
+    let [backoff, dlq, from] = ["backoff", "dlq", "from"].map(|key| stored[key].as_str().unwrap());
+    let attempts = &stored["max_attempts"];
+    let _ = writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {dlq}");
+    let unrouted = deployment.settings.unrouted().cloned().unwrap_or_default();
+    let _ = writeln!(text, "  begun at {from}, unrouted {unrouted:?}");
     let _ = writeln!(
         text,
         "  memory {}, deadline {}",

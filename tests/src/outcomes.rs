@@ -167,11 +167,12 @@ impl Inputs {
         let client = broker.client().await;
         let described = broker.describe(deployment).await;
         let settings = &described.settings;
+        let delivery = settings.delivery().expect("the deployment has lanes");
         let mut outcomes = Outcomes {
             deployment: deployment.to_owned(),
             source: described.sources[0].to_string(),
-            max_attempts: settings.max_attempts,
-            order: settings.order,
+            max_attempts: delivery.max_attempts,
+            order: delivery.order,
             inputs: self.lock().clone(),
             newest: HashMap::new(),
             differences: Vec::new(),
@@ -180,7 +181,7 @@ impl Inputs {
         for output in &settings.out {
             read(&client, &output.topic, |found| outcomes.add_output(&found)).await;
         }
-        read(&client, &settings.dlq, |found| outcomes.add_dead_letter(&found)).await;
+        read(&client, &delivery.dlq, |found| outcomes.add_dead_letter(&found)).await;
         let inputs = outcomes.inputs.values();
         let summary = Summary {
             found: inputs.clone().filter(|input| input.found.is_some()).count(),

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
-use logmill_build::project::{Deploy, Input, Module, Source};
+use logmill_build::project::{Input, Module, Source};
 use logmill_build::{Built, Options, Progress, Project};
-use logmill_model::{Header, TopicName};
+use logmill_model::{DeploymentPatch, Header, TopicName};
 
 use crate::mapping::{LineFormat, Mapping};
 use crate::{Result, terminal};
@@ -39,7 +39,8 @@ fn single(path: &Path, name: &str, source: Source) -> Project {
         world: None,
         dir: path.to_owned(),
         source,
-        deploy: Deploy::default(),
+        deploy: DeploymentPatch::default(),
+        paused: false,
         expect: None,
     };
     Project { dir: path.to_owned(), setup: Vec::new(), modules: vec![module], input: None }

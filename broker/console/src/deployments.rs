@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{BuiltIn, DeploymentName, LogLevel, World};
+use logmill_model::{DeploymentKind, DeploymentName, LogLevel, World};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
     VersionDescription, ops,
@@ -146,24 +146,21 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             joined(settings.config.iter().map(|(k, v)| format!("{k}={v}")).collect()),
         ),
     ];
-    if deployment.world.has_lanes() {
+    if let Some(delivery) = settings.delivery() {
         all.extend([
-            ("attempts", format!("{}, backoff {}", settings.max_attempts, settings.backoff)),
-            ("order", settings.order.to_string()),
-            ("dead letters", settings.dlq.to_string()),
+            ("attempts", format!("{}, backoff {}", delivery.max_attempts, delivery.backoff)),
+            ("order", delivery.order.to_string()),
+            ("dead letters", delivery.dlq.to_string()),
         ]);
     }
-    if !settings.idempotency.is_none() {
-        all.push(("idempotency", settings.idempotency.to_string()));
+    if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {
+        all.push(("idempotency", consumer.idempotency.to_string()));
     }
-    match &settings.built_in {
-        Some(BuiltIn::Queue { lease_ms }) => all.push(("lease", text::duration(lease_ms))),
-        Some(BuiltIn::Webhook(webhook)) => all.push(("url", webhook.url.clone())),
-        Some(BuiltIn::Binding(_)) | None => {}
+    if let DeploymentKind::Queue { lease_ms, .. } = &settings.kind {
+        all.push(("lease", text::duration(lease_ms)));
     }
-    if deployment.world.has_module() {
-        all.push(("module", deployment.digest.to_string()));
-    }
+    all.extend(settings.webhook().map(|webhook| ("url", webhook.url.clone())));
+    all.extend(deployment.digest.map(|digest| ("module", digest.to_string())));
     all.retain(|(_, value)| !value.is_empty());
     all
 }

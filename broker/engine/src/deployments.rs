@@ -16,8 +16,7 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSettings, DesiredState, ModuleDigest, ModuleLimits,
-    ShardId, TopicName,
+    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, ShardId, TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
@@ -58,7 +57,7 @@ pub struct Deployments {
 
 impl Deployments {
     /// Deploys a module as a new deployment or as a new version, which continues where the previous
-    /// one stopped. [`ModuleDigest::NONE`] deploys a built-in, such as a queue. Creates missing
+    /// one stopped. Queues, bindings and webhooks have no module. Creates missing
     /// topics. If the module and all settings are unchanged, the active version stays.
     ///
     /// # Errors
@@ -93,23 +92,22 @@ impl Deployments {
         principal: &Principal,
         request: &DeployRequest,
     ) -> Result<Deployed, Error> {
-        let topics = request.on.iter().flatten().chain(request.outputs()).chain(&request.dlq);
-        self.require_deployment(&request.name, topics)?;
+        self.require_deployment(&request.name, request.patch.topics())?;
         let control = &self.supervisor.control;
         let name = &request.name;
         let _change = control.begin().await;
         let module = match request.digest {
-            ModuleDigest::NONE => None,
-            digest => Some(self.supervisor.modules.get(digest).await?),
+            Some(digest) => Some(self.supervisor.modules.get(digest).await?),
+            None => None,
         };
         let resolve = || {
             ResolvedSettings::resolve(principal, request, module.as_ref(), &self.db.views.catalog())
         };
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
-            if !plan.settings.http.is_empty() {
+            if !plan.settings.http().is_empty() {
                 let outbox = &self.supervisor.lane_services().outbox;
-                ModuleRequests::new(&plan.settings.http, outbox)
+                ModuleRequests::new(plan.settings.http(), outbox)
                     .map_err(Error::DeploymentRejected)?;
             }
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
@@ -151,8 +149,11 @@ impl Deployments {
             self.supervisor.remove(name);
         }
         let deployed = deployed?;
-        self.supervisor.modules.mark_deployed(deployed.digest).await;
-        tracing::info!(deployment = %name, version = deployed.version, digest = %deployed.digest, "deployed");
+        if let Some(digest) = deployed.digest {
+            self.supervisor.modules.mark_deployed(digest).await;
+        }
+        let digest = deployed.digest.map(tracing::field::display);
+        tracing::info!(deployment = %name, version = deployed.version, digest, "deployed");
         Ok(deployed)
     }
 
@@ -200,14 +201,14 @@ impl Deployments {
     /// dedicated thread, since all workers may be busy with other modules.
     async fn try_init(
         &self,
-        settings: &DeploymentSettings,
+        settings: &DeploymentSpec,
         limits: ModuleLimits,
         module: &Module,
     ) -> Result<(), Error> {
         let guest = Guest {
             seed_key: SeedKey::FIXED,
             module: module.clone(),
-            world: settings.world,
+            world: settings.world(),
             limits,
             config: settings.config.clone().into(),
             log: Arc::default(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub(crate) use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 
 /// How long a response may wait for confirmation that no other broker owns the log.
@@ -23,8 +24,6 @@ pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 pub(crate) const TOKENS_MAX: usize = 1000;
 /// Cached instances use at most 1/N of the machine's memory.
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
-/// Default lease duration for queue records, in milliseconds.
-pub(crate) const LEASE_MS: u64 = 30_000;
 /// A queue with records but no workers is reported after this time, in milliseconds.
 pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
 /// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
@@ -79,8 +78,6 @@ pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
 pub(crate) const DUE_RECORDS_MAX: usize = 64;
 /// Redrive requests that wait for a lane.
 pub(crate) const REDRIVES_MAX: usize = 4;
-/// Records that a lane may park: a change of all of them must fit one batch.
-pub(crate) const PARKED_RECORDS_MAX: usize = 40_000;
 /// How long a lane handles records before it commits.
 pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 /// The same limit while workers are contended. Long enough to amortize the commit.

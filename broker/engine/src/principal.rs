@@ -8,8 +8,7 @@ use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
 use logmill_model::{
-    BuiltIn, DeploymentName, DeploymentSettings, ResourceKind, Right, Rights, Timestamp, TokenName,
-    TopicName,
+    DeploymentName, DeploymentSpec, ResourceKind, Right, Rights, Timestamp, TokenName, TopicName,
 };
 use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
@@ -123,14 +122,14 @@ impl Principal {
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
     pub(crate) fn authorize_version(
         &self,
-        settings: &DeploymentSettings,
-        active: Option<&DeploymentSettings>,
+        settings: &DeploymentSpec,
+        active: Option<&DeploymentSpec>,
     ) -> Result<(), Error> {
         for version in active.into_iter().chain([settings]) {
             self.require(Right::Deploy, version.sources_and_outputs())?;
         }
-        if settings.world.has_lanes() && !self.allows(Right::Deploy, &settings.dlq) {
-            let resource = format!("topic {}, the dead-letter topic", settings.dlq);
+        if let Some(dlq) = settings.dlq().filter(|dlq| !self.allows(Right::Deploy, dlq)) {
+            let resource = format!("topic {dlq}, the dead-letter topic");
             return Err(self.denial(Right::Deploy, &resource));
         }
         if widens_privileges(settings, active) && !self.is_administrator() {
@@ -145,25 +144,22 @@ impl Principal {
 /// Whether a host gets a secret or private-network access that the active version does not give it.
 /// Both reach beyond topics: a secret can be any file that the broker can read, and private services
 /// trust the broker's machine.
-fn widens_privileges(settings: &DeploymentSettings, active: Option<&DeploymentSettings>) -> bool {
+fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>) -> bool {
     let url = private_webhook_url(settings);
     if url.is_some() && url != active.and_then(private_webhook_url) {
         return true;
     }
-    let grants = &settings.http;
+    let grants = settings.http();
     grants.is_privileged()
-        && active.is_none_or(|active| {
-            (grants.allow_private && !active.http.allow_private)
-                || grants.secrets.iter().any(|secret| !active.http.secrets.contains(secret))
-                || HttpAccess::adds_hosts(grants, &active.http)
+        && active.map(DeploymentSpec::http).is_none_or(|active| {
+            (grants.allow_private && !active.allow_private)
+                || grants.secrets.iter().any(|secret| !active.secrets.contains(secret))
+                || HttpAccess::adds_hosts(grants, active)
         })
 }
 
-fn private_webhook_url(settings: &DeploymentSettings) -> Option<&str> {
-    match &settings.built_in {
-        Some(BuiltIn::Webhook(webhook)) if webhook.allow_private => Some(&webhook.url),
-        _ => None,
-    }
+fn private_webhook_url(settings: &DeploymentSpec) -> Option<&str> {
+    settings.webhook().filter(|webhook| webhook.allow_private).map(|webhook| webhook.url.as_str())
 }
 
 /// A token that a client has presented.

@@ -19,10 +19,13 @@ use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
 use logmill_model::{
-    CommitClass, Csn, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicName, World,
+    CommitClass, ConsumerSpec, Csn, ModuleDigest, Offset, PartitionId, Record, RecordBatch,
+    Timestamp, TopicName, World,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{DecisionsRecord, ReplayRecord, ReplayedVersion, ReplaysRecord};
+use logmill_state::internal::{
+    DecisionsRecord, ReplayRecord, ReplayedVersion, ReplaysRecord, VersionRecord,
+};
 use logmill_state::{Append, Commit};
 use logmill_wasm::{CancelFlag, Module};
 use logmill_wire::{ReplayId, ReplayState};
@@ -172,9 +175,16 @@ async fn compile(
 ) -> Result<BTreeMap<u32, Module>, Error> {
     let mut compiled = BTreeMap::new();
     for version in std::iter::once(&record.version).chain(&record.baseline) {
-        compiled.insert(version.number, modules.get(version.version.digest).await?);
+        let (digest, _) = consumer_of(&version.version)?;
+        compiled.insert(version.number, modules.get(digest).await?);
     }
     Ok(compiled)
+}
+
+/// The module and settings of a replayed version.
+fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec), Error> {
+    let consumer = version.digest.zip(version.settings.consumer());
+    consumer.ok_or_else(|| Error::ReplayRejected("only consumers can be replayed".to_owned()))
 }
 
 /// Replays all partitions, with one thread per core.
@@ -277,7 +287,8 @@ impl Job {
     /// Creates the call context for a version on a partition.
     fn consumer(&self, version: &ReplayedVersion, source: &Source) -> Result<Consumer, Error> {
         let ReplayedVersion { number, limits, version, .. } = version;
-        let module = self.modules.get(number).ok_or(Error::UnknownModule(version.digest))?.clone();
+        let (digest, settings) = consumer_of(version)?;
+        let module = self.modules.get(number).ok_or(Error::UnknownModule(digest))?.clone();
         let config = version.settings.config.clone().into();
         let cancel = self.stop.clone();
         let world = World::Consumer;
@@ -288,7 +299,7 @@ impl Job {
         let partition = source.partition.index;
         let name = &self.record.name;
         let spec = LaneSpec::new(name, *number, version, &source.topic, partition, &guest.log);
-        Ok(Consumer::new(spec, version, &guest))
+        Ok(Consumer::new(spec.expect("a consumer has lanes"), version, settings, &guest))
     }
 
     /// Returns the deployment's claims, and a function that finds their records.
@@ -296,7 +307,8 @@ impl Job {
         // Use the active window; any other would replace the lanes' claims.
         let catalog = self.db.views.catalog();
         let active = catalog.active_version(&self.record.name);
-        let window_ms = active.map_or(window_ms, |version| version.settings.idempotency_window_ms);
+        let active = active.and_then(|version| version.settings.consumer());
+        let window_ms = active.map_or(window_ms, |consumer| consumer.idempotency_window_ms);
         let claims = self.store.claims(window_ms);
         self.wait(claims.recover(&self.db))?;
         let db = Arc::clone(&self.db);

@@ -1,15 +1,14 @@
 //! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
 //! defaults. Checks that the result fits the module and its world.
 
-pub(crate) mod declared;
 pub(crate) mod previous;
 
 use std::collections::BTreeSet;
 
 use logmill_model::{
-    Backoff, BuiltIn, DeploymentName, DeploymentSettings, DesiredState, HttpGrants, Idempotency,
-    LimitsChange, ModuleDigest, ModuleLimits, Order, OutputGrant, RecordConditions, StartPosition,
-    TopicName, Unrouted, World,
+    DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
+    HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, TopicName, World,
+    format_duration,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Module;
@@ -17,7 +16,7 @@ use logmill_wire::{DeployRequest, Deployed, StartOffset};
 
 use crate::egress::access::HttpAccess;
 use crate::egress::url;
-use crate::limits::{LEASE_MS, LEASE_MS_RANGE, PARKED_RECORDS_MAX};
+use crate::limits::{LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
 use crate::modules::machine_memory;
 use crate::{Error, Principal};
@@ -35,7 +34,7 @@ const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 /// The checked settings of a deployment.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ResolvedSettings {
-    pub(crate) settings: DeploymentSettings,
+    pub(crate) settings: DeploymentSpec,
     pub(crate) limits: ModuleLimits,
     pub(crate) state: DesiredState,
     /// The settings that belong to a project file.
@@ -60,35 +59,40 @@ impl ResolvedSettings {
         let before = catalog.active_version(&request.name);
         let worlds = module.map(|module| module.description().worlds.as_slice());
         let world = world(request, worlds, existing.map(|record| record.world))?;
-        check_flags(request, world, existing.is_some())?;
-        let mut settings = match before {
-            Some(version) => version.settings.clone(),
-            None => defaults(request, world),
-        };
-        if before.is_none() {
-            built_in_defaults(&mut settings);
-        }
+        let name = &request.name;
+        let active = before.map(|version| &version.settings);
+        let mut settings = active.cloned().unwrap_or_else(|| DeploymentSpec::new(name, world));
         let mut limits = existing.map(|record| record.limits).unwrap_or_default();
         let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
         if request.declared.is_some() {
-            declared::reset(&declared, &mut settings, &mut limits, || defaults(request, world));
+            DeploymentPatch::reset(&declared, name, &mut settings, &mut limits);
         }
-        let declared = declared::after(&declared, request);
-        overlay(&mut settings, request);
+        let declared = declared_after(&declared, request);
+        request
+            .patch
+            .apply(&mut settings, &mut limits)
+            .map_err(|error| rejected(error.to_string()))?;
+        if existing.is_some()
+            && let Some(from) = request.patch.from
+        {
+            return Err(rejected(format!(
+                "{name} already exists and keeps its position; deploy it without --from, and move it with \
+                 `logmill module reset {name} --to {from}`"
+            )));
+        }
         change_config(&mut settings.config, request)?;
         check(&settings)?;
-        let active = before.map(|version| &version.settings);
         principal.authorize_version(&settings, active)?;
-        approve_hosts(principal, request, &mut settings.http, active)?;
-        let DeployRequest { memory_bytes, deadline_ms, max_state_bytes, .. } = *request;
-        limits = limits.changed(LimitsChange { memory_bytes, deadline_ms, max_state_bytes });
+        if let Some(consumer) = settings.consumer_mut() {
+            approve_hosts(principal, request, &mut consumer.http, active)?;
+        }
         match world.has_module() {
-            true => check_limits(&limits, world, &request.name, catalog)?,
+            true => check_limits(&limits, world, name, catalog)?,
             false => {
                 limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() }
             }
         }
-        principal.check_quotas(catalog, &request.name, limits.memory_bytes)?;
+        principal.check_quotas(catalog, name, limits.memory_bytes)?;
         let requested = match request.paused {
             true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
             false => DesiredState::Running,
@@ -103,8 +107,8 @@ impl ResolvedSettings {
 
     /// Whether it needs a key, for the ids of leases or of HTTP requests.
     pub(crate) fn needs_key(&self) -> bool {
-        let world = self.settings.world;
-        (world.has_lanes() && !world.has_module()) || !self.settings.http.is_empty()
+        let world = self.settings.world();
+        (world.has_lanes() && !world.has_module()) || !self.settings.http().is_empty()
     }
 
     /// Whether the active version has the same module and settings.
@@ -117,7 +121,7 @@ impl ResolvedSettings {
         &self,
         name: &DeploymentName,
         version: u32,
-        digest: ModuleDigest,
+        digest: Option<ModuleDigest>,
         start: Vec<StartOffset>,
     ) -> Deployed {
         Deployed {
@@ -134,25 +138,19 @@ impl ResolvedSettings {
                 .collect(),
         }
     }
+}
 
-    /// The topics that must exist.
-    pub(crate) fn topics(&self) -> Vec<&TopicName> {
-        let mut topics: Vec<_> = self.settings.topics().collect();
-        topics.sort_unstable();
-        topics.dedup();
-        topics
+/// The settings that belong to the project file after a request, so that removing one from the file
+/// removes it from the deployment while settings from flags stay: the three-way merge of `kubectl
+/// apply`. A removed setting stays in the set, since a rollback can restore its value.
+fn declared_after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
+    let set = request.patch.names();
+    let mut declared = before - &set;
+    if !request.config_set.is_empty() {
+        declared.remove("config");
     }
-
-    /// The number of partitions of a missing topic. An output topic gets as many as the largest source. A
-    /// dead-letter topic gets one: its records are then in the order in which they failed, a redrive keeps
-    /// the order of records without a key, and an offset alone identifies a dead letter.
-    pub(crate) fn partitions_of(&self, topic: &TopicName, catalog: &Catalog) -> u32 {
-        if !self.settings.outputs().any(|output| output == topic) {
-            return 1;
-        }
-        let sources = self.settings.on.iter().filter_map(|source| catalog.topic(source));
-        sources.map(|source| source.partitions).max().unwrap_or(1)
-    }
+    declared.extend(request.declared.iter().flat_map(|file| file & &set));
+    declared
 }
 
 /// Records whether an admin chose the hosts, so that an admin's secret never goes to an inherited host
@@ -161,12 +159,12 @@ fn approve_hosts(
     principal: &Principal,
     request: &DeployRequest,
     grants: &mut HttpGrants,
-    active: Option<&DeploymentSettings>,
+    active: Option<&DeploymentSpec>,
 ) -> Result<(), Error> {
-    let is_named_by_admin = request.allow_http.is_some() && principal.is_administrator();
+    let is_named_by_admin = request.patch.allow_http.is_some() && principal.is_administrator();
     if is_named_by_admin || grants.hosts.is_empty() {
         grants.has_unapproved_hosts = false;
-    } else if active.is_none_or(|active| HttpAccess::adds_hosts(grants, &active.http)) {
+    } else if active.is_none_or(|active| HttpAccess::adds_hosts(grants, active.http())) {
         grants.has_unapproved_hosts = true;
     }
     if grants.has_unapproved_hosts && grants.is_privileged() {
@@ -212,116 +210,6 @@ fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Re
             let name = &request.name;
             Err(rejected(format!("{name} is a {before}, not a {world}; use another name")))
         }
-    }
-}
-
-fn check_flags(request: &DeployRequest, world: World, exists: bool) -> Result<(), Error> {
-    let consumers_only = [
-        ("--from", request.from.is_some()),
-        ("--max-attempts", request.max_attempts.is_some()),
-        ("--backoff", request.backoff.is_some()),
-        ("--order", request.order.is_some()),
-        ("--max-parked", request.max_parked.is_some()),
-        ("--dlq", request.dlq.is_some()),
-        ("--idempotency", request.idempotency.is_some()),
-        ("--idempotency-window", request.idempotency_window_ms.is_some()),
-        ("--allow-http", request.allow_http.is_some()),
-        ("--allow-private", request.allow_private.is_some()),
-        ("--secret", request.secrets.is_some()),
-    ];
-    if !world.has_lanes()
-        && let Some((flag, _)) = consumers_only.iter().find(|(_, given)| *given)
-    {
-        return Err(rejected(format!("{flag} applies only to consumers, not to a {world}")));
-    }
-    let http = [request.allow_http.is_some(), request.secrets.is_some()].contains(&true);
-    if http && world != World::Consumer {
-        return Err(rejected(format!("--allow-http applies only to consumers, not to a {world}")));
-    }
-    let idempotency = request.idempotency.is_some() || request.idempotency_window_ms.is_some();
-    if !world.has_module() && idempotency {
-        return Err(rejected(format!("--idempotency applies only to consumers, not to a {world}")));
-    }
-    if !matches!(world, World::Router | World::Binding) && request.unrouted.is_some() {
-        return Err(rejected(format!(
-            "--unrouted and --alternate apply only to routers and bindings, not to a {world}"
-        )));
-    }
-    if world == World::Filter && request.out.as_ref().is_some_and(|out| !out.is_empty()) {
-        return Err(rejected("--out applies only to consumers and routers, not to a filter"));
-    }
-    if exists && let Some(from) = request.from {
-        let name = &request.name;
-        return Err(rejected(format!(
-            "{name} already exists and keeps its position; deploy it without --from, and move it with \
-             `logmill module reset {name} --to {from}`"
-        )));
-    }
-    Ok(())
-}
-
-fn defaults(request: &DeployRequest, world: World) -> DeploymentSettings {
-    DeploymentSettings {
-        world,
-        on: Vec::new(),
-        out: Vec::new(),
-        config: Vec::new(),
-        from: StartPosition::Latest,
-        max_attempts: 5,
-        backoff: Backoff::default(),
-        order: Order::default(),
-        max_parked: DeploymentSettings::MAX_PARKED,
-        dlq: request.name.dead_letter_topic(),
-        idempotency: Idempotency::None,
-        idempotency_window_ms: Idempotency::WINDOW_MS,
-        unrouted: Unrouted::Keep,
-        http: Default::default(),
-        built_in: None,
-    }
-}
-
-/// The defaults of a deployment without a module.
-fn built_in_defaults(settings: &mut DeploymentSettings) {
-    if settings.world == World::Queue {
-        settings.from = StartPosition::Earliest;
-        settings.order = Order::None;
-        settings.max_parked = PARKED_RECORDS_MAX as u32;
-        settings.built_in = Some(BuiltIn::Queue { lease_ms: LEASE_MS });
-    }
-    if settings.world == World::Binding {
-        settings.built_in = Some(BuiltIn::Binding(RecordConditions::default()));
-    }
-    if settings.world == World::Webhook {
-        settings.order = Order::Key;
-        // Five hours in total, not counting time during which the receiver is down.
-        settings.max_attempts = 16;
-        settings.backoff = Backoff::Exponential { first_ms: 1000, max_ms: 3_600_000 };
-    }
-}
-
-fn overlay(settings: &mut DeploymentSettings, request: &DeployRequest) {
-    fn set<T: Clone>(setting: &mut T, requested: &Option<T>) {
-        if let Some(requested) = requested {
-            setting.clone_from(requested);
-        }
-    }
-    set(&mut settings.on, &request.on);
-    set(&mut settings.out, &request.out);
-    set(&mut settings.config, &request.config);
-    set(&mut settings.from, &request.from);
-    set(&mut settings.max_attempts, &request.max_attempts);
-    set(&mut settings.backoff, &request.backoff);
-    set(&mut settings.order, &request.order);
-    set(&mut settings.max_parked, &request.max_parked);
-    set(&mut settings.dlq, &request.dlq);
-    set(&mut settings.idempotency, &request.idempotency);
-    set(&mut settings.idempotency_window_ms, &request.idempotency_window_ms);
-    set(&mut settings.unrouted, &request.unrouted);
-    set(&mut settings.http.hosts, &request.allow_http);
-    set(&mut settings.http.allow_private, &request.allow_private);
-    set(&mut settings.http.secrets, &request.secrets);
-    if request.built_in.is_some() {
-        settings.built_in.clone_from(&request.built_in);
     }
 }
 
@@ -388,8 +276,8 @@ pub(crate) fn check_limits(
     Ok(())
 }
 
-fn check(settings: &DeploymentSettings) -> Result<(), Error> {
-    let DeploymentSettings { on, out, config, max_attempts, max_parked, dlq, world, .. } = settings;
+fn check(settings: &DeploymentSpec) -> Result<(), Error> {
+    let DeploymentSpec { on, out, config, .. } = settings;
     if on.is_empty() {
         return Err(rejected("a source topic is required; specify one with --on"));
     }
@@ -398,53 +286,10 @@ fn check(settings: &DeploymentSettings) -> Result<(), Error> {
             "a deployment must have at most {SOURCES_MAX} sources and {OUTPUTS_MAX} outputs"
         )));
     }
-    if !(1..=ATTEMPTS_MAX).contains(max_attempts) {
-        return Err(rejected(format!(
-            "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
-        )));
+    if let Some(delivery) = settings.delivery() {
+        check_delivery(delivery, settings)?;
     }
-    if !(1..=PARKED_RECORDS_MAX).contains(&(*max_parked as usize)) {
-        return Err(rejected(format!(
-            "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
-        )));
-    }
-    let (unsupported, orders) = match world {
-        World::Queue => (Order::Partition, "key or none"),
-        _ => (Order::None, "partition or key"),
-    };
-    if settings.order == unsupported {
-        return Err(rejected(format!(
-            "the order of a {world} must be {orders}, got {unsupported}"
-        )));
-    }
-    HttpAccess::new(&settings.http).map_err(rejected)?;
-    let built_in_world = match &settings.built_in {
-        Some(BuiltIn::Binding(conditions)) => {
-            Binding::new(conditions, settings).map_err(rejected)?;
-            Some(World::Binding)
-        }
-        Some(BuiltIn::Queue { lease_ms }) if !LEASE_MS_RANGE.contains(lease_ms) => {
-            return Err(rejected(format!(
-                "lease must be between 1s and 12h, got {}",
-                logmill_model::format_duration(*lease_ms)
-            )));
-        }
-        Some(BuiltIn::Queue { .. }) => Some(World::Queue),
-        Some(BuiltIn::Webhook(webhook)) => {
-            url::parse(&webhook.url).map_err(rejected)?;
-            Some(World::Webhook)
-        }
-        None => None,
-    };
-    if built_in_world != Some(*world).filter(|world| !world.has_module()) {
-        return Err(rejected(format!("the built-in settings do not match a {world}")));
-    }
-    if !(1..=Idempotency::WINDOW_MS_MAX).contains(&settings.idempotency_window_ms) {
-        return Err(rejected(format!(
-            "idempotency window must be between 1ms and 365d, got {}",
-            logmill_model::format_duration(settings.idempotency_window_ms)
-        )));
-    }
+    check_kind(settings)?;
     let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
     if config_bytes > CONFIG_BYTES_MAX {
         return Err(rejected(format!(
@@ -457,8 +302,58 @@ fn check(settings: &DeploymentSettings) -> Result<(), Error> {
     if let Some(name) = first_duplicate(out.iter().map(OutputGrant::name)) {
         return Err(rejected(format!("output {name} is specified twice")));
     }
-    if world.has_lanes() && on.contains(dlq) {
+    Ok(())
+}
+
+fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
+    let DeliverySpec { max_attempts, max_parked, order, dlq, .. } = delivery;
+    if !(1..=ATTEMPTS_MAX).contains(max_attempts) {
+        return Err(rejected(format!(
+            "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
+        )));
+    }
+    if !(1..=PARKED_RECORDS_MAX).contains(&(*max_parked as usize)) {
+        return Err(rejected(format!(
+            "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
+        )));
+    }
+    let world = settings.world();
+    let (unsupported, orders) = match world == World::Queue {
+        true => (Order::Partition, "key or none"),
+        false => (Order::None, "partition or key"),
+    };
+    if *order == unsupported {
+        return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
+    }
+    if settings.on.contains(dlq) {
         return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
+    }
+    Ok(())
+}
+
+/// Checks the settings that only one kind has.
+fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
+    match &settings.kind {
+        DeploymentKind::Consumer(consumer) => {
+            HttpAccess::new(&consumer.http).map_err(rejected)?;
+            if !(1..=Idempotency::WINDOW_MS_MAX).contains(&consumer.idempotency_window_ms) {
+                let window = format_duration(consumer.idempotency_window_ms);
+                return Err(rejected(format!(
+                    "idempotency window must be between 1ms and 365d, got {window}"
+                )));
+            }
+        }
+        DeploymentKind::Queue { lease_ms, .. } if !LEASE_MS_RANGE.contains(lease_ms) => {
+            let lease = format_duration(*lease_ms);
+            return Err(rejected(format!("lease must be between 1s and 12h, got {lease}")));
+        }
+        DeploymentKind::Webhook { target, .. } => {
+            url::parse(&target.url).map_err(rejected)?;
+        }
+        DeploymentKind::Binding { conditions, .. } => {
+            Binding::new(conditions, settings).map_err(rejected)?;
+        }
+        DeploymentKind::Queue { .. } | DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
     Ok(())
 }

@@ -126,9 +126,11 @@ impl Supervisor {
         let this = Arc::clone(self);
         tokio::spawn(async move {
             for (name, _) in catalog.deployments() {
-                if let Some(version) = catalog.active_version(name) {
+                if let Some(digest) =
+                    catalog.active_version(name).and_then(|version| version.digest)
+                {
                     // Compile before taking the lock; `activate` reports errors.
-                    let _ = this.modules.get(version.digest).await;
+                    let _ = this.modules.get(digest).await;
                 }
                 let _control = this.control.lock(name).await;
                 if this.stopping.is_canceled() {
@@ -171,7 +173,7 @@ impl Supervisor {
             return;
         };
         let launcher = Launcher::new(self, &deployment, &record, &version);
-        if !record.world.has_module() {
+        let Some(digest) = version.digest else {
             deployment.expression_failures.reset();
             deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
             if self.db.quarantine.everything().is_none()
@@ -181,8 +183,8 @@ impl Supervisor {
                 deployment.set_module_status(ModuleStatus::Failed(why));
             }
             return;
-        }
-        match self.modules.get(version.digest).await {
+        };
+        match self.modules.get(digest).await {
             Ok(module) => {
                 let guest = Guest {
                     module,
@@ -196,11 +198,11 @@ impl Supervisor {
                 let active = Arc::new(ActiveVersion::new(guest.clone(), &version));
                 deployment.set_module_status(ModuleStatus::Ready(active));
                 let may_run = self.db.quarantine.everything().is_none();
-                if record.world == World::Consumer
+                if let Some(consumer) = version.settings.consumer()
                     && record.state == DesiredState::Running
                     && may_run
                 {
-                    launcher.start_consumer(&guest);
+                    launcher.start_consumer(consumer, &guest);
                 }
             }
             Err(error) => {
@@ -290,8 +292,8 @@ impl Supervisor {
             catalog.active_version(&name).ok_or_else(|| self.db.quarantine.no_deployment(&name))?;
         let settings = &version.settings;
         let unusable = |what| Error::FilterUnusable { deployment: name.clone(), what };
-        if settings.world != World::Filter {
-            return Err(unusable(format!("it is a {}, not a filter", settings.world)));
+        if settings.world() != World::Filter {
+            return Err(unusable(format!("it is a {}, not a filter", settings.world())));
         }
         if !settings.on.contains(topic) {
             return Err(unusable(format!("it is not deployed on topic {topic}")));

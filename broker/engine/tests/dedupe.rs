@@ -6,8 +6,8 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Compression, DuplicateRecord, Header, ModuleDigest, Offset, OutputGrant, ProducerIdentity,
-    ProducerStamp, Record, RecordBatch, StartPosition, TopicName, TopicPolicy, World,
+    Compression, DeploymentPatch, DuplicateRecord, Header, Offset, OutputGrant, ProducerIdentity,
+    ProducerStamp, Record, RecordBatch, RecordConditions, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::DeployRequest;
@@ -161,12 +161,12 @@ async fn copies_of_duplicates_are_left_out() {
     create(&engine).await;
     let copies: TopicName = "copies".parse().unwrap();
     engine.topics().create(&copies, 1, TopicPolicy::default()).await.unwrap();
-    let binding = DeployRequest {
-        world: Some(World::Binding),
+    let patch = DeploymentPatch {
         on: Some(vec![topic()]),
         out: Some(vec![OutputGrant { alias: None, topic: copies.clone() }]),
-        ..DeployRequest::new("b".parse().unwrap(), ModuleDigest::NONE)
+        ..DeploymentPatch::default()
     };
+    let binding = DeployRequest::binding("b".parse().unwrap(), RecordConditions::default(), patch);
     engine.deployments().deploy(&Principal::Operator, binding).await.unwrap();
     for (first, second, stored, copied) in [
         (&["a", "b", "a"][..], &["b", "c"][..], 3, "of a of b of c"),

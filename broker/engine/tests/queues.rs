@@ -4,8 +4,8 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Engine, Options, Polled, Principal};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, BuiltIn, DeploymentName, ModuleDigest, Offset, OnExpired, OnFull, Order, PolicyChange,
-    Record, RecordBatch, RetentionLimit, TopicPolicy, World,
+    Backoff, DeploymentName, DeploymentPatch, Offset, OnExpired, OnFull, Order, PolicyChange,
+    Record, RecordBatch, RetentionLimit, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
@@ -29,14 +29,13 @@ fn queue() -> DeploymentName {
 }
 
 fn settings() -> DeployRequest {
-    DeployRequest {
-        world: Some(World::Queue),
+    let patch = DeploymentPatch {
         on: Some(vec![topic()]),
         max_attempts: Some(2),
         backoff: Some(Backoff::Fixed(0)),
-        built_in: Some(BuiltIn::Queue { lease_ms: LEASE_MS }),
-        ..DeployRequest::new(queue(), ModuleDigest::NONE)
-    }
+        ..DeploymentPatch::default()
+    };
+    DeployRequest::queue(queue(), Some(LEASE_MS), patch)
 }
 
 impl Bench {
@@ -160,7 +159,11 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_an_order_only_one_record_of_a_key_is_leased() {
-    let bench = Bench::new(DeployRequest { order: Some(Order::Key), ..settings() }).await;
+    let bench = Bench::new(DeployRequest {
+        patch: DeploymentPatch { order: Some(Order::Key), ..settings().patch },
+        ..settings()
+    })
+    .await;
     bench.produce(&["a", "a", "b", "a", "b"]).await;
     let offsets =
         |leases: &[(LeaseId, u64, u32)]| leases.iter().map(|leased| leased.1).collect::<Vec<_>>();
@@ -182,7 +185,11 @@ async fn with_an_order_only_one_record_of_a_key_is_leased() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_be_written() {
-    let bench = Bench::new(DeployRequest { max_attempts: Some(1), ..settings() }).await;
+    let bench = Bench::new(DeployRequest {
+        patch: DeploymentPatch { max_attempts: Some(1), ..settings().patch },
+        ..settings()
+    })
+    .await;
     bench.produce(&["", ""]).await;
     let leased = bench.receive(2).await;
     let dlq = "q.dlq".parse().unwrap();

@@ -7,7 +7,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, Timestamp, limits};
+use crate::{
+    FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, Timestamp, limits,
+    optional_digest,
+};
 
 const PREFIX: &str = "dlq-";
 const REASON: &str = "dlq-reason";
@@ -79,7 +82,7 @@ impl DeadLetter {
         source: RecordSource,
         deployment: &str,
         version: u32,
-        digest: ModuleDigest,
+        digest: impl Into<Option<ModuleDigest>>,
     ) -> Self {
         Self {
             reason: reason.as_str().to_owned(),
@@ -87,7 +90,7 @@ impl DeadLetter {
             source,
             deployment: deployment.to_owned(),
             version,
-            digest: digest.to_string(),
+            digest: optional_digest::to_text(digest.into()),
             attempts: 1,
             first_failed_ts: Timestamp::ZERO,
             last_failed_ts: Timestamp::ZERO,

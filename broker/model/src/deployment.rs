@@ -1,5 +1,10 @@
 //! A deployment's settings, limits, state and counts.
 
+pub mod optional_digest;
+mod patch;
+mod spec;
+mod stored;
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,105 +12,11 @@ use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::duration::parse_duration;
-use crate::{
-    Error, HttpGrants, Idempotency, RecordConditions, StartPosition, TopicName, WebhookSettings,
-    World, named_enum,
-};
+use crate::{Error, TopicName, named_enum};
 
-/// The settings of one version of a deployment. Immutable once deployed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeploymentSettings {
-    /// The module's world.
-    pub world: World,
-    /// The topics it reads.
-    pub on: Vec<TopicName>,
-    /// The topics it may write to.
-    #[serde(default)]
-    pub out: Vec<OutputGrant>,
-    /// Passed to the module's `init`.
-    #[serde(default)]
-    pub config: Vec<(String, String)>,
-    /// Where the first version starts. Consumers only.
-    pub from: StartPosition,
-    /// Failed attempts until a record is dead-lettered, at least 1. Consumers only.
-    pub max_attempts: u32,
-    /// How long a failed record waits for its next attempt. Consumers only.
-    pub backoff: Backoff,
-    /// Which records are blocked by a record awaiting retry. Consumers only.
-    #[serde(default)]
-    pub order: Order,
-    /// Maximum number of parked records per lane under [`Order::Key`], at least 1. Consumers only.
-    #[serde(default = "max_parked")]
-    pub max_parked: u32,
-    /// The dead-letter topic. Consumers only.
-    pub dlq: TopicName,
-    /// The source of a record's idempotency key. Consumers only.
-    #[serde(default)]
-    pub idempotency: Idempotency,
-    /// How long an idempotency key stays claimed, in milliseconds. Consumers only.
-    #[serde(default = "default_window")]
-    pub idempotency_window_ms: u64,
-    /// The policy for records without a route. Routers and bindings only.
-    pub unrouted: Unrouted,
-    /// Where its module may send HTTP requests. Consumers only.
-    #[serde(default, skip_serializing_if = "HttpGrants::is_empty")]
-    pub http: Box<HttpGrants>,
-    /// The built-in behavior; None if the deployment has a module.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub built_in: Option<BuiltIn>,
-}
-
-/// The behavior of a deployment without a module.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BuiltIn {
-    /// Leases records to workers.
-    Queue {
-        /// The default lease duration, in milliseconds.
-        lease_ms: u64,
-    },
-    /// Copies the records that match to its output topics.
-    Binding(RecordConditions),
-    /// Sends records to a URL.
-    Webhook(Box<WebhookSettings>),
-}
-
-impl DeploymentSettings {
-    /// The default of [`max_parked`](Self::max_parked).
-    pub const MAX_PARKED: u32 = 10_000;
-
-    /// The output topics, without the dead-letter topic.
-    pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
-        self.out.iter().map(|grant| &grant.topic).chain(self.unrouted.alternate())
-    }
-
-    /// The topics that it reads or writes, without its dead-letter topic. May repeat topics.
-    pub fn sources_and_outputs(&self) -> impl Iterator<Item = &TopicName> {
-        self.on.iter().chain(self.outputs())
-    }
-
-    /// Every topic that it reads or writes, including its dead-letter topic. May repeat topics.
-    pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.sources_and_outputs().chain(self.world.has_lanes().then_some(&self.dlq))
-    }
-
-    /// The settings for display, with the encrypted secrets removed.
-    pub fn without_secrets(&self) -> Self {
-        let mut settings = self.clone();
-        if let Some(BuiltIn::Webhook(webhook)) = &mut settings.built_in {
-            webhook.keys.clear();
-        }
-        settings
-    }
-}
-
-fn max_parked() -> u32 {
-    DeploymentSettings::MAX_PARKED
-}
-
-fn default_window() -> u64 {
-    Idempotency::WINDOW_MS
-}
+pub use patch::{DeploymentPatch, InapplicableSetting};
+pub use spec::{ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec};
+pub use stored::BuiltIn;
 
 named_enum! {
     /// Which records are blocked by a record awaiting retry.
@@ -129,6 +40,21 @@ pub struct OutputGrant {
     pub alias: Option<String>,
     /// The topic.
     pub topic: TopicName,
+}
+
+/// Parses `[ALIAS=]TOPIC`.
+impl FromStr for OutputGrant {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text.split_once('=') {
+            Some(("", _)) => Err(Error::OutputGrant(text.to_owned())),
+            Some((alias, topic)) => {
+                Ok(Self { alias: Some(alias.to_owned()), topic: topic.parse()? })
+            }
+            None => Ok(Self { alias: None, topic: text.parse()? }),
+        }
+    }
 }
 
 impl OutputGrant {

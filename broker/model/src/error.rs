@@ -18,6 +18,9 @@ pub enum Error {
         max = limits::DEPLOYMENT_NAME_BYTES_MAX
     )]
     DeploymentName(String),
+    /// An output has an empty alias.
+    #[error("invalid output {0:?}; use [ALIAS=]TOPIC")]
+    OutputGrant(String),
     /// A producer's name is not 1 to 200 bytes of `A-Z a-z 0-9 . _ -`.
     #[error("invalid producer name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::PRODUCER_NAME_BYTES_MAX)]
     ProducerName(String),

@@ -256,8 +256,3 @@ hex_id! {
     /// A module's SHA-256, shown as 64 hexadecimal digits.
     ModuleDigest 32
 }
-
-impl ModuleDigest {
-    /// A placeholder for deployments without a module.
-    pub const NONE: Self = Self([0; 32]);
-}

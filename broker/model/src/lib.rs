@@ -47,8 +47,9 @@ pub use conditions::{RecordConditions, RecordFilter};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordSource};
 pub use deployment::{
-    Backoff, BuiltIn, Counts, DeploymentSettings, DesiredState, LimitsChange, ModuleLimits, Order,
-    OutputGrant, Unrouted,
+    Backoff, BuiltIn, ConsumerSpec, Counts, DeliverySpec, DeploymentKind, DeploymentPatch,
+    DeploymentSpec, DesiredState, InapplicableSetting, LimitsChange, ModuleLimits, Order,
+    OutputGrant, Unrouted, optional_digest,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{format_duration, parse_duration};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{DeploymentName, SealedSecret, Timestamp};
 
 /// The settings of an outgoing webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WebhookSettings {
     /// Where each record is sent.
     pub url: String,

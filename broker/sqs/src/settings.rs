@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use logmill_model::{BuiltIn, DeploymentName, DeploymentSettings, Order, TopicName, TopicPolicy};
+use logmill_model::{
+    DeploymentKind, DeploymentName, DeploymentSpec, Order, TopicName, TopicPolicy,
+};
 use serde::Deserialize;
 
 use crate::{Error, Kind};
@@ -52,7 +54,7 @@ pub(crate) struct Attributes(BTreeMap<String, String>);
 #[derive(Debug, Clone)]
 pub(crate) struct Queue {
     pub(crate) name: DeploymentName,
-    pub(crate) settings: DeploymentSettings,
+    pub(crate) settings: DeploymentSpec,
     pub(crate) attributes: Attributes,
 }
 
@@ -64,7 +66,7 @@ pub(crate) struct RedrivePolicy {
 }
 
 impl Queue {
-    pub(crate) fn new(name: DeploymentName, settings: DeploymentSettings) -> Self {
+    pub(crate) fn new(name: DeploymentName, settings: DeploymentSpec) -> Self {
         let attributes = Attributes::from_settings(&settings);
         Self { name, settings, attributes }
     }
@@ -99,13 +101,13 @@ pub(crate) fn parse_queue_name(address: &str) -> Result<DeploymentName, Error> {
 }
 
 impl Attributes {
-    fn from_settings(settings: &DeploymentSettings) -> Self {
+    fn from_settings(settings: &DeploymentSpec) -> Self {
         let own = settings.config.iter();
         let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
         let mut attributes =
             Self(own.map(|(name, value)| (name.to_owned(), value.clone())).collect());
         // `logmill queue create` may have changed it.
-        if let Some(BuiltIn::Queue { lease_ms }) = settings.built_in
+        if let DeploymentKind::Queue { lease_ms, .. } = settings.kind
             && lease_ms != attributes.lease_ms()
         {
             attributes.0.insert(VISIBILITY.to_owned(), (lease_ms / 1000).to_string());

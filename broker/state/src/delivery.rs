@@ -21,7 +21,7 @@ mod skip;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use logmill_model::{Backoff, DeploymentSettings, Offset, Order, Timestamp};
+use logmill_model::{Backoff, DeliverySpec, Offset, Order, Timestamp};
 
 use crate::internal::{CursorRecord, ParkedRecord};
 use crate::limits::PARKED_BYTES_MAX;
@@ -101,8 +101,8 @@ impl Default for Delivery {
 }
 
 impl DeliveryPolicy {
-    pub fn new(settings: &DeploymentSettings, seed: u64) -> Self {
-        let DeploymentSettings { max_attempts, ref backoff, order, max_parked, .. } = *settings;
+    pub fn new(spec: &DeliverySpec, seed: u64) -> Self {
+        let DeliverySpec { max_attempts, ref backoff, order, max_parked, .. } = *spec;
         // Without ordering, only records awaiting a retry are parked.
         let bytes = if order == Order::None { u64::MAX } else { PARKED_BYTES_MAX };
         let limits = ParkedLimits { records: max_parked.into(), bytes };

@@ -81,6 +81,7 @@ impl From<ModelError> for Fault {
             | ModelError::Position(_)
             | ModelError::TopicPolicy(_)
             | ModelError::Backoff(_)
+            | ModelError::OutputGrant(_)
             | ModelError::Idempotency(_)
             | ModelError::LeaseId(_)
             | ModelError::WebhookSecret(_)

@@ -12,7 +12,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
-use logmill_client::{Client, ConnectOptions, DeployRequest, OutputGrant, TopicName, World};
+use logmill_client::{
+    Client, ConnectOptions, DeployRequest, DeploymentPatch, OutputGrant, TopicName, World,
+};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -32,9 +34,12 @@ async fn main() -> anyhow::Result<()> {
         .admin()
         .deploy(DeployRequest {
             world: Some(World::Consumer),
-            on: Some(vec![source.parse()?]),
-            out: Some(vec![OutputGrant { alias: None, topic }]),
-            max_attempts: Some(3),
+            patch: DeploymentPatch {
+                on: Some(vec![source.parse()?]),
+                out: Some(vec![OutputGrant { alias: None, topic }]),
+                max_attempts: Some(3),
+                ..DeploymentPatch::default()
+            },
             ..DeployRequest::new(name.parse()?, module.digest)
         })
         .await?;

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use derive_more::Display;
-use serde::{Deserialize, Serialize};
+use logmill_model::World;
 use sha2::{Digest, Sha256};
 use wit_component::{ComponentEncoder, DecodedWasm};
 
@@ -14,34 +13,6 @@ use crate::{Error, Options, cargo, target_dir, toolchain};
 
 /// The WIT package of modules, followed by the interface.
 const PACKAGE: &str = "logmill:module/";
-
-/// The kind of a module.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
-#[serde(rename_all = "lowercase")]
-#[display("{}", self.as_str())]
-pub enum World {
-    /// Gives each record of its topics a verdict.
-    Consumer,
-    /// Copies produced records to additional topics.
-    Router,
-    /// Decides which records a subscriber sees.
-    Filter,
-}
-
-impl World {
-    /// All worlds.
-    pub const ALL: [Self; 3] = [Self::Consumer, Self::Router, Self::Filter];
-
-    /// The name of the world and of the interface that it exports.
-    #[must_use]
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Consumer => "consumer",
-            Self::Router => "router",
-            Self::Filter => "filter",
-        }
-    }
-}
 
 /// A component that was built.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,5 +124,5 @@ fn worlds(component: &[u8]) -> Vec<World> {
             interface == Some(world.as_str())
         })
     };
-    World::ALL.into_iter().filter(exports).collect()
+    World::MODULE_WORLDS.into_iter().filter(exports).collect()
 }

@@ -40,7 +40,7 @@ pub enum Error {
     /// The project file names a world that the component doesn't export.
     #[error(
         "the module {module} is a {world} in logmill.toml, but its component exports {}",
-        exported.iter().map(World::as_str).collect::<Vec<_>>().join(", ")
+        exported.iter().map(|world| world.as_str()).collect::<Vec<_>>().join(", ")
     )]
     OtherWorld {
         /// The module.

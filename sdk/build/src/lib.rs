@@ -31,8 +31,9 @@ mod toolchain;
 pub mod project;
 pub mod vendor;
 
-pub use component::{Built, World, build, build_module};
+pub use component::{Built, build, build_module};
 pub use error::Error;
+pub use logmill_model::{DeploymentPatch, World};
 pub use options::{NO_INSTALL_VARIABLE, Options, Progress};
 pub use project::Project;
 pub use quantity::{parse_bytes, parse_ms};

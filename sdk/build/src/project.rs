@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::{Error, World};
+use crate::{DeploymentPatch, Error, World};
 
 /// The name of the project file.
 pub const FILE: &str = "logmill.toml";
@@ -36,8 +36,10 @@ pub struct Module {
     pub dir: PathBuf,
     /// Where its component comes from.
     pub source: Source,
-    /// How to deploy it.
-    pub deploy: Deploy,
+    /// The settings of `[deploy]`. Configuration and secrets are sorted by name.
+    pub deploy: DeploymentPatch,
+    /// Whether to deploy it paused.
+    pub paused: bool,
     /// Whether it comes from a project file, and not from a bare crate or component.
     pub has_project_file: bool,
     /// The file with the expected results of the input.
@@ -58,80 +60,6 @@ pub enum Source {
         /// The file.
         component: PathBuf,
     },
-}
-
-/// The deploy settings of the file; None where it has none. Values are text as written, except that
-/// units are converted.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Deploy {
-    /// `on`: the source topics.
-    pub on: Option<Vec<String>>,
-    /// `out`: the output topics.
-    pub out: Option<Vec<Grant>>,
-    /// `[deploy.config]`, sorted by name. Numbers and booleans are converted to text.
-    #[serde(deserialize_with = "file::config")]
-    pub config: Option<Vec<(String, String)>>,
-    /// `from`: where to start.
-    #[serde(deserialize_with = "file::text")]
-    pub from: Option<String>,
-    /// `max_attempts`: failed attempts before a record is dead-lettered.
-    pub max_attempts: Option<u32>,
-    /// `backoff`: the delay before a retry.
-    pub backoff: Option<String>,
-    /// `order`: which records a pending retry blocks.
-    pub order: Option<String>,
-    /// `max_parked`: maximum parked records per partition with `order = "key"`.
-    pub max_parked: Option<u32>,
-    /// `dlq`: the dead-letter topic.
-    pub dlq: Option<String>,
-    /// `idempotency`: where a record has its idempotency key.
-    pub idempotency: Option<String>,
-    /// `idempotency_window`: how long idempotency keys are kept, in milliseconds.
-    #[serde(rename = "idempotency_window", deserialize_with = "file::ms")]
-    pub idempotency_window_ms: Option<u64>,
-    /// `allow_http`: hosts that the module may send HTTP requests to.
-    pub allow_http: Option<Vec<String>>,
-    /// `allow_private`: whether they may be at private addresses.
-    pub allow_private: Option<bool>,
-    /// `[deploy.secrets]`: where the broker reads secrets for headers, sorted by name.
-    #[serde(deserialize_with = "file::config")]
-    pub secrets: Option<Vec<(String, String)>>,
-    /// `unrouted`: what to do with records without a route.
-    #[serde(deserialize_with = "file::unrouted")]
-    pub unrouted: Option<String>,
-    /// `alternate`: the topic for records without a route.
-    pub alternate: Option<String>,
-    /// `memory`: memory limit per instance, in bytes.
-    #[serde(rename = "memory", deserialize_with = "file::bytes")]
-    pub memory_bytes: Option<u64>,
-    /// `deadline`: time limit per call, in milliseconds.
-    #[serde(rename = "deadline", deserialize_with = "file::ms")]
-    pub deadline_ms: Option<u64>,
-    /// `max_state`: limit on the module state of a lane, in bytes.
-    #[serde(rename = "max_state", deserialize_with = "file::bytes")]
-    pub max_state_bytes: Option<u64>,
-    /// `paused`: whether to deploy it paused.
-    pub paused: Option<bool>,
-}
-
-/// An output topic: `[alias=]topic`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(from = "String")]
-pub struct Grant {
-    /// None: the module uses the topic's name.
-    pub alias: Option<String>,
-    /// The topic.
-    pub topic: String,
-}
-
-impl From<String> for Grant {
-    fn from(text: String) -> Self {
-        match text.split_once('=') {
-            Some((alias, topic)) => Self { alias: Some(alias.into()), topic: topic.into() },
-            None => Self { alias: None, topic: text },
-        }
-    }
 }
 
 /// The input: a file with one JSON value per line, and JSON pointers to the parts of a record.

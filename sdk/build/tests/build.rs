@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use logmill_build::project::{Deploy, Module, Source};
-use logmill_build::{Error, Options, World, build, build_module, vendor};
+use logmill_build::project::{Module, Source};
+use logmill_build::{DeploymentPatch, Error, Options, World, build, build_module, vendor};
 
 const CONSUMER: &str = r#"
 use logmill_module::prelude::*;
@@ -146,7 +146,8 @@ fn module(dir: &Path, world: World, source: Source) -> Module {
         world: Some(world),
         dir: dir.to_owned(),
         source,
-        deploy: Deploy::default(),
+        deploy: DeploymentPatch::default(),
+        paused: false,
         expect: None,
     }
 }

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use logmill_build::project::Grant;
 use logmill_build::{Options, Project, World, build_module};
 
 fn example() -> PathBuf {
@@ -41,6 +40,7 @@ fn the_examples_files_exist_and_its_topics_match() {
     assert!(triage.expect.as_ref().unwrap().exists());
     let routed = route.deploy.out.as_ref().unwrap();
     for topic in triage.deploy.on.as_ref().unwrap() {
-        assert!(routed.contains(&Grant::from(topic.clone())), "nothing is routed to {topic}");
+        let is_routed = routed.iter().any(|grant| grant.alias.is_none() && grant.topic == *topic);
+        assert!(is_routed, "nothing is routed to {topic}");
     }
 }

@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_model::{
-    BuiltIn, DeploymentName, ModuleDigest, OutputGrant, RecordConditions, TopicName, Unrouted,
-    World,
+    DeploymentKind, DeploymentName, DeploymentPatch, OutputGrant, RecordConditions, TopicName,
+    Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -81,14 +81,13 @@ impl Create {
         let Self { name, on, to, pattern, header: headers, any, expression, .. } = self;
         let conditions = RecordConditions { pattern, headers, any, expression };
         let alternate = self.alternate.map(Unrouted::Alternate);
-        DeployRequest {
-            world: Some(World::Binding),
+        let patch = DeploymentPatch {
             on: Some(on),
             out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
-            built_in: Some(BuiltIn::Binding(conditions)),
             unrouted: Some(self.unrouted.or(alternate).unwrap_or_default()),
-            ..DeployRequest::new(name, ModuleDigest::NONE)
-        }
+            ..DeploymentPatch::default()
+        };
+        DeployRequest::binding(name, conditions, patch)
     }
 }
 
@@ -109,13 +108,14 @@ impl Commands {
                 bindings.retain(|binding| binding.world == World::Binding);
                 let columns = ["binding", "state", "on", "copies", "to", "unrouted", "failures"];
                 session.output.list(&bindings, &columns, |binding| {
-                    let conditions = match &binding.settings.built_in {
-                        Some(BuiltIn::Binding(conditions)) => format(conditions),
-                        _ => String::new(),
+                    let (conditions, unrouted) = match &binding.settings.kind {
+                        DeploymentKind::Binding { conditions, unrouted } => {
+                            (format(conditions), unrouted.to_string())
+                        }
+                        _ => Default::default(),
                     };
                     let to = binding.settings.out.iter().map(|grant| &grant.topic);
                     let to = to.format(", ");
-                    let unrouted = &binding.settings.unrouted;
                     let on = binding.sources.iter().format(", ");
                     let failures = binding.expression_failures.as_ref();
                     let failures = failures.map_or_else(|| "0".to_owned(), ToString::to_string);
@@ -156,6 +156,7 @@ pub(crate) fn format(conditions: &RecordConditions) -> String {
 mod tests {
     use super::*;
     use crate::test_args::parse;
+    use logmill_model::BuiltIn;
 
     #[test]
     fn flags_become_conditions() {
@@ -166,10 +167,10 @@ mod tests {
             ("b --on t --to a --header x=1 --where key==null", "header x=1; key==null", "keep"),
             ("b --on t --to a --alternate rest", "all records", "copy to rest"),
         ] {
-            let request = parse::<Create>(line).unwrap().request();
-            let Some(BuiltIn::Binding(conditions)) = request.built_in else { panic!("{line}") };
+            let patch = parse::<Create>(line).unwrap().request().patch;
+            let Some(BuiltIn::Binding(conditions)) = patch.built_in else { panic!("{line}") };
             assert_eq!(format(&conditions), shown, "{line}");
-            assert_eq!(request.unrouted.unwrap().to_string(), unrouted, "{line}");
+            assert_eq!(patch.unrouted.unwrap().to_string(), unrouted, "{line}");
         }
         for line in [
             "b --on t",

@@ -5,8 +5,7 @@ mod work;
 use clap::Subcommand;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, BuiltIn, DeploymentName, ModuleDigest, Order, StartPosition, Timestamp, TopicName,
-    World,
+    Backoff, DeploymentName, DeploymentPatch, Order, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::{
     DeployRequest, DeploymentDescription, Disposition, LeaseId, QueuePoll, SettleOutcome,
@@ -221,17 +220,10 @@ async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<Deployme
 impl Create {
     fn request(self) -> DeployRequest {
         let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, confirm: _ } = self;
-        DeployRequest {
-            world: Some(World::Queue),
-            on: (!on.is_empty()).then_some(on),
-            from,
-            max_attempts,
-            backoff,
-            order,
-            dlq,
-            built_in: lease.map(|lease_ms| BuiltIn::Queue { lease_ms }),
-            ..DeployRequest::new(queue, ModuleDigest::NONE)
-        }
+        let on = (!on.is_empty()).then_some(on);
+        let patch =
+            DeploymentPatch { on, from, max_attempts, backoff, order, dlq, ..Default::default() };
+        DeployRequest::queue(queue, lease, patch)
     }
 }
 

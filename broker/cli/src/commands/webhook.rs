@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
-use logmill_model::{Backoff, BuiltIn, DeploymentName, Order, StartPosition, TopicName, World};
+use logmill_model::{Backoff, DeploymentName, Order, StartPosition, TopicName, World};
 use logmill_wire::{CreateWebhook, DeploymentDescription, WebhookSecret};
 
 use crate::confirm::ConfirmFlag;
@@ -148,10 +148,7 @@ fn show_secret(session: &mut Session, webhook: &WebhookSecret) -> Result<()> {
 }
 
 fn row(deployment: &DeploymentDescription) -> Vec<String> {
-    let url = match &deployment.settings.built_in {
-        Some(BuiltIn::Webhook(webhook)) => webhook.url.clone(),
-        _ => String::new(),
-    };
+    let url = deployment.settings.webhook().map(|webhook| webhook.url.clone()).unwrap_or_default();
     let DeploymentDescription { name, counts, expression_failures, .. } = deployment;
     let state = deployment.display_state();
     let on = deployment.sources.iter().join(",");

@@ -147,8 +147,7 @@ async fn replacement(
     offset: Offset,
 ) -> Result<Option<Offset>, ErrorResponse> {
     let from = StartPosition::Offset(offset.next());
-    let read =
-        broker.read(&deployment.settings.dlq, partition, from, REPLACEMENTS_SEARCHED).await?;
+    let read = broker.read(&deployment.dlq(), partition, from, REPLACEMENTS_SEARCHED).await?;
     let edited_from = |stored: &ReadRecord| DeadLetter::from_record(&stored.record)?.edited_from;
     let found = read.records.iter().find(|stored| edited_from(stored) == Some(offset));
     Ok(found.map(|stored| stored.offset))
@@ -160,7 +159,7 @@ async fn read(
     partition: u32,
     offset: Offset,
 ) -> Result<(ReadRecord, DeadLetter), ErrorResponse> {
-    let read = read_one(broker, &deployment.settings.dlq, partition, offset).await?;
+    let read = read_one(broker, &deployment.dlq(), partition, offset).await?;
     let cause = DeadLetter::from_record(&read.record);
     let cause = cause.ok_or_else(|| ErrorResponse::bad("this record is not a dead letter"))?;
     Ok((read, cause))

@@ -47,7 +47,7 @@ pub(super) async fn find(
     if deployment.open_dead_letters == 0 {
         return Ok(found);
     }
-    let topic = broker.call(ops::TopicDescribe { topic: deployment.settings.dlq.clone() }).await?;
+    let topic = broker.call(ops::TopicDescribe { topic: deployment.dlq() }).await?;
     for PartitionDescription { partition, start, mut end, .. } in topic.partitions {
         let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
         let enough = deployment.open_dead_letters.min((found.len() + FOUND_MAX) as u64);
@@ -84,7 +84,7 @@ async fn search(
                 found.extend(Entry::from_record(partition, stored.offset, &stored.record));
             }
         };
-        broker.scan(&deployment.settings.dlq, partition, first..to, visit).await?;
+        broker.scan(&deployment.dlq(), partition, first..to, visit).await?;
         from = to;
     }
     Ok(found)

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use logmill_log::StoredBatch;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_MAX};
 use logmill_model::{
-    DeadLetter, DeploymentName, Offset, PartitionId, Record, RecordBatch, TopicName,
+    DeadLetter, DeliverySpec, DeploymentName, Offset, PartitionId, Record, RecordBatch, TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{DeploymentRecord, VersionRecord};
+use logmill_state::internal::DeploymentRecord;
 
 use crate::Error;
 use crate::dead_letters::DeadLetters;
@@ -18,7 +18,7 @@ use crate::dead_letters::DeadLetters;
 pub(super) struct Dlq {
     pub(super) name: DeploymentName,
     pub(super) deployment: Arc<DeploymentRecord>,
-    pub(super) version: Arc<VersionRecord>,
+    pub(super) delivery: DeliverySpec,
     pub(super) topic: TopicName,
     pub(super) partition: PartitionId,
 }
@@ -46,16 +46,16 @@ impl DeadLetters {
         let unknown = || self.db.quarantine.no_deployment(name);
         let deployment = catalog.deployment(name).cloned().ok_or_else(unknown)?;
         let version = catalog.active_version(name).cloned().ok_or_else(unknown)?;
-        if !deployment.world.has_lanes() {
+        let Some(delivery) = version.settings.delivery().cloned() else {
             let world = deployment.world.as_str();
             let what = format!(
                 "deployment {name} is a {world}, and only consumers and queues have dead letters"
             );
             return Err(Error::LettersRejected(what));
-        }
-        let topic = version.settings.dlq.clone();
+        };
+        let topic = delivery.dlq.clone();
         let partition = self.db.partition(&topic, partition)?;
-        Ok(Dlq { name: name.clone(), deployment, version, topic, partition })
+        Ok(Dlq { name: name.clone(), deployment, delivery, topic, partition })
     }
 
     /// The same as [`dlq`](Self::dlq), for a request that changes dead letters.

@@ -178,7 +178,7 @@ impl DeadLetters {
             };
         }
         let Some(cursor) = self.db.views.cursor(lane) else { return Ok(None) };
-        let policy = DeliveryPolicy::new(&dlq.version.settings, 0);
+        let policy = DeliveryPolicy::new(&dlq.delivery, 0);
         let mut delivery = Delivery::load(policy, &cursor, self.db.clock.now());
         redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)
     }

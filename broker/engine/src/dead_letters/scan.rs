@@ -1,5 +1,6 @@
 //! Lists and counts dead letters, without their records.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use logmill_log::StoredBatch;
@@ -72,12 +73,8 @@ impl DeadLetters {
     #[must_use]
     pub fn count_open(&self) -> u64 {
         let catalog = self.db.views.catalog();
-        let consumers = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
-        let dlq_topic = |name| catalog.active_version(name).map(|version| &version.settings.dlq);
-        let mut topics: Vec<&TopicName> =
-            consumers.filter_map(|(name, _)| dlq_topic(name)).collect();
-        topics.sort_unstable();
-        topics.dedup();
+        let dlq = |name| catalog.active_version(name)?.settings.dlq();
+        let topics: BTreeSet<_> = catalog.deployments().filter_map(|(name, _)| dlq(name)).collect();
         topics.into_iter().map(|topic| self.count_open_in(&catalog, topic)).sum()
     }
 

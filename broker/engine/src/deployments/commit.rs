@@ -1,9 +1,10 @@
 //! Commits a deploy: a version with the topics and lanes that it needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentId, HttpGrants, LaneId, Offset, PartitionId, StartPosition, TopicName, TopicPolicy,
+    DeploymentId, DeploymentSpec, HttpGrants, LaneId, Offset, PartitionId, StartPosition,
+    TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -33,11 +34,11 @@ impl Deployments {
         &self,
         plan: &ResolvedSettings,
     ) -> Result<BTreeMap<PartitionId, Offset>, Error> {
-        let from = plan.settings.from;
         let mut starts = BTreeMap::new();
-        if !matches!(from, StartPosition::Time(_) | StartPosition::Ago(_)) {
+        let from = plan.settings.delivery().map(|delivery| delivery.from);
+        let Some(from @ (StartPosition::Time(_) | StartPosition::Ago(_))) = from else {
             return Ok(starts);
-        }
+        };
         for name in &plan.settings.on {
             let Ok(topic) = self.db.topic(name) else { continue };
             for index in 0..topic.partitions {
@@ -56,7 +57,7 @@ impl Deployments {
         catalog: &CatalogCopy,
     ) -> Result<(CatalogChange, Deployed), Error> {
         let mut change = CatalogChange::default();
-        let created = self.create_missing(plan, catalog, &mut change)?;
+        let created = self.create_missing(&plan.settings, catalog, &mut change)?;
         let name = &request.name;
         let existing = catalog.deployment(name);
         let id =
@@ -78,7 +79,7 @@ impl Deployments {
             name.clone(),
             Some(DeploymentRecord {
                 id,
-                world: plan.settings.world,
+                world: plan.settings.world(),
                 active_version: version,
                 state: plan.state.clone(),
                 limits: plan.limits,
@@ -106,8 +107,8 @@ impl Deployments {
         change
             .catalog
             .extend(removed.map(|number| CatalogRecord::Version(name.clone(), *number, None)));
-        let start = if plan.settings.world.has_lanes() {
-            let from = match plan.settings.from {
+        let start = if let Some(delivery) = plan.settings.delivery() {
+            let from = match delivery.from {
                 // The offset applied to the sources of the first version.
                 StartPosition::Offset(_) if existing.is_some() => StartPosition::Latest,
                 from => from,
@@ -116,7 +117,7 @@ impl Deployments {
                 Some(offset) => Ok(offset),
                 None => Ok(starts.get(&partition).copied().unwrap_or_default()),
             };
-            self.plan_requests(id, &plan.settings.http, &mut change);
+            self.plan_requests(id, plan.settings.http(), &mut change);
             self.db.plan_lanes(id, &plan.settings.on, start, catalog, &mut change)?
         } else {
             Vec::new()
@@ -135,32 +136,38 @@ impl Deployments {
         }
     }
 
-    /// Creates the missing topics of a deployment, and returns their names.
-    fn create_missing(
+    /// Creates the missing topics of a version, and returns their names.
+    ///
+    /// An output topic gets as many partitions as the largest source. A dead-letter topic gets one:
+    /// its records are then in the order in which they failed, a redrive keeps the order of records
+    /// without a key, and an offset alone identifies a dead letter.
+    pub(super) fn create_missing(
         &self,
-        plan: &ResolvedSettings,
+        spec: &DeploymentSpec,
         catalog: &CatalogCopy,
         change: &mut CatalogChange,
     ) -> Result<Vec<TopicName>, Error> {
-        let moving = plan
-            .topics()
-            .into_iter()
-            .find(|topic| catalog.topic(topic).is_some_and(|record| record.moving.is_some()));
-        if let Some(topic) = moving {
-            let text =
-                format!("topic {topic} is moving to another shard; try again after the move");
-            return Err(Error::DeploymentRejected(text));
-        }
-        let missing = plan.topics().into_iter().filter(|topic| catalog.topic(topic).is_none());
-        let missing: Vec<TopicName> = missing.cloned().collect();
-        for topic in &missing {
-            if !self.create_topics {
-                return Err(Error::UnknownTopic(topic.clone()));
+        let sources = spec.on.iter().filter_map(|source| catalog.topic(source));
+        let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(1);
+        let mut created = Vec::new();
+        for topic in spec.topics().collect::<BTreeSet<_>>() {
+            match catalog.topic(topic) {
+                Some(record) if record.moving.is_some() => {
+                    return Err(Error::DeploymentRejected(format!(
+                        "topic {topic} is moving to another shard; try again after the move"
+                    )));
+                }
+                Some(_) => {}
+                None if !self.create_topics => return Err(Error::UnknownTopic(topic.clone())),
+                None => {
+                    let is_output = spec.outputs().any(|output| output == topic);
+                    let partitions = if is_output { output_partitions } else { 1 };
+                    change.create_topic(catalog, topic, partitions, TopicPolicy::default());
+                    created.push(topic.clone());
+                }
             }
-            let partitions = plan.partitions_of(topic, catalog);
-            change.create_topic(catalog, topic, partitions, TopicPolicy::default());
         }
-        Ok(missing)
+        Ok(created)
     }
 }
 

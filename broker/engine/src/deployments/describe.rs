@@ -57,6 +57,7 @@ impl Deployments {
         let now = self.db.now();
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
+        let order = version.settings.delivery().map(|delivery| delivery.order);
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
@@ -83,9 +84,7 @@ impl Deployments {
                 lost: status.lost.or(lost),
                 waiting: status.waiting.or_else(|| match (lost, cursor.first_failed()) {
                     (Some(lost), _) => Some(lost_reason(name, lost)),
-                    (None, Some((offset, failed)))
-                        if version.settings.order == Order::Partition =>
-                    {
+                    (None, Some((offset, failed))) if order == Some(Order::Partition) => {
                         Some(retry_reason(offset, failed, now))
                     }
                     _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
@@ -105,10 +104,10 @@ impl Deployments {
             sources: version.settings.on.clone(),
             lanes,
             counts,
-            open_dead_letters: match record.world.has_lanes() {
-                true => self.dead_letters.count_open_in(catalog, &version.settings.dlq),
-                false => 0,
-            },
+            open_dead_letters: version
+                .settings
+                .dlq()
+                .map_or(0, |dlq| self.dead_letters.count_open_in(catalog, dlq)),
             requests: self.describe_requests(record.id, running.as_deref()),
             expression_failures: running.and_then(|running| running.expression_failures.get()),
         })

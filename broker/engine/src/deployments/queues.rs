@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{DeploymentName, DeploymentSettings, LaneId, Timestamp, World};
+use logmill_model::{DeploymentName, DeploymentSpec, LaneId, Timestamp, World};
 use logmill_state::database::Database;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::oneshot;
@@ -79,17 +79,17 @@ impl Queues {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], also if it is not a queue.
-    pub fn settings(&self, name: &DeploymentName) -> Result<DeploymentSettings, Error> {
+    pub fn settings(&self, name: &DeploymentName) -> Result<DeploymentSpec, Error> {
         let catalog = self.db.views.catalog();
         let version =
-            catalog.active_version(name).filter(|version| version.settings.world == World::Queue);
+            catalog.active_version(name).filter(|version| version.settings.world() == World::Queue);
         let unknown = || self.db.quarantine.no_deployment(name);
         version.map(|version| version.settings.clone()).ok_or_else(unknown)
     }
 
     /// All queues by name, with their settings.
     #[must_use]
-    pub fn list(&self) -> Vec<(DeploymentName, DeploymentSettings)> {
+    pub fn list(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
         let catalog = self.db.views.catalog();
         let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
         let settings = |name| Some(catalog.active_version(name)?.settings.clone());

@@ -1,6 +1,6 @@
 //! Resets the cursors of a deployment.
 
-use logmill_model::{CommitClass, DeploymentName, LaneId, PartitionId, StartPosition, World};
+use logmill_model::{CommitClass, DeploymentName, LaneId, PartitionId, StartPosition};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
@@ -85,7 +85,7 @@ impl Deployments {
     fn confirm_resending(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
         let catalog = self.db.views.catalog();
         let sends = catalog.active_version(&request.name).is_some_and(|version| {
-            version.settings.world == World::Webhook || !version.settings.http.hosts.is_empty()
+            version.settings.webhook().is_some() || !version.settings.http().hosts.is_empty()
         });
         let repeated = |lane: &Move| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0);
         let records: u64 = moves.iter().map(repeated).sum();

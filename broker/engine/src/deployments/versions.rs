@@ -1,18 +1,18 @@
 //! Lists and compares versions, activates an earlier one, and changes limits.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DesiredState, LimitsChange, ModuleDigest, ModuleLimits,
-    StartPosition, TopicId, TopicName, World,
+    Counts, DeploymentId, DeploymentName, DeploymentPatch, DesiredState, LimitsChange,
+    ModuleLimits, StartPosition, TopicId, TopicName, World,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
-use logmill_wire::{DeployRequest, Deployed, SettingChange, VersionDescription};
+use logmill_wire::{Deployed, SettingChange, VersionDescription};
 
 use super::run_to_completion;
 use crate::deployments::Deployments;
 use crate::settings::previous::{by_name, changes};
-use crate::settings::{check_limits, declared, rejected, unknown_version};
+use crate::settings::{check_limits, rejected, unknown_version};
 use crate::{Error, Principal};
 
 impl Deployments {
@@ -96,16 +96,16 @@ impl Deployments {
         })?;
         let target = version(&catalog, name, to)?;
         // Compiled before the lanes stop.
-        let _module = match target.settings.world.has_module() {
-            true => Some(self.supervisor.modules.get(target.digest).await?),
-            false => None,
+        let _module = match target.digest {
+            Some(digest) => Some(self.supervisor.modules.get(digest).await?),
+            None => None,
         };
         let _control = self.supervisor.control.lock(name).await;
         let catalog = self.db.views.catalog();
         let target = &version(&catalog, name, to)?.settings;
         let active = catalog.active_version(name).map(|version| &version.settings);
         principal.authorize_version(target, active)?;
-        if target.world == World::Webhook && !confirmed {
+        if target.world() == World::Webhook && !confirmed {
             let consequence = format!(
                 "sign the requests of {name} with the secret of version {to}, and discard newer secrets"
             );
@@ -133,19 +133,18 @@ impl Deployments {
     ) -> Result<(CatalogChange, Deployed), Error> {
         let record = catalog.existing(name)?;
         let target = version(catalog, name, to)?;
+        let on = &target.settings.on;
+        if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
+            return Err(Error::UnknownTopic(missing.clone()));
+        }
         let mut change = CatalogChange::default();
         let before = version(catalog, name, record.active_version)?;
-        let records_before =
-            self.end_version(name, record, catalog, &target.settings.on, &mut change);
+        let records_before = self.end_version(name, record, catalog, on, &mut change);
         let active_version = to;
         let state = DesiredState::Running;
         let activated =
             DeploymentRecord { active_version, state, records_before, ..(**record).clone() };
         change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(activated)));
-        let on = &target.settings.on;
-        if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
-            return Err(Error::UnknownTopic(missing.clone()));
-        }
         let start = match record.world.has_lanes() {
             true => {
                 let latest = |partition| {
@@ -212,19 +211,17 @@ impl Deployments {
     ) -> Result<(), Error> {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
-        if !record.world.has_module() {
-            return Err(rejected(format!(
-                "{name} is a {}, which has no module to limit",
-                record.world
-            )));
-        }
+        let active = version(&catalog, name, record.active_version)?;
+        let Some(digest) = active.digest else {
+            let world = record.world;
+            return Err(rejected(format!("{name} is a {world}, which has no module to limit")));
+        };
         let limits = record.limits.changed(requested);
         check_limits(&limits, record.world, name, &catalog)?;
         if limits == record.limits {
             return Ok(());
         }
-        let active = version(&catalog, name, record.active_version)?;
-        let module = self.supervisor.modules.get(active.digest).await?;
+        let module = self.supervisor.modules.get(digest).await?;
         self.try_init(&active.settings, limits, &module).await
     }
 
@@ -254,13 +251,13 @@ impl Deployments {
                 let is_changed = limits != record.limits;
                 if is_changed {
                     let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = requested;
-                    let as_flags = DeployRequest {
+                    let patch = DeploymentPatch {
                         memory_bytes,
                         deadline_ms,
                         max_state_bytes,
-                        ..DeployRequest::new(name.clone(), ModuleDigest::NONE)
+                        ..DeploymentPatch::default()
                     };
-                    let declared = declared::after(&record.declared, &as_flags);
+                    let declared = &record.declared - &patch.names();
                     let record = DeploymentRecord { limits, declared, ..(**record).clone() };
                     change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
                 }

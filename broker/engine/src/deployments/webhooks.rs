@@ -1,6 +1,6 @@
 //! Creates webhooks, and replaces their secrets.
 
-use logmill_model::{BuiltIn, DeploymentName, ModuleDigest, WebhookKey, WebhookSettings, World};
+use logmill_model::{DeploymentName, DeploymentPatch, WebhookKey, WebhookSettings};
 use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
 
 use crate::deployments::Deployments;
@@ -45,19 +45,12 @@ impl Deployments {
         }
         let (secret, key) = self.new_key(&name)?;
         let settings = WebhookSettings { url, keys: vec![key], filter, expression, allow_private };
-        let deployed = self
-            .deploy(
-                principal,
-                DeployRequest {
-                    on: Some(on),
-                    from: request.from,
-                    max_attempts: request.max_attempts,
-                    backoff: request.backoff,
-                    order: request.order,
-                    ..deploy_request(name.clone(), settings)
-                },
-            )
-            .await?;
+        let CreateWebhook { from, max_attempts, backoff, order, .. } = request;
+        let on = Some(on);
+        let patch =
+            DeploymentPatch { on, from, max_attempts, backoff, order, ..Default::default() };
+        let request = DeployRequest::webhook(name.clone(), settings, patch);
+        let deployed = self.deploy(principal, request).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until: None })
     }
 
@@ -73,8 +66,8 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(&name);
         let version = catalog.active_version(&name).ok_or_else(unknown)?;
-        let Some(BuiltIn::Webhook(settings)) = version.settings.built_in.clone() else {
-            let what = format!("{name} is a {}, not a webhook", version.settings.world);
+        let Some(settings) = version.settings.webhook().cloned() else {
+            let what = format!("{name} is a {}, not a webhook", version.settings.world());
             return Err(Error::DeploymentRejected(what));
         };
         let now = self.db.clock.now();
@@ -94,8 +87,9 @@ impl Deployments {
         }
         let previous_until = previous.first().and_then(|key| key.until);
         let keys = [key].into_iter().chain(previous).collect();
-        let settings = WebhookSettings { keys, ..*settings };
-        let deployed = self.deploy(principal, deploy_request(name.clone(), settings)).await?;
+        let settings = WebhookSettings { keys, ..settings };
+        let request = DeployRequest::webhook(name.clone(), settings, DeploymentPatch::default());
+        let deployed = self.deploy(principal, request).await?;
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until })
     }
 
@@ -103,13 +97,5 @@ impl Deployments {
         let secret = new_secret()?;
         let sealed = self.secrets.seal(&purpose(name), &secret)?;
         Ok((secret, WebhookKey { secret: sealed, until: None }))
-    }
-}
-
-fn deploy_request(name: DeploymentName, settings: WebhookSettings) -> DeployRequest {
-    DeployRequest {
-        world: Some(World::Webhook),
-        built_in: Some(BuiltIn::Webhook(Box::new(settings))),
-        ..DeployRequest::new(name, ModuleDigest::NONE)
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
-    Backoff, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel, Message, NoIdempotencyKey,
-    Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
+    Backoff, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel, Message,
+    NoIdempotencyKey, Offset, Record, RetryRequest, Timestamp, TopicName, Verdict,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite};
@@ -152,12 +152,16 @@ impl CallOutcome {
 
 impl Consumer {
     /// Creates the context for a deployment version on a partition.
-    pub(crate) fn new(spec: LaneSpec, version: &VersionRecord, guest: &Guest) -> Self {
-        let settings = &version.settings;
+    pub(crate) fn new(
+        spec: LaneSpec,
+        version: &VersionRecord,
+        settings: &ConsumerSpec,
+        guest: &Guest,
+    ) -> Self {
         Self {
             spec,
             created_ts: version.created_ts,
-            grants: Grants::from_settings(settings),
+            grants: Grants::from_settings(&version.settings),
             handlers: Arc::new(guest.clone()),
             before_call: None,
             idempotency: settings.idempotency.clone(),

@@ -16,7 +16,7 @@ pub(crate) struct LaneSpec {
     pub(crate) deployment: DeploymentName,
     pub(crate) version: u32,
     /// The module that dead letters name.
-    pub(crate) digest: ModuleDigest,
+    pub(crate) digest: Option<ModuleDigest>,
     pub(crate) topic: TopicName,
     pub(crate) partition: u32,
     pub(crate) policy: DeliveryPolicy,
@@ -27,7 +27,7 @@ pub(crate) struct LaneSpec {
 }
 
 impl LaneSpec {
-    /// Creates a spec without a tracer.
+    /// Creates a spec without a tracer. Returns `None` for a kind of deployment without lanes.
     pub(crate) fn new(
         name: &DeploymentName,
         number: u32,
@@ -35,18 +35,19 @@ impl LaneSpec {
         topic: &TopicName,
         partition: u32,
         log: &Arc<ModuleLog>,
-    ) -> Self {
-        Self {
+    ) -> Option<Self> {
+        let delivery = version.settings.delivery()?;
+        Some(Self {
             deployment: name.clone(),
             version: number,
             digest: version.digest,
             topic: topic.clone(),
             partition,
-            policy: DeliveryPolicy::new(&version.settings, seed(name, topic, partition)),
-            dlq: version.settings.dlq.clone(),
+            policy: DeliveryPolicy::new(delivery, seed(name, topic, partition)),
+            dlq: delivery.dlq.clone(),
             log: Arc::clone(log),
             tracer: None,
-        }
+        })
     }
 
     pub(crate) fn dead_letter_origin(&self) -> DeadLetterOrigin<'_> {

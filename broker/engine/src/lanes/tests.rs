@@ -241,7 +241,7 @@ impl Bench {
         let spec = LaneSpec {
             deployment: "scripted".parse().unwrap(),
             version: 1,
-            digest: ModuleDigest([0; 32]),
+            digest: Some(ModuleDigest([0; 32])),
             topic: name(topic),
             partition: lane.source.index,
             policy: self.policy(),

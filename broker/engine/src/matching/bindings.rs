@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use logmill_model::{DeploymentName, DeploymentSettings, RecordConditions, TopicName, Unrouted};
+use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
 use tokio::sync::Semaphore;
 
 use super::{FailureCounter, MatchInput, Matcher};
@@ -26,7 +26,7 @@ impl Binding {
     /// Compiles the conditions of a deployment, or returns why they are invalid.
     pub(crate) fn new(
         conditions: &RecordConditions,
-        settings: &DeploymentSettings,
+        settings: &DeploymentSpec,
     ) -> Result<Self, String> {
         if settings.out.is_empty() {
             return Err("a binding must have at least one destination topic".to_owned());
@@ -37,7 +37,7 @@ impl Binding {
         Ok(Self {
             matcher: Matcher::new(conditions)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
-            unrouted: settings.unrouted.clone(),
+            unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Semaphore::new(BATCHES_MAX),
         })
     }

@@ -32,7 +32,7 @@ impl ActiveVersion {
         Self {
             guest,
             grants: Grants::new(&version.settings.out),
-            unrouted: version.settings.unrouted.clone(),
+            unrouted: version.settings.unrouted().cloned().unwrap_or_default(),
             permits: Semaphore::new(BATCHES_MAX),
             calls: AtomicU64::new(0),
             idle: Mutex::default(),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    BatchBuilder, DeliverAt, DeploymentId, DeploymentSettings, FailureReason, Header, HttpOutput,
+    BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HttpOutput,
     Output, OutputGrant, OutputSources, PartitionId, Record, Timestamp, TopicName, limits,
     partition_of_key,
 };
@@ -43,9 +43,9 @@ impl Grants {
     }
 
     /// Creates the grants of a deployment, including those for HTTP requests.
-    pub(crate) fn from_settings(settings: &DeploymentSettings) -> Self {
+    pub(crate) fn from_settings(settings: &DeploymentSpec) -> Self {
         // Validated at deploy time.
-        let http = HttpAccess::new(&settings.http).unwrap_or_default();
+        let http = HttpAccess::new(settings.http()).unwrap_or_default();
         Self { http: Arc::new(http), ..Self::new(&settings.out) }
     }
 

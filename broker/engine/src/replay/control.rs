@@ -56,7 +56,8 @@ impl Replays {
         };
         for used in std::iter::once(&version).chain(&baseline) {
             principal.require(Right::Deploy, used.version.settings.topics())?;
-            self.supervisor.modules.get(used.version.digest).await.map_err(|error| {
+            let (digest, _) = super::consumer_of(&used.version)?;
+            self.supervisor.modules.get(digest).await.map_err(|error| {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
@@ -123,15 +124,16 @@ impl Replays {
                 Err(rejected("the request has both a version number and a candidate; choose one"))
             }
             Some(deploy) => {
-                let module = self.supervisor.modules.get(deploy.digest).await?;
+                let digest =
+                    deploy.digest.ok_or_else(|| rejected("the candidate has no module"))?;
+                let module = self.supervisor.modules.get(digest).await?;
                 let resolved =
                     ResolvedSettings::resolve(principal, deploy, Some(&module), catalog)?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
-                let digest = deploy.digest;
                 let created_ts = self.db.clock.now();
                 let version = VersionRecord {
-                    digest,
+                    digest: Some(digest),
                     settings: resolved.settings,
                     created_ts,
                     note: None,
@@ -407,7 +409,7 @@ fn version_of(
 fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     let settings = &record.version.version.settings;
     let mut topics: Vec<_> = settings.out.iter().map(|grant| grant.topic.clone()).collect();
-    topics.push(settings.dlq.clone());
+    topics.extend(settings.dlq().cloned());
     topics.sort_unstable();
     topics.dedup();
     topics

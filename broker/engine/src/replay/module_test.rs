@@ -72,7 +72,7 @@ impl ModuleTest {
             &Catalog::default(),
         )?;
         let settings = resolved.settings;
-        let world = settings.world;
+        let world = settings.world();
         let guest = Guest {
             seed_key: SeedKey::FIXED,
             module,
@@ -85,16 +85,17 @@ impl ModuleTest {
         let on = settings.on.clone();
         let name = &request.name;
         let topic = on.first().cloned().ok_or(Error::Panicked("a deployment has a source"))?;
-        let kind = if world == World::Consumer {
+        let kind = if let Some(spec) = settings.consumer().cloned() {
             let digest = request.digest;
             let created_ts = Timestamp(BEGIN);
-            let window_ms = settings.idempotency_window_ms;
+            let window_ms = spec.idempotency_window_ms;
             let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
             let partition = PartitionId::new(TopicId(TopicId::FIRST_USER), 0);
             let source = Source { topic: topic.clone(), partition };
             let store = ReplayStore::new(Default::default(), source, None, window_ms);
-            let spec = LaneSpec::new(name, 1, &version, &topic, 0, &guest.log);
-            let consumer = Consumer::new(spec, &version, &guest);
+            let lane = LaneSpec::new(name, 1, &version, &topic, 0, &guest.log)
+                .expect("a consumer has lanes");
+            let consumer = Consumer::new(lane, &version, &spec, &guest);
             Kind::Consumer(Box::new(Runner::new(consumer, store)))
         } else {
             let grants = Grants::new(&settings.out);

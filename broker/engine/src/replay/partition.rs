@@ -116,7 +116,8 @@ impl<'a> PartitionReplay<'a> {
             None => KeyedState::default(),
         };
         let runner = |version: &ReplayedVersion, is_live, state| {
-            let window_ms = version.version.settings.idempotency_window_ms;
+            let (_, consumer) = super::consumer_of(&version.version)?;
+            let window_ms = consumer.idempotency_window_ms;
             let (claims, find) = job.claims(window_ms)?;
             let store = match is_live {
                 true => ReplayStore::live(state, source.clone(), claims, find),

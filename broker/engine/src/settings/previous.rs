@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    BuiltIn, DeploymentSettings, DesiredState, HttpGrants, ModuleDigest, ModuleLimits,
-    WebhookSettings,
+    DeploymentSpec, DesiredState, HttpGrants, ModuleDigest, ModuleLimits, WebhookSettings,
 };
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_wire::SettingChange;
@@ -12,7 +11,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 /// The content of a version: a module, its settings and its limits.
-type Content<'a> = (ModuleDigest, &'a DeploymentSettings, ModuleLimits);
+type Content<'a> = (Option<ModuleDigest>, &'a DeploymentSpec, ModuleLimits);
 
 /// The version that a deploy follows.
 #[derive(Debug, PartialEq)]
@@ -64,7 +63,8 @@ fn state_name(state: &DesiredState) -> &'static str {
 /// Each setting as text, by its JSON name; the entries of `config` are listed one by one.
 pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     let (digest, settings, limits) = content;
-    let mut named = BTreeMap::from([("digest".to_owned(), digest.to_string())]);
+    let mut named = BTreeMap::new();
+    named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
     for part in [serde_json::to_value(settings), serde_json::to_value(limits)] {
         let Value::Object(part) = part.expect("map keys are strings") else { continue };
         named.extend(part.into_iter().map(|(name, value)| match value {
@@ -72,15 +72,15 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
             other => (name, other.to_string()),
         }));
     }
-    if !settings.http.is_empty() {
+    if !settings.http().is_empty() {
         named.remove("http");
-        let HttpGrants { hosts, allow_private, secrets, .. } = &*settings.http;
+        let HttpGrants { hosts, allow_private, secrets, .. } = settings.http();
         let secrets = secrets.iter().map(|(name, source)| format!("{name}={source}"));
         named.insert("allow_http".to_owned(), hosts.join(", "));
         named.insert("allow_private".to_owned(), allow_private.to_string());
         named.insert("secrets".to_owned(), secrets.collect::<Vec<_>>().join(", "));
     }
-    if let Some(BuiltIn::Webhook(webhook)) = &settings.built_in {
+    if let Some(webhook) = settings.webhook() {
         named.remove("built_in");
         named.extend(webhook_by_name(webhook));
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_model::{BuiltIn, DeploymentSettings, TopicName, World};
+use logmill_model::{DeploymentKind, DeploymentSpec, TopicName, World};
 use logmill_state::views::catalog::Catalog;
 
 use super::Supervisor;
@@ -50,11 +50,8 @@ impl Supervisor {
 }
 
 /// The status of a deployment that needs no module.
-pub(super) fn without_module(
-    deployment: &Deployment,
-    settings: &DeploymentSettings,
-) -> ModuleStatus {
-    let Some(BuiltIn::Binding(conditions)) = &settings.built_in else {
+pub(super) fn without_module(deployment: &Deployment, settings: &DeploymentSpec) -> ModuleStatus {
+    let DeploymentKind::Binding { conditions, .. } = &settings.kind else {
         return ModuleStatus::NotNeeded;
     };
     match Binding::new(conditions, settings) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logmill_model::{
-    Backoff, BuiltIn, DesiredState, LaneId, ModuleDigest, Order, TopicName, WebhookSettings,
+    Backoff, ConsumerSpec, DeploymentKind, DesiredState, LaneId, Order, TopicName, WebhookSettings,
 };
 use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
@@ -67,7 +67,7 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts the lanes of a consumer module.
-    pub(super) fn start_consumer(mut self, guest: &Guest) {
+    pub(super) fn start_consumer(mut self, consumer: &ConsumerSpec, guest: &Guest) {
         let Supervisor { db, workers, lane_services, .. } = self.supervisor;
         let name = self.deployment.name.to_string();
         let pauses = lane_services.pauses.clone();
@@ -77,7 +77,7 @@ impl<'a> Launcher<'a> {
             let context = LaneContext {
                 consumer: Consumer {
                     before_call: lane_services.before_call.clone(),
-                    ..Consumer::new(lane.spec, self.version, guest)
+                    ..Consumer::new(lane.spec, self.version, consumer, guest)
                 },
                 run_records: RUN_RECORDS_MAX,
                 workers: Arc::clone(workers),
@@ -98,10 +98,13 @@ impl<'a> Launcher<'a> {
     /// # Errors
     /// The reason it cannot run.
     pub(super) fn start_built_in(mut self) -> Result<(), String> {
-        match &self.version.settings.built_in {
-            Some(BuiltIn::Queue { lease_ms }) => self.start_queue(*lease_ms),
-            Some(BuiltIn::Webhook(settings)) => self.start_webhook(settings)?,
-            Some(BuiltIn::Binding(_)) | None => {}
+        match &self.version.settings.kind {
+            DeploymentKind::Queue { lease_ms, .. } => self.start_queue(*lease_ms),
+            DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
+            DeploymentKind::Consumer(_)
+            | DeploymentKind::Router { .. }
+            | DeploymentKind::Filter
+            | DeploymentKind::Binding { .. } => {}
         }
         self.deployment.set_lanes(self.lanes);
         Ok(())
@@ -135,9 +138,9 @@ impl<'a> Launcher<'a> {
     fn start_requests(&mut self) {
         let Supervisor { db, lane_services, .. } = self.supervisor;
         let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
-        let mut lane = self.plan(id, cursor, &TopicName::requests());
+        let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
         let (first_ms, max_ms) = REQUEST_BACKOFF_MS;
-        lane.spec.digest = ModuleDigest::NONE;
+        lane.spec.digest = None;
         lane.spec.policy = DeliveryPolicy {
             max_attempts: REQUEST_ATTEMPTS_MAX,
             backoff: Backoff::Exponential { first_ms, max_ms },
@@ -145,7 +148,7 @@ impl<'a> Launcher<'a> {
             order: Order::Key,
             limits: ParkedLimits { records: PARKED_RECORDS_MAX as u64, bytes: PARKED_BYTES_MAX },
         };
-        let requests = ModuleRequests::new(&self.version.settings.http, &lane_services.outbox);
+        let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
         match requests.and_then(|requests| self.sender(Requests::Module(requests))) {
             Ok(sender) => self.start_sending(&lane, &sender, None),
             Err(why) => {
@@ -190,23 +193,21 @@ impl<'a> Launcher<'a> {
         let catalog = views.catalog();
         let lanes = views.lanes_of(self.record.id).into_iter();
         lanes
-            .filter_map(|(id, cursor)| {
-                Some(self.plan(id, cursor, catalog.topic_name(id.source.topic)?))
-            })
+            .filter_map(|(id, cursor)| self.plan(id, cursor, catalog.topic_name(id.source.topic)?))
             .collect()
     }
 
     /// Plans a lane and registers its status.
-    fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> PlannedLane {
+    fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> Option<PlannedLane> {
         let Deployment { name, log, .. } = self.deployment;
         let partition = id.source.index;
         let spec = LaneSpec {
             tracer: self.supervisor.lane_services.tracer.clone(),
-            ..LaneSpec::new(name, self.record.active_version, self.version, topic, partition, log)
+            ..LaneSpec::new(name, self.record.active_version, self.version, topic, partition, log)?
         };
         let status = self.lanes.statuses.entry(id).or_default().clone();
         let span = tracing::info_span!("lane", deployment = %name, %topic, partition);
-        PlannedLane { id, cursor, spec, status, span }
+        Some(PlannedLane { id, cursor, spec, status, span })
     }
 
     /// Creates a lane's driver. Returns `None` if the lane must stay halted because internal

@@ -66,7 +66,8 @@ impl Topics {
     fn needs_key_affinity(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
         let is_ordered = catalog
             .active_version(name)
-            .is_some_and(|version| version.settings.order == Order::Key);
+            .and_then(|version| version.settings.delivery())
+            .is_some_and(|delivery| delivery.order == Order::Key);
         let state = catalog.deployment(name).and_then(|record| PartitionId::state_of(record.id));
         let log = &self.db.log;
         is_ordered || state.is_some_and(|id| log.start_offset(id) < log.end_offset(id))

@@ -8,7 +8,7 @@ use serde_with::skip_serializing_none;
 use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
-    Csn, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Error, ModuleDigest,
+    Csn, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, ModuleDigest,
     ModuleLimits, PartitionId, Record, SealedSecret, Secret, ShardId, Timestamp, TopicId,
     TopicName, TopicPolicy, WebhookScheme, World,
 };
@@ -102,7 +102,7 @@ pub struct DeploymentRecord {
     pub secret: Option<Secret>,
     /// Where the log ended when an older record got its secret.
     pub upgrade: Option<UpgradePoint>,
-    /// The settings that a project file set last; see [`DeployRequest::declared`](crate::DeployRequest::declared).
+    /// The settings that a project file set last; see [`DeploymentPatch::names`](crate::DeploymentPatch::names).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
 }
@@ -130,10 +130,11 @@ impl DeploymentRecord {
 /// One version of a deployment. Its module and settings are immutable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRecord {
-    /// The module.
-    pub digest: ModuleDigest,
+    /// The module; None for a queue, binding or webhook.
+    #[serde(with = "crate::optional_digest")]
+    pub digest: Option<ModuleDigest>,
     /// Its settings.
-    pub settings: DeploymentSettings,
+    pub settings: DeploymentSpec,
     /// When it was deployed.
     pub created_ts: Timestamp,
     /// The note given at deploy time.
@@ -201,7 +202,7 @@ impl CatalogRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Backoff, Idempotency, OnFull, StartPosition, Unrouted};
+    use crate::{DeploymentPatch, Idempotency, OnFull, StartPosition};
 
     fn round_trip(record: &CatalogRecord) -> Record {
         let encoded = record.encode();
@@ -268,29 +269,21 @@ mod tests {
             declared: Default::default(),
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment)));
-        let version = VersionRecord {
-            digest: ModuleDigest([7; 32]),
-            note: None,
-            records: 0,
-            settings: DeploymentSettings {
-                world: World::Consumer,
-                on: vec!["in".parse().unwrap()],
-                out: vec![],
-                config: vec![("team".into(), "core".into())],
-                from: StartPosition::Earliest,
-                max_attempts: 5,
-                order: crate::Order::Key,
-                max_parked: 7,
-                backoff: Backoff::default(),
-                dlq: name.dead_letter_topic(),
-                idempotency: Idempotency::Header("delivery".into()),
-                idempotency_window_ms: 60_000,
-                unrouted: Unrouted::Keep,
-                http: Default::default(),
-                built_in: None,
-            },
-            created_ts: Timestamp(9),
+        let mut settings = DeploymentSpec::new(&name, World::Consumer);
+        let patch = DeploymentPatch {
+            on: Some(vec!["in".parse().unwrap()]),
+            config: Some(vec![("team".into(), "core".into())]),
+            from: Some(StartPosition::Earliest),
+            order: Some(crate::Order::Key),
+            max_parked: Some(7),
+            idempotency: Some(Idempotency::Header("delivery".into())),
+            idempotency_window_ms: Some(60_000),
+            ..DeploymentPatch::default()
         };
+        patch.apply(&mut settings, &mut ModuleLimits::default()).unwrap();
+        let digest = Some(ModuleDigest([7; 32]));
+        let version =
+            VersionRecord { digest, note: None, records: 0, settings, created_ts: Timestamp(9) };
         round_trip(&CatalogRecord::Version(name, 2, Some(version)));
     }
 
@@ -318,8 +311,9 @@ mod tests {
             \x68unrouted\x64keep\x6acreated_ts\x09";
         let read = CatalogRecord::decode(Some(b"version/a/1"), Some(value)).unwrap();
         let CatalogRecord::Version(_, 1, Some(version)) = read else { unreachable!() };
-        assert_eq!(version.settings.idempotency, Idempotency::None);
-        assert_eq!(version.settings.idempotency_window_ms, 24 * 3_600_000);
+        let consumer = version.settings.consumer().unwrap();
+        assert_eq!(consumer.idempotency, Idempotency::None);
+        assert_eq!(consumer.idempotency_window_ms, 24 * 3_600_000);
     }
 
     #[test]

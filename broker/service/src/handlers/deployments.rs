@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_engine::Error;
-use logmill_model::{LimitsChange, ModuleDescription, ModuleDigest, Right};
+use logmill_model::{LimitsChange, ModuleDescription, Right};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
 use logmill_wire::ops;
 use serde_json::json;
@@ -40,8 +40,7 @@ impl Handler for ops::ModuleDeploy {
     }
 
     fn detail(&self) -> String {
-        let digest = Some(self.0.digest).filter(|digest| *digest != ModuleDigest::NONE);
-        parameters([json!({"world": self.0.world, "digest": digest, "on": self.0.on})])
+        parameters([json!({"world": self.0.world, "digest": self.0.digest, "on": self.0.patch.on})])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

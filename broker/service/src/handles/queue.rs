@@ -1,7 +1,7 @@
 //! Queues, for protocols that address them instead of topics.
 
 use logmill_engine::Polled;
-use logmill_model::{DeploymentName, DeploymentSettings, Offset, Right, Timestamp};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
 use logmill_wire::{
     DeadLettersMarked, DeploymentStatus, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome,
 };
@@ -18,7 +18,7 @@ pub struct Queue {
     /// Its name.
     pub name: DeploymentName,
     /// Its settings when it was opened.
-    pub settings: DeploymentSettings,
+    pub settings: DeploymentSpec,
 }
 
 /// The size of a queue.
@@ -118,7 +118,7 @@ impl Queue {
         partition: u32,
         offsets: Vec<Offset>,
     ) -> Result<DeadLettersMarked> {
-        let dlq = self.consumer()?.engine().deployments().describe(&name)?.settings.dlq;
+        let dlq = self.consumer()?.engine().deployments().describe(&name)?.dlq();
         if !self.settings.on.contains(&dlq) {
             return Err(Fault::bad_request(format!(
                 "{name} no longer sends its dead letters to {}",

@@ -103,7 +103,7 @@ pub(crate) async fn start(
             let topic = queue.topic()?;
             let sources = client.caller.queues();
             let mut sources =
-                sources.iter().filter(|source| source.settings.dlq == *topic).peekable();
+                sources.iter().filter(|source| source.settings.dlq() == Some(topic)).peekable();
             if sources.peek().is_none() {
                 let hint = "not the dead-letter queue of any queue; specify a DestinationArn";
                 return Err(Error::parameter("SourceArn", &request.source_arn, hint));

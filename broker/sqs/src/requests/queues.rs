@@ -5,8 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, BuiltIn, DeploymentName, ModuleDigest, PolicyChange, Right, TopicName, TopicPolicy,
-    World,
+    Backoff, DeploymentName, DeploymentPatch, PolicyChange, Right, TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Fault, Queue as Handle, ops};
 use logmill_wire::DeployRequest;
@@ -91,8 +90,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         }
         Err(error) => return Err(error.into()),
     }
-    let on = Some(vec![topic.clone()]);
-    let request = DeployRequest { on, ..deploy_request(client, &name, &attributes)? };
+    let mut request = deploy_request(client, &name, &attributes)?;
+    request.patch.on = Some(vec![topic.clone()]);
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
         if attributes.has_own_topic()
@@ -155,16 +154,15 @@ fn deploy_request(
         Some(policy) => dead_letter_topic(client, name, &policy.target)?,
         None => name.dead_letter_topic(),
     };
-    Ok(DeployRequest {
-        world: Some(World::Queue),
+    let patch = DeploymentPatch {
         max_attempts: Some(attributes.attempts_max()),
         backoff: Some(Backoff::Fixed(0)),
         order: Some(delivery_order(name)),
         dlq: Some(dlq),
-        built_in: Some(BuiltIn::Queue { lease_ms: attributes.lease_ms() }),
         config: Some(attributes.to_config()),
-        ..DeployRequest::new(name.clone(), ModuleDigest::NONE)
-    })
+        ..DeploymentPatch::default()
+    };
+    Ok(DeployRequest::queue(name.clone(), Some(attributes.lease_ms()), patch))
 }
 
 /// Returns the topic of the dead-letter queue `target`.
@@ -195,9 +193,9 @@ fn dead_letter_topic(
 /// except for the redrive policy if `sets_redrive` is true.
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
     let mut request = deploy_request(client, &queue.name, &queue.attributes)?;
-    (request.backoff, request.order) = (None, None);
+    (request.patch.backoff, request.patch.order) = (None, None);
     if !sets_redrive {
-        (request.max_attempts, request.dlq) = (None, None);
+        (request.patch.max_attempts, request.patch.dlq) = (None, None);
     }
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
     Ok(())
@@ -245,7 +243,7 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
         return Ok(());
     }
     let dlq = queue.name.dead_letter_topic();
-    let is_unused = queue.settings.dlq == dlq
+    let is_unused = queue.settings.dlq() == Some(&dlq)
         && caller.principal().allows(Right::Admin, &dlq)
         && caller
             .call(ops::TopicDescribe { topic: dlq.clone() })
@@ -331,7 +329,8 @@ pub(crate) struct Sources {
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
-    let (queue_urls, next_token) = request.page(client, |queue| queue.settings.dlq == *topic);
+    let (queue_urls, next_token) =
+        request.page(client, |queue| queue.settings.dlq() == Some(topic));
     Ok(Sources { queue_urls, next_token })
 }
 

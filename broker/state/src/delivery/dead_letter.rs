@@ -30,7 +30,7 @@ impl RecordWrite {
 pub struct DeadLetterOrigin<'a> {
     pub deployment: &'a DeploymentName,
     pub version: u32,
-    pub digest: ModuleDigest,
+    pub digest: Option<ModuleDigest>,
     pub topic: &'a TopicName,
     pub partition: u32,
     pub dlq: &'a TopicName,

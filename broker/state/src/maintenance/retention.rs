@@ -14,7 +14,6 @@ use std::time::Duration;
 use logmill_log::Log;
 use logmill_model::{
     CommitClass, Offset, OnFull, PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicPolicy,
-    World,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -105,8 +104,9 @@ impl Retention {
             catalog.topics().map(|(_, topic)| self.topic_rule(topic, now)).collect();
         for (name, deployment) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
-            let window_ms = version.settings.idempotency_window_ms;
-            rules.extend(self.claims_rule(deployment, window_ms, now));
+            if let Some(consumer) = version.settings.consumer() {
+                rules.extend(self.claims_rule(deployment, consumer.idempotency_window_ms, now));
+            }
             let on = version.settings.on.iter().filter_map(|topic| catalog.topic(topic));
             rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), now));
             rules.extend(self.requests_rule(db, deployment, now));
@@ -162,8 +162,7 @@ impl Retention {
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let claims = PartitionId::claims_of(deployment.id)?;
-        let is_consumer = deployment.world == World::Consumer;
-        is_consumer.then(|| RetentionRule {
+        Some(RetentionRule {
             topic: claims.topic,
             partitions: claims.index..claims.index.saturating_add(1),
             cutoff: self.cutoff(claims, Some(window_ms), now),

@@ -244,8 +244,7 @@ impl Catalog {
 
     /// The modules that versions use.
     pub fn modules(&self) -> HashSet<ModuleDigest> {
-        let versions = self.versions.values().filter(|version| version.settings.world.has_module());
-        versions.map(|version| version.digest).collect()
+        self.versions.values().filter_map(|version| version.digest).collect()
     }
 
     /// The version of a deployment that is active.
@@ -256,17 +255,9 @@ impl Catalog {
     /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
     /// to it.
     pub fn users_of(&self, topic: &TopicName) -> Vec<&DeploymentName> {
-        self.deployments
-            .keys()
-            .filter(|name| {
-                self.active_version(name).is_some_and(|version| {
-                    let settings = &version.settings;
-                    settings.on.contains(topic)
-                        || settings.outputs().any(|output| output == topic)
-                        || (settings.world.has_lanes() && settings.dlq == *topic)
-                })
-            })
-            .collect()
+        let uses =
+            |version: &Arc<VersionRecord>| version.settings.topics().any(|used| used == topic);
+        self.deployments.keys().filter(|name| self.active_version(name).is_some_and(uses)).collect()
     }
 
     /// The lanes of a deployment on those of these topics that exist.

@@ -296,11 +296,9 @@ impl View for Cursors {
 /// The lanes of all consumers, with their order.
 fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
     catalog.deployments().flat_map(|(name, deployment)| {
-        let version = catalog.active_version(name);
-        let version = version.filter(|version| version.settings.world.has_lanes());
-        version.into_iter().flat_map(|version| {
-            let lanes = catalog.lanes(deployment.id, &version.settings.on);
-            lanes.into_iter().map(|lane| (lane, version.settings.order))
+        let spec = catalog.active_version(name).map(|version| &version.settings);
+        spec.zip(spec.and_then(|spec| spec.delivery())).into_iter().flat_map(|(spec, delivery)| {
+            catalog.lanes(deployment.id, &spec.on).into_iter().map(|lane| (lane, delivery.order))
         })
     })
 }

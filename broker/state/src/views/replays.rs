@@ -161,10 +161,7 @@ impl View for Replays {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{
-        Backoff, DeploymentSettings, Idempotency, ModuleDigest, ModuleLimits, Order, StartPosition,
-        Timestamp, TopicId, Unrouted, World,
-    };
+    use logmill_model::{DeploymentSpec, ModuleDigest, ModuleLimits, Timestamp, TopicId, World};
     use logmill_wire::{ReplayBaseline, ReplayState};
 
     use super::*;
@@ -174,24 +171,8 @@ mod tests {
 
     fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
         let name: logmill_model::DeploymentName = "m".parse().unwrap();
-        let settings = DeploymentSettings {
-            world: World::Consumer,
-            on: Vec::new(),
-            out: Vec::new(),
-            config: Vec::new(),
-            from: StartPosition::Latest,
-            max_attempts: 5,
-            backoff: Backoff::default(),
-            order: Order::default(),
-            max_parked: 1,
-            dlq: name.dead_letter_topic(),
-            idempotency: Idempotency::None,
-            idempotency_window_ms: 1,
-            unrouted: Unrouted::Keep,
-            http: Default::default(),
-            built_in: None,
-        };
-        let digest = ModuleDigest([0; 32]);
+        let settings = DeploymentSpec::new(&name, World::Consumer);
+        let digest = Some(ModuleDigest([7; 32]));
         let created_ts = Timestamp(0);
         let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
         let limits = ModuleLimits::default();

@@ -1,7 +1,7 @@
 //! Tests of messages.
 
 use logmill_model::{
-    Counts, DedupeWindow, DeliverAt, DeploymentSettings, DiskLevel, Epoch, LogLevel,
+    Counts, DedupeWindow, DeliverAt, DeploymentPatch, DeploymentSpec, DiskLevel, Epoch, LogLevel,
     ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant,
     PolicyChange, Record, RecordFilter, RetentionLimit, ScheduleId, Secret, ShardId, StartPosition,
     Timestamp, TopicPolicy, Unrouted, WebhookScheme, World,
@@ -32,33 +32,35 @@ where
 fn deploy_request() -> DeployRequest {
     DeployRequest {
         declared: None,
-        max_state_bytes: Some(1 << 20),
         confirmed: true,
         name: name("triage"),
-        digest: ModuleDigest([0xab; 32]),
+        digest: Some(ModuleDigest([0xab; 32])),
         world: Some(World::Consumer),
-        on: Some(vec![name("github.events")]),
-        out: Some(vec![OutputGrant { alias: Some("a".into()), topic: name("alerts") }]),
-        config: Some(vec![("team".into(), "core".into())]),
         config_set: vec![("tag".into(), "us".into())],
         config_unset: vec!["region".into()],
-        from: Some(StartPosition::Offset(Offset(7))),
-        max_attempts: Some(3),
-        backoff: Some(name("list:1s,2s")),
-        order: Some(Order::Key),
-        max_parked: Some(7),
-        dlq: None,
-        idempotency: Some(name("header:id")),
-        idempotency_window_ms: Some(5),
-        unrouted: Some(Unrouted::Refuse),
-        allow_http: Some(vec!["a.com".into()]),
-        allow_private: Some(true),
-        secrets: Some(vec![("token".into(), "env:TOKEN".into())]),
-        built_in: None,
-        memory_bytes: None,
-        deadline_ms: Some(u64::MAX),
         paused: true,
         note: None,
+        patch: DeploymentPatch {
+            max_state_bytes: Some(1 << 20),
+            on: Some(vec![name("github.events")]),
+            out: Some(vec![OutputGrant { alias: Some("a".into()), topic: name("alerts") }]),
+            config: Some(vec![("team".into(), "core".into())]),
+            from: Some(StartPosition::Offset(Offset(7))),
+            max_attempts: Some(3),
+            backoff: Some(name("list:1s,2s")),
+            order: Some(Order::Key),
+            max_parked: Some(7),
+            dlq: None,
+            idempotency: Some(name("header:id")),
+            idempotency_window_ms: Some(5),
+            unrouted: Some(Unrouted::Refuse),
+            allow_http: Some(vec!["a.com".into()]),
+            allow_private: Some(true),
+            secrets: Some(vec![("token".into(), "env:TOKEN".into())]),
+            built_in: None,
+            memory_bytes: None,
+            deadline_ms: Some(u64::MAX),
+        },
     }
 }
 
@@ -94,6 +96,12 @@ fn topic() -> TopicDescription {
 }
 
 fn deployment() -> DeploymentDescription {
+    let mut settings = DeploymentSpec::new(&name("triage"), World::Consumer);
+    settings.on = vec![name("t")];
+    settings.config = vec![("k".into(), "v".into())];
+    let consumer = settings.consumer_mut().unwrap();
+    consumer.idempotency = name("json:/id");
+    consumer.idempotency_window_ms = 1000;
     DeploymentDescription {
         expression_failures: None,
         name: name("triage"),
@@ -101,24 +109,8 @@ fn deployment() -> DeploymentDescription {
         state: DeploymentStatus::Failed,
         reason: Some("no memory".into()),
         active_version: 2,
-        digest: ModuleDigest([1; 32]),
-        settings: DeploymentSettings {
-            world: World::Consumer,
-            on: vec![name("t")],
-            out: Vec::new(),
-            config: vec![("k".into(), "v".into())],
-            from: StartPosition::Latest,
-            max_attempts: 5,
-            backoff: name("exp:100ms..30s"),
-            order: Order::Partition,
-            max_parked: 10_000,
-            dlq: name("triage.dlq"),
-            idempotency: name("json:/id"),
-            idempotency_window_ms: 1000,
-            unrouted: Unrouted::Keep,
-            http: Default::default(),
-            built_in: None,
-        },
+        digest: Some(ModuleDigest([1; 32])),
+        settings,
         limits: ModuleLimits::default(),
         sources: vec![name("t")],
         lanes: vec![LaneDescription {
@@ -267,7 +259,7 @@ fn deployed() -> crate::Deployed {
     crate::Deployed {
         name: name("triage"),
         version: 1,
-        digest: ModuleDigest([9; 32]),
+        digest: Some(ModuleDigest([9; 32])),
         start: vec![StartOffset {
             topic: name("t"),
             partition: 0,

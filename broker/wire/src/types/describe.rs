@@ -2,9 +2,9 @@
 
 use derive_more::Display;
 use logmill_model::{
-    CorruptionDescription, Counts, DeploymentName, DeploymentSettings, DiskLevel, DiskUsage,
-    LogLevel, ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TopicName, TopicPolicy,
-    WebhookScheme, World, named_enum,
+    CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
+    ModuleDigest, ModuleLimits, Offset, ShardId, Timestamp, TopicName, TopicPolicy, WebhookScheme,
+    World, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -88,10 +88,11 @@ pub struct DeploymentDescription {
     pub reason: Option<String>,
     /// The version that is active.
     pub active_version: u32,
-    /// The module.
-    pub digest: ModuleDigest,
+    /// The module; None for a queue, binding or webhook.
+    #[serde(with = "logmill_model::optional_digest")]
+    pub digest: Option<ModuleDigest>,
     /// The settings of the active version.
-    pub settings: DeploymentSettings,
+    pub settings: DeploymentSpec,
     /// The limits of its instances.
     pub limits: ModuleLimits,
     /// The topics that it reads.
@@ -122,6 +123,12 @@ pub struct ExpressionFailures {
 }
 
 impl DeploymentDescription {
+    /// Its dead-letter topic. For a deployment without lanes, this is the default name.
+    #[must_use]
+    pub fn dlq(&self) -> TopicName {
+        self.settings.dlq().cloned().unwrap_or_else(|| self.name.dead_letter_topic())
+    }
+
     /// The total lag of its lanes, in records.
     #[must_use]
     pub fn lag(&self) -> u64 {

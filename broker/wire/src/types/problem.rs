@@ -131,7 +131,9 @@ impl DeploymentDescription {
         if self.open_dead_letters > 0 {
             let text = format!(
                 "{} open in {}; `logmill dlq show {}` shows why",
-                self.open_dead_letters, self.settings.dlq, self.name
+                self.open_dead_letters,
+                self.dlq(),
+                self.name
             );
             problems.push(new(ProblemKind::DeadLetters, text));
         }

@@ -10,8 +10,9 @@ use crate::SettingChange;
 pub struct VersionDescription {
     /// Its number.
     pub version: u32,
-    /// The module.
-    pub digest: ModuleDigest,
+    /// The module; None for a queue, binding or webhook.
+    #[serde(with = "logmill_model::optional_digest")]
+    pub digest: Option<ModuleDigest>,
     /// Whether it is the active one.
     pub active: bool,
     /// When it was deployed.

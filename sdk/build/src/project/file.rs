@@ -1,13 +1,18 @@
 //! The project file's schema. Unknown keys are errors; paths are relative to the file's directory.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
+use logmill_model::{
+    Backoff, DeploymentPatch, Idempotency, Order, OutputGrant, StartPosition, TopicName, Unrouted,
+};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 use toml::Value;
 
-use super::{Deploy, Input, Module, Project, Source};
+use super::{Input, Module, Project, Source};
 use crate::{World, parse_bytes, parse_ms};
 
 #[derive(Deserialize)]
@@ -18,7 +23,7 @@ struct ProjectFile {
     build: Option<String>,
     component: Option<PathBuf>,
     input: Option<Input>,
-    deploy: Option<Deploy>,
+    deploy: Option<DeployTable>,
     expect: Option<Expect>,
     #[serde(default)]
     setup: Vec<String>,
@@ -35,9 +40,44 @@ struct ModuleTable {
     build: Option<String>,
     component: Option<PathBuf>,
     #[serde(default)]
-    deploy: Deploy,
+    deploy: DeployTable,
     expect: Option<Expect>,
 }
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct DeployTable {
+    on: Option<Vec<Parsed<TopicName>>>,
+    out: Option<Vec<Parsed<OutputGrant>>>,
+    #[serde(deserialize_with = "config")]
+    config: Option<Vec<(String, String)>>,
+    from: Option<Parsed<StartPosition>>,
+    max_attempts: Option<u32>,
+    backoff: Option<Backoff>,
+    order: Option<Order>,
+    max_parked: Option<u32>,
+    dlq: Option<Parsed<TopicName>>,
+    idempotency: Option<Parsed<Idempotency>>,
+    #[serde(deserialize_with = "ms")]
+    idempotency_window: Option<u64>,
+    allow_http: Option<Vec<String>>,
+    allow_private: Option<bool>,
+    #[serde(deserialize_with = "config")]
+    secrets: Option<Vec<(String, String)>>,
+    #[serde(deserialize_with = "unrouted")]
+    unrouted: Option<Unrouted>,
+    alternate: Option<Parsed<TopicName>>,
+    #[serde(deserialize_with = "bytes")]
+    memory: Option<u64>,
+    #[serde(deserialize_with = "ms")]
+    deadline: Option<u64>,
+    #[serde(deserialize_with = "bytes")]
+    max_state: Option<u64>,
+    paused: bool,
+}
+
+/// A value that is written as the argument of its flag.
+struct Parsed<T>(T);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -116,12 +156,16 @@ impl ModuleTable {
                 ));
             }
         };
+        if self.deploy.unrouted.is_some() && self.deploy.alternate.is_some() {
+            return Err(format!("the module {name:?} has `unrouted` and `alternate`; choose one"));
+        }
         Ok(Module {
             has_project_file: true,
             name,
             world: self.world,
             source,
-            deploy: self.deploy,
+            paused: self.deploy.paused,
+            deploy: self.deploy.into(),
             expect: self.expect.map(|expect| dir.join(expect.file)),
             // Joining an empty path would add a slash.
             dir: if self.path.as_os_str().is_empty() {
@@ -130,6 +174,33 @@ impl ModuleTable {
                 dir.join(self.path)
             },
         })
+    }
+}
+
+impl From<DeployTable> for DeploymentPatch {
+    fn from(table: DeployTable) -> Self {
+        let alternate = table.alternate.map(|topic| Unrouted::Alternate(topic.0));
+        Self {
+            on: table.on.map(|on| on.into_iter().map(|topic| topic.0).collect()),
+            out: table.out.map(|out| out.into_iter().map(|grant| grant.0).collect()),
+            config: table.config,
+            from: table.from.map(|from| from.0),
+            max_attempts: table.max_attempts,
+            backoff: table.backoff,
+            order: table.order,
+            max_parked: table.max_parked,
+            dlq: table.dlq.map(|topic| topic.0),
+            idempotency: table.idempotency.map(|source| source.0),
+            idempotency_window_ms: table.idempotency_window,
+            unrouted: table.unrouted.or(alternate),
+            allow_http: table.allow_http,
+            allow_private: table.allow_private,
+            secrets: table.secrets,
+            memory_bytes: table.memory,
+            deadline_ms: table.deadline,
+            max_state_bytes: table.max_state,
+            built_in: None,
+        }
     }
 }
 
@@ -143,13 +214,14 @@ fn to_text<E: serde::de::Error>(value: Value) -> Result<String, E> {
     }
 }
 
-pub(super) fn text<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
-    to_text(Value::deserialize(value)?).map(Some)
+impl<'de, T: FromStr<Err: Display>> Deserialize<'de> for Parsed<T> {
+    fn deserialize<D: Deserializer<'de>>(value: D) -> Result<Self, D::Error> {
+        let text: String = to_text(Value::deserialize(value)?)?;
+        text.parse().map(Self).map_err(D::Error::custom)
+    }
 }
 
-pub(super) fn config<'de, D: Deserializer<'de>>(
-    table: D,
-) -> Result<Option<Vec<(String, String)>>, D::Error> {
+fn config<'de, D: Deserializer<'de>>(table: D) -> Result<Option<Vec<(String, String)>>, D::Error> {
     let table = BTreeMap::<String, Value>::deserialize(table)?;
     table
         .into_iter()
@@ -158,19 +230,20 @@ pub(super) fn config<'de, D: Deserializer<'de>>(
         .map(Some)
 }
 
-pub(super) fn unrouted<'de, D: Deserializer<'de>>(text: D) -> Result<Option<String>, D::Error> {
+fn unrouted<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Unrouted>, D::Error> {
     let text = String::deserialize(text)?;
     match &*text {
-        "keep" | "refuse" => Ok(Some(text)),
+        "keep" => Ok(Some(Unrouted::Keep)),
+        "refuse" => Ok(Some(Unrouted::Refuse)),
         _ => Err(D::Error::unknown_variant(&text, &["keep", "refuse"])),
     }
 }
 
-pub(super) fn bytes<'de, D: Deserializer<'de>>(size: D) -> Result<Option<u64>, D::Error> {
+fn bytes<'de, D: Deserializer<'de>>(size: D) -> Result<Option<u64>, D::Error> {
     let size: String = to_text(Value::deserialize(size)?)?;
     parse_bytes(&size).map(Some).map_err(D::Error::custom)
 }
 
-pub(super) fn ms<'de, D: Deserializer<'de>>(time: D) -> Result<Option<u64>, D::Error> {
+fn ms<'de, D: Deserializer<'de>>(time: D) -> Result<Option<u64>, D::Error> {
     parse_ms(&String::deserialize(time)?).map(Some).map_err(D::Error::custom)
 }

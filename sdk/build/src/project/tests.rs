@@ -1,5 +1,7 @@
 //! Valid and invalid project files.
 
+use logmill_model::{OutputGrant, Unrouted};
+
 use super::*;
 
 fn parse(text: &str) -> Project {
@@ -43,35 +45,38 @@ fn a_file_may_describe_a_single_module() {
         world: Some(World::Consumer),
         dir: "/p".into(),
         source: Source::Cargo,
-        deploy: Deploy {
+        deploy: DeploymentPatch {
             max_state_bytes: None,
-            on: Some(vec!["github.events".into()]),
+            on: Some(vec!["github.events".parse().unwrap()]),
             out: Some(vec![
-                Grant { alias: Some("issues".into()), topic: "issues.opened".into() },
-                Grant { alias: None, topic: "alerts".into() },
+                OutputGrant {
+                    alias: Some("issues".into()),
+                    topic: "issues.opened".parse().unwrap(),
+                },
+                OutputGrant { alias: None, topic: "alerts".parse().unwrap() },
             ]),
             config: Some(vec![
                 ("limit".into(), "20".into()),
                 ("strict".into(), "true".into()),
                 ("team".into(), "core".into()),
             ]),
-            from: Some("earliest".into()),
+            from: Some("earliest".parse().unwrap()),
             max_attempts: Some(3),
-            order: Some("key".to_owned()),
+            order: Some("key".parse().unwrap()),
             max_parked: Some(7),
-            backoff: Some("fixed:1s".into()),
-            dlq: Some("lost".into()),
-            idempotency: Some("header:delivery".into()),
+            backoff: Some("fixed:1s".parse().unwrap()),
+            dlq: Some("lost".parse().unwrap()),
+            idempotency: Some("header:delivery".parse().unwrap()),
             idempotency_window_ms: Some(48 * 3_600_000),
             allow_http: Some(vec!["api.example.com".into()]),
             allow_private: None,
             secrets: Some(vec![("token".into(), "env:TOKEN".into())]),
             unrouted: None,
-            alternate: None,
+            built_in: None,
             memory_bytes: Some(64 << 20),
             deadline_ms: Some(250),
-            paused: Some(true),
         },
+        paused: true,
         expect: Some("/p/expected.ndjson".into()),
     };
     assert_eq!(project.modules, [module]);
@@ -93,7 +98,7 @@ fn missing_settings_are_none() {
     let project = parse("name = \"a\"");
     assert_eq!(project.input, None);
     let module = &project.modules[0];
-    assert_eq!((module.world, &module.deploy), (None, &Deploy::default()));
+    assert_eq!((module.world, &module.deploy), (None, &DeploymentPatch::default()));
 }
 
 #[test]
@@ -106,7 +111,7 @@ world = "router"
 path = "router"
 [module.deploy]
 on = ["a"]
-unrouted = "reject"
+unrouted = "refuse"
 [[module]]
 name = "triage"
 path = "consumer"
@@ -118,7 +123,7 @@ file = "expected.ndjson"
     );
     let [route, triage] = &project.modules[..] else { unreachable!("two modules are written") };
     assert_eq!((route.world, &*route.dir), (Some(World::Router), Path::new("/p/router")));
-    assert_eq!(route.deploy.unrouted.as_deref(), Some("refuse"));
+    assert_eq!(route.deploy.unrouted, Some(Unrouted::Refuse));
     assert_eq!(triage.deploy.config, Some(vec![("team".into(), "core".into())]));
     assert_eq!(triage.expect.as_deref(), Some(Path::new("/p/expected.ndjson")));
 }
@@ -151,6 +156,9 @@ fn errors_name_the_key_or_line() {
         ("name = \"a\"\n[deploy]\nmemory = \"64 MX\"", "invalid size \"64 MX\""),
         ("name = \"a\"\n[deploy]\ndeadline = \"1\"", "invalid duration \"1\""),
         ("name = \"a\"\n[deploy]\nunrouted = \"drop\"", "unknown variant `drop`"),
+        ("name = \"a\"\n[deploy]\nbackoff = \"1s\"", "backoff = \"1s\""),
+        ("name = \"a\"\n[deploy]\nout = [\"=b\"]", "invalid output \"=b\""),
+        ("name = \"a\"\n[deploy]\nunrouted = \"keep\"\nalternate = \"t\"", "choose one"),
         ("name = \"a\"\n[deploy.config]\nteam = [1]", "text, a number or a boolean"),
         ("name = \"a\"\ninput = { topic = \"t\" }", "missing field `file`"),
         ("name = \"a\"\n[expect]\nverdict = 1", "unknown field `verdict`"),

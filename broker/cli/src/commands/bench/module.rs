@@ -11,8 +11,8 @@ use anyhow::Context as _;
 use clap::value_parser;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{
-    DeploymentName, Message, ModuleLimits, Offset, OutputGrant, StartPosition, Timestamp,
-    TopicName, TopicPolicy, Verdict, World,
+    DeploymentName, DeploymentPatch, Message, ModuleLimits, Offset, OutputGrant, StartPosition,
+    Timestamp, TopicName, TopicPolicy, Verdict, World,
 };
 use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Runtime, Seed};
 use logmill_wire::DeployRequest;
@@ -286,11 +286,14 @@ async fn consume(
     let name: DeploymentName = name.parse()?;
     let request = DeployRequest {
         world: Some(World::Consumer),
-        on: Some(vec![topic.clone()]),
-        out: Some(vec![OutputGrant { alias: None, topic: out.clone() }]),
-        from: Some(StartPosition::Earliest),
-        config: Some(task.config()),
         paused: true,
+        patch: DeploymentPatch {
+            on: Some(vec![topic.clone()]),
+            out: Some(vec![OutputGrant { alias: None, topic: out.clone() }]),
+            from: Some(StartPosition::Earliest),
+            config: Some(task.config()),
+            ..DeploymentPatch::default()
+        },
         ..DeployRequest::new(name.clone(), module.digest)
     };
     engine.deployments().deploy(&Principal::Operator, request).await?;

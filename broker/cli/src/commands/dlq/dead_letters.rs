@@ -42,7 +42,7 @@ struct Statuses {
 
 impl DeadLetterPages {
     pub(crate) async fn open(client: &Client, deployment: &DeploymentDescription) -> Result<Self> {
-        let options = SubscribeOptions::new(deployment.settings.dlq.clone()).until_end();
+        let options = SubscribeOptions::new(deployment.dlq()).until_end();
         let records = match client.subscribe(options).await {
             Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => None,
             opened => Some(opened?),

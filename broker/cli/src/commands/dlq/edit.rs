@@ -45,7 +45,7 @@ impl Args {
         let value = read(&self.value_file)?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(self.name.clone()).await?;
-        let topic = admin.topic(deployment.settings.dlq).await?;
+        let topic = admin.topic(deployment.dlq()).await?;
         let partition = match (self.partition, topic.partitions.len()) {
             (Some(partition), _) => partition,
             (None, 1) => 0,

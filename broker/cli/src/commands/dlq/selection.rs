@@ -60,7 +60,7 @@ impl Selection {
             world.has_lanes(),
             "{name} is a {world}, and only consumers and queues have dead letters"
         );
-        let topic = deployment.settings.dlq;
+        let topic = deployment.dlq();
         let rest = match admin.topic(topic.clone()).await {
             Ok(description) => ranges(&description, &filter)?,
             Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => VecDeque::new(),

@@ -32,7 +32,7 @@ impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let client = session.client().await?;
         let deployment = client.admin().deployment(self.name.clone()).await?;
-        let topic = deployment.settings.dlq.to_string();
+        let topic = deployment.dlq().to_string();
         let mut dead_letters = DeadLetterPages::open(&client, &deployment).await?;
         let mut rest = self.max.unwrap_or(usize::MAX);
         while rest > 0 {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
-use logmill_model::{DeploymentName, StartPosition, TopicName, World};
+use logmill_model::{DeploymentName, StartPosition, TopicName, optional_digest};
 use logmill_wire::{
     DeployRequest, Deployed, ReplayBaseline, ReplayRequest, ReplayState, SettingChange,
 };
@@ -108,7 +108,7 @@ pub(crate) async fn deploy_all(
         if let Some(last_ms) = flags.check_last {
             check_last(session, &admin, &request, last_ms, flags.yes).await?;
         }
-        let inherits_hosts = module.has_project_file && request.allow_http.is_none();
+        let inherits_hosts = module.has_project_file && request.patch.allow_http.is_none();
         let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
         session.output.show_lines(&deployed, summary(&deployed, "deployed"))?;
         if inherits_hosts && deployed.previous_version.is_some() {
@@ -121,7 +121,7 @@ pub(crate) async fn deploy_all(
 
 /// Points out an HTTP grant that the project file does not show.
 async fn report_inherited_hosts(admin: &Admin, name: &DeploymentName) -> Result<()> {
-    let hosts = admin.deployment(name.clone()).await?.settings.http.hosts.join(", ");
+    let hosts = admin.deployment(name.clone()).await?.settings.http().hosts.join(", ");
     if !hosts.is_empty() {
         terminal::note(&format!(
             "{name} keeps its HTTP access to {hosts}; `allow_http = []` in logmill.toml removes it"
@@ -188,22 +188,10 @@ fn select(mut modules: Vec<Module>, plan: &Plan) -> Result<Vec<Module>> {
 /// Rejects flags that do not apply to the module's world. If it exports several, the broker
 /// decides.
 fn check_fit(flags: &Flags, module: &Module, component: &Component) -> Result<()> {
-    let exported = component.built.worlds.iter().copied();
-    let worlds: Vec<World> = match flags.world.or_else(|| module.world.map(model_world)) {
-        Some(world) => vec![world],
-        None => exported.map(model_world).collect(),
-    };
-    match worlds.as_slice() {
-        [world] => flags.check_fit(*world),
-        _ => Ok(()),
-    }
-}
-
-pub(super) fn model_world(world: logmill_build::World) -> World {
-    match world {
-        logmill_build::World::Consumer => World::Consumer,
-        logmill_build::World::Router => World::Router,
-        logmill_build::World::Filter => World::Filter,
+    let name = module.name.parse().map_err(usage)?;
+    match (flags.world.or(module.world), component.built.worlds.as_slice()) {
+        (Some(world), _) | (None, &[world]) => flags.check_fit(&name, world),
+        (None, _) => Ok(()),
     }
 }
 
@@ -224,22 +212,18 @@ async fn request(
     component: Component,
     flags: &Flags,
 ) -> Result<DeployRequest> {
-    let name: DeploymentName = module.name.parse().map_err(usage)?;
-    let mut file = module.deploy.clone();
+    let uploaded = admin.upload(component.bytes.into()).await?;
+    let mut request = flags.request(module, uploaded.digest)?;
     // `from` in the file applies only to the first deployment. The broker rejects `--from`
     // afterward.
-    if file.from.is_some() {
-        match admin.deployment(name.clone()).await {
-            Ok(_) => file.from = None,
+    if module.deploy.from.is_some() {
+        match admin.deployment(request.name.clone()).await {
+            Ok(_) => request.patch.from = flags.from,
             Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let uploaded = admin.upload(component.bytes.into()).await?;
-    let world = module.world.map(model_world);
-    let from_file = Flags::default().request(name.clone(), uploaded.digest, world, &file)?;
-    let declared = module.has_project_file.then(|| from_file.setting_names());
-    Ok(DeployRequest { declared, ..flags.request(name, uploaded.digest, world, &file)? })
+    Ok(request)
 }
 
 /// Dry-runs the new version on recent records. Fails if any outcome changes, unless `yes` is set.
@@ -277,7 +261,7 @@ async fn check_last(
 /// Returns a human-readable summary. `done` is the past-tense verb, such as "deployed".
 pub(super) fn summary(deployed: &Deployed, done: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed } = deployed;
-    let digest = digest.to_string();
+    let digest = optional_digest::to_text(*digest);
     let label = format!("{name} version {version} ({})", &digest[..12]);
     let mut text = match previous_version {
         Some(previous) if previous == version && changed.is_empty() => {
@@ -350,7 +334,7 @@ mod tests {
         let deployed = |version, previous_version, changed| Deployed {
             name: "m".parse().unwrap(),
             version,
-            digest: logmill_model::ModuleDigest([0xab; 32]),
+            digest: Some(logmill_model::ModuleDigest([0xab; 32])),
             start: Vec::new(),
             created: Vec::new(),
             previous_version,

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use itertools::Itertools as _;
-use logmill_model::{BuiltIn, Counts, Order, OutputGrant, World, format_duration};
+use logmill_model::{Counts, DeploymentKind, Order, OutputGrant, World, format_duration};
 use logmill_wire::{DeploymentDescription, LaneDescription, RequestsDescription};
 
 use crate::commands::binding;
@@ -55,46 +55,46 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
     let config = settings.config.iter().map(|(name, value)| format!("{name}={value}"));
-    let module =
-        if deployment.world.has_module() { deployment.digest.to_string() } else { String::new() };
+    let module = deployment.digest.map(|digest| digest.to_string()).unwrap_or_default();
     let mut all = vec![
         ("module", module),
         ("on", joined(&deployment.sources)),
         ("out", joined(settings.out.iter().map(grant))),
         ("config", joined(config)),
     ];
-    match deployment.world {
-        World::Consumer | World::Queue | World::Webhook => {
-            let order = match settings.order {
-                Order::Partition | Order::None => settings.order.as_str().to_owned(),
-                Order::Key => format!("key, at most {} parked", settings.max_parked),
-            };
-            all.extend([
-                ("max-attempts", settings.max_attempts.to_string()),
-                ("backoff", settings.backoff.to_string()),
-                ("order", order),
-                ("dlq", settings.dlq.to_string()),
-            ]);
-            let http = &settings.http;
+    if let Some(delivery) = settings.delivery() {
+        let order = match delivery.order {
+            Order::Partition | Order::None => delivery.order.to_string(),
+            Order::Key => format!("key, at most {} parked", delivery.max_parked),
+        };
+        all.extend([
+            ("max-attempts", delivery.max_attempts.to_string()),
+            ("backoff", delivery.backoff.to_string()),
+            ("order", order),
+            ("dlq", delivery.dlq.to_string()),
+        ]);
+    }
+    all.extend(settings.unrouted().map(|unrouted| ("unrouted", unrouted.to_string())));
+    match &settings.kind {
+        DeploymentKind::Consumer(consumer) => {
+            let http = &consumer.http;
             let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
             all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
             all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
-            if !settings.idempotency.is_none() {
-                let window = format_duration(settings.idempotency_window_ms);
-                all.push(("idempotency", format!("{} within {window}", settings.idempotency)));
+            if !consumer.idempotency.is_none() {
+                let window = format_duration(consumer.idempotency_window_ms);
+                all.push(("idempotency", format!("{} within {window}", consumer.idempotency)));
             }
         }
-        World::Router | World::Binding => all.push(("unrouted", settings.unrouted.to_string())),
-        World::Filter => {}
-    }
-    match &settings.built_in {
-        Some(BuiltIn::Queue { lease_ms }) => all.push(("lease", format_duration(*lease_ms))),
-        Some(BuiltIn::Binding(conditions)) => all.push(("copies", binding::format(conditions))),
-        Some(BuiltIn::Webhook(webhook)) => {
-            let filter = webhook.filter.as_ref().map(ToString::to_string).unwrap_or_default();
-            all.extend([("url", webhook.url.clone()), ("filter", filter)]);
+        DeploymentKind::Queue { lease_ms, .. } => all.push(("lease", format_duration(*lease_ms))),
+        DeploymentKind::Binding { conditions, .. } => {
+            all.push(("copies", binding::format(conditions)))
         }
-        None => {}
+        DeploymentKind::Webhook { target, .. } => {
+            let filter = target.filter.as_ref().map(ToString::to_string).unwrap_or_default();
+            all.extend([("url", target.url.clone()), ("filter", filter)]);
+        }
+        DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
     if deployment.world.has_module() {
         all.push(("memory", format_bytes(deployment.limits.memory_bytes)));

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord};
-use logmill_model::{ModuleDigest, Record, TopicName};
+use logmill_model::{Record, TopicName};
 use logmill_wasm::{Runtime, Settings};
 use logmill_wire::TracedVerdict;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::deploy::{Flags, model_world};
+use super::deploy::Flags;
 use crate::input::{Line, Records};
 use crate::project::{self, ProjectInput};
 use crate::quantity::{counted, format_bytes};
@@ -112,10 +112,7 @@ impl Args {
 
 fn prepare(runtime: &Runtime, module: &Module, bytes: &[u8]) -> Result<Tested> {
     let compiled = runtime.compile(bytes)?;
-    let digest: ModuleDigest = compiled.description().digest;
-    let name = module.name.parse().map_err(usage)?;
-    let world = module.world.map(model_world);
-    let request = Flags::default().request(name, digest, world, &module.deploy)?;
+    let request = Flags::default().request(module, compiled.description().digest)?;
     let test = ModuleTest::new(&request, compiled)?;
     let (results, time) = Default::default();
     Ok(Tested { module: module.clone(), test, results, records: 0, time, slowest: time, memory: 0 })

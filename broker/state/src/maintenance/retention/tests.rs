@@ -3,8 +3,8 @@
 use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, DeploymentId, DeploymentName, DeploymentSettings, DesiredState, Idempotency,
-    ModuleDigest, ModuleLimits, Order, PolicyChange, Record, StartPosition, TopicPolicy, Unrouted,
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Idempotency, ModuleDigest,
+    ModuleLimits, PolicyChange, Record, TopicPolicy, World,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -290,24 +290,12 @@ async fn ages_are_checked_periodically_and_at_once_when_the_limit_changes() {
 fn consumer(window_ms: u64) -> [Record; 2] {
     let name: DeploymentName = "c".parse().unwrap();
     let topic = "t".parse().unwrap();
-    let settings = DeploymentSettings {
-        world: World::Consumer,
-        on: vec![topic],
-        out: Vec::new(),
-        config: Vec::new(),
-        from: StartPosition::Latest,
-        max_attempts: 5,
-        backoff: Backoff::default(),
-        dlq: "c.dlq".parse().unwrap(),
-        order: Order::default(),
-        max_parked: DeploymentSettings::MAX_PARKED,
-        idempotency: Idempotency::Key,
-        idempotency_window_ms: window_ms,
-        unrouted: Unrouted::Keep,
-        http: Default::default(),
-        built_in: None,
-    };
-    let digest = ModuleDigest([7; 32]);
+    let mut settings = DeploymentSpec::new(&name, World::Consumer);
+    settings.on = vec![topic];
+    let consumer = settings.consumer_mut().unwrap();
+    consumer.idempotency = Idempotency::Key;
+    consumer.idempotency_window_ms = window_ms;
+    let digest = Some(ModuleDigest([7; 32]));
     let created_ts = Timestamp(0);
     let deployment = DeploymentRecord {
         id: DeploymentId(3),

@@ -1,13 +1,9 @@
 //! The flags of `module deploy`, merged with the project file.
 
-use std::fmt::Display;
-use std::str::FromStr;
-
-use anyhow::anyhow;
-use logmill_build::project::{Deploy, Grant};
+use logmill_build::project::Module;
 use logmill_model::{
-    Backoff, DeploymentName, Idempotency, ModuleDigest, Order, OutputGrant, StartPosition,
-    TopicName, Unrouted, World,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, Idempotency, InapplicableSetting,
+    ModuleDigest, ModuleLimits, Order, OutputGrant, StartPosition, TopicName, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -25,7 +21,7 @@ pub(crate) struct Flags {
     pub(super) on: Vec<String>,
     /// Output topic, optionally with the module's alias for it; created if missing, with as many
     /// partitions as the largest source. Not for filters
-    #[arg(long, value_name = "[ALIAS=]TOPIC", value_parser = parse_grant)]
+    #[arg(long, value_name = "[ALIAS=]TOPIC")]
     out: Vec<OutputGrant>,
     /// Set a module configuration value, keeping the others
     #[arg(long, value_name = "K=V", value_parser = parse_assignment, allow_hyphen_values = true)]
@@ -36,7 +32,7 @@ pub(crate) struct Flags {
     /// Start position of a new deployment: earliest, latest, an offset, @TIME or -DURATION, e.g.
     /// @2026-07-01T12:00:00Z or -15m [default: latest]. Consumers only
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    from: Option<StartPosition>,
+    pub(super) from: Option<StartPosition>,
     /// Failed attempts before a record is dead-lettered. Consumers only
     #[arg(long, value_name = "N")]
     max_attempts: Option<u32>,
@@ -103,16 +99,6 @@ pub(crate) struct Flags {
     alternate: Option<TopicName>,
 }
 
-fn parse_grant(text: &str) -> Result<OutputGrant, String> {
-    let (alias, topic) = match text.split_once('=') {
-        Some(("", _)) => return Err(format!("invalid output {text:?}; use [ALIAS=]TOPIC")),
-        Some((alias, topic)) => (Some(alias.to_owned()), topic),
-        None => (None, text),
-    };
-    let topic = topic.parse().map_err(|error: logmill_model::Error| error.to_string())?;
-    Ok(OutputGrant { alias, topic })
-}
-
 pub(crate) fn parse_unrouted(text: &str) -> Result<Unrouted, String> {
     match text {
         "keep" => Ok(Unrouted::Keep),
@@ -133,123 +119,57 @@ impl Flags {
     }
 
     /// Rejects flags that do not apply to the module's world.
-    pub(super) fn check_fit(&self, world: World) -> Result<()> {
-        let is_consumer = world == World::Consumer;
-        let is_router = world == World::Router;
-        let misfits = [
-            ("--out", !self.out.is_empty() && !is_consumer && !is_router),
-            ("--from", self.from.is_some() && !is_consumer),
-            ("--max-attempts", self.max_attempts.is_some() && !is_consumer),
-            ("--backoff", self.backoff.is_some() && !is_consumer),
-            ("--order", self.order.is_some() && !is_consumer),
-            ("--max-parked", self.max_parked.is_some() && !is_consumer),
-            ("--dlq", self.dlq.is_some() && !is_consumer),
-            ("--idempotency", self.idempotency.is_some() && !is_consumer),
-            ("--idempotency-window", self.idempotency_window.is_some() && !is_consumer),
-            ("--allow-http", !self.allow_http.is_empty() && !is_consumer),
-            ("--allow-private", self.allow_private && !is_consumer),
-            ("--secret", !self.secret.is_empty() && !is_consumer),
-            ("--check-last", self.check_last.is_some() && !is_consumer),
-            ("--unrouted", self.unrouted.is_some() && !is_router),
-            ("--alternate", self.alternate.is_some() && !is_router),
-        ];
-        match misfits.iter().find(|(_, is_misfit)| *is_misfit) {
-            Some((name, _)) => Err(usage(format!("{name} does not apply to a {world}; remove it"))),
-            None => Ok(()),
+    pub(super) fn check_fit(&self, name: &DeploymentName, world: World) -> Result<()> {
+        if self.check_last.is_some() && world != World::Consumer {
+            return Err(usage(InapplicableSetting::Flag("--check-last", world)));
         }
+        let mut defaults = DeploymentSpec::new(name, world);
+        self.patch()?.apply(&mut defaults, &mut ModuleLimits::default()).map_err(usage)
     }
 
     /// Builds the request. Flags override the project file.
-    pub(crate) fn request(
-        &self,
-        name: DeploymentName,
-        digest: ModuleDigest,
-        world: Option<World>,
-        file: &Deploy,
-    ) -> Result<DeployRequest> {
-        let typed = self.clone();
-        let mut on =
-            file.on.as_ref().map(|on| on.iter().map(|topic| parsed("on", topic)).collect());
-        if !typed.on.is_empty() {
-            let topic = |name: &String| name.parse().map_err(|why| usage(format!("--on: {why}")));
-            on = Some(typed.on.iter().map(topic).collect());
-        }
-        let mut out = file.out.as_ref().map(|out| out.iter().map(grant).collect());
-        if !typed.out.is_empty() {
-            out = Some(Ok(typed.out));
-        }
+    pub(crate) fn request(&self, module: &Module, digest: ModuleDigest) -> Result<DeployRequest> {
         Ok(DeployRequest {
-            name,
-            digest,
-            world: typed.world.or(world),
-            on: on.transpose()?,
-            out: out.transpose()?,
-            config: file.config.clone(),
-            config_set: typed.config,
-            config_unset: typed.unset,
-            from: either(typed.from, "from", &file.from)?,
-            max_attempts: typed.max_attempts.or(file.max_attempts),
-            backoff: either(typed.backoff, "backoff", &file.backoff)?,
-            order: either(typed.order, "order", &file.order)?,
-            max_parked: typed.max_parked.or(file.max_parked),
-            dlq: either(typed.dlq, "dlq", &file.dlq)?,
-            idempotency: either(typed.idempotency, "idempotency", &file.idempotency)?,
-            idempotency_window_ms: typed.idempotency_window.or(file.idempotency_window_ms),
-            unrouted: match typed.unrouted.or_else(|| typed.alternate.map(Unrouted::Alternate)) {
-                Some(unrouted) => Some(unrouted),
-                None => unrouted(file)?,
-            },
-            allow_http: given(typed.allow_http).or_else(|| file.allow_http.clone()),
-            allow_private: typed.allow_private.then_some(true).or(file.allow_private),
-            secrets: given(typed.secret).or_else(|| file.secrets.clone()),
-            built_in: None,
-            memory_bytes: typed.memory.or(file.memory_bytes),
-            deadline_ms: typed.deadline.or(file.deadline_ms),
-            max_state_bytes: typed.max_state.or(file.max_state_bytes),
-            paused: typed.paused || file.paused.unwrap_or(false),
-            note: typed.note,
-            confirmed: false,
-            declared: None,
+            world: self.world.or(module.world),
+            patch: self.patch()?.or(module.deploy.clone()),
+            config_set: self.config.clone(),
+            config_unset: self.unset.clone(),
+            paused: self.paused || module.paused,
+            note: self.note.clone(),
+            declared: module.has_project_file.then(|| module.deploy.names()),
+            ..DeployRequest::new(module.name.parse().map_err(usage)?, digest)
         })
     }
-}
 
-/// Returns the project file's policy for unrouted records.
-fn unrouted(file: &Deploy) -> Result<Option<Unrouted>> {
-    match (&file.unrouted, &file.alternate) {
-        (Some(_), Some(_)) => {
-            Err(anyhow!("logmill.toml has `unrouted` and `alternate`; choose one"))
-        }
-        // The project file accepts only valid values.
-        (Some(text), None) => Ok(parse_unrouted(text).ok()),
-        (None, Some(topic)) => Ok(Some(Unrouted::Alternate(parsed("alternate", topic)?))),
-        (None, None) => Ok(None),
+    fn patch(&self) -> Result<DeploymentPatch> {
+        let flags = self.clone();
+        let topic = |name: &String| name.parse().map_err(|why| usage(format!("--on: {why}")));
+        Ok(DeploymentPatch {
+            on: given(flags.on.iter().map(topic).collect::<Result<_>>()?),
+            out: given(flags.out),
+            config: None,
+            from: flags.from,
+            max_attempts: flags.max_attempts,
+            backoff: flags.backoff,
+            order: flags.order,
+            max_parked: flags.max_parked,
+            dlq: flags.dlq,
+            idempotency: flags.idempotency,
+            idempotency_window_ms: flags.idempotency_window,
+            unrouted: flags.unrouted.or_else(|| flags.alternate.map(Unrouted::Alternate)),
+            allow_http: given(flags.allow_http),
+            allow_private: flags.allow_private.then_some(true),
+            secrets: given(flags.secret),
+            memory_bytes: flags.memory,
+            deadline_ms: flags.deadline,
+            max_state_bytes: flags.max_state,
+            built_in: None,
+        })
     }
 }
 
 fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
     (!values.is_empty()).then_some(values)
-}
-
-fn grant(grant: &Grant) -> Result<OutputGrant> {
-    Ok(OutputGrant { alias: grant.alias.clone(), topic: parsed("out", &grant.topic)? })
-}
-
-/// Returns the flag's value, falling back to the project file.
-fn either<T: FromStr<Err: Display>>(
-    typed: Option<T>,
-    key: &str,
-    file: &Option<String>,
-) -> Result<Option<T>> {
-    match file {
-        Some(text) if typed.is_none() => parsed(key, text).map(Some),
-        _ => Ok(typed),
-    }
-}
-
-/// Parses a value of the project file.
-fn parsed<T: FromStr<Err: Display>>(key: &str, text: &str) -> Result<T> {
-    text.parse().map_err(|why| anyhow!("invalid `{key}` in logmill.toml: {why}"))
 }
 
 #[cfg(test)]
@@ -258,69 +178,56 @@ mod tests {
     use crate::Failure;
     use crate::test_args::parse;
 
-    fn request(line: &str, file: &Deploy) -> DeployRequest {
-        let name = "triage".parse().unwrap();
-        let world = Some(World::Consumer);
-        parse::<Flags>(line).unwrap().request(name, ModuleDigest([7; 32]), world, file).unwrap()
+    fn module(deploy: DeploymentPatch) -> Module {
+        Module {
+            name: "triage".into(),
+            world: Some(World::Consumer),
+            dir: ".".into(),
+            source: logmill_build::project::Source::Cargo,
+            deploy,
+            paused: false,
+            has_project_file: true,
+            expect: None,
+        }
     }
 
-    fn file() -> Deploy {
-        Deploy {
-            max_state_bytes: None,
-            on: Some(vec!["a".into()]),
-            out: Some(vec!["x=b".to_owned().into()]),
+    fn request(line: &str, module: &Module) -> Result<DeployRequest> {
+        parse::<Flags>(line).unwrap().request(module, ModuleDigest([7; 32]))
+    }
+
+    fn file() -> DeploymentPatch {
+        DeploymentPatch {
+            on: Some(vec!["a".parse().unwrap()]),
+            out: Some(vec!["x=b".parse().unwrap()]),
             config: Some(vec![("team".into(), "core".into()), ("n".into(), "1".into())]),
-            from: Some("earliest".into()),
+            from: Some(StartPosition::Earliest),
             max_attempts: Some(3),
-            backoff: Some("fixed:1s".into()),
-            order: Some("key".into()),
+            backoff: Some(Backoff::Fixed(1000)),
+            order: Some(Order::Key),
             max_parked: Some(7),
-            dlq: Some("dead".into()),
-            idempotency: Some("json:/id".into()),
+            dlq: Some("dead".parse().unwrap()),
+            idempotency: Some("json:/id".parse().unwrap()),
             idempotency_window_ms: Some(3),
             allow_http: Some(vec!["a.com".into()]),
-            allow_private: None,
-            secrets: None,
-            unrouted: Some("refuse".into()),
-            alternate: None,
+            unrouted: Some(Unrouted::Refuse),
             memory_bytes: Some(1),
             deadline_ms: Some(2),
-            paused: Some(true),
+            ..DeploymentPatch::default()
         }
     }
 
     #[test]
     fn settings_that_are_not_given_are_left_to_the_broker() {
-        let request = request("", &Deploy::default());
-        assert_eq!((request.on, request.out, request.config), (None, None, None));
+        let request = request("", &module(DeploymentPatch::default())).unwrap();
         assert!(request.config_set.is_empty() && request.config_unset.is_empty());
-        assert_eq!((request.from, request.max_attempts, request.backoff), (None, None, None));
-        assert_eq!((request.dlq, request.unrouted), (None, None));
-        assert_eq!((request.order, request.max_parked), (None, None));
-        assert_eq!((request.idempotency, request.idempotency_window_ms), (None, None));
-        assert_eq!(
-            (request.memory_bytes, request.deadline_ms, request.paused),
-            (None, None, false)
-        );
+        assert_eq!((request.patch, request.paused), (DeploymentPatch::default(), false));
     }
 
     #[test]
     fn the_file_applies_without_flags() {
-        let request = request("", &file());
-        assert_eq!(request.on, Some(vec!["a".parse().unwrap()]));
-        let grant = OutputGrant { alias: Some("x".into()), topic: "b".parse().unwrap() };
-        assert_eq!(request.out, Some(vec![grant]));
-        assert_eq!(request.from, Some(StartPosition::Earliest));
-        assert_eq!((request.max_attempts, request.backoff), (Some(3), Some(Backoff::Fixed(1000))));
-        assert_eq!(request.dlq, Some("dead".parse().unwrap()));
-        assert_eq!((request.order, request.max_parked), (Some(Order::Key), Some(7)));
-        assert_eq!(request.idempotency, Some("json:/id".parse().unwrap()));
-        assert_eq!(request.idempotency_window_ms, Some(3));
-        assert_eq!(request.unrouted, Some(Unrouted::Refuse));
-        assert_eq!(
-            (request.memory_bytes, request.deadline_ms, request.paused),
-            (Some(1), Some(2), true)
-        );
+        let request = request("", &Module { paused: true, ..module(file()) }).unwrap();
+        assert_eq!((request.patch, request.paused), (file(), true));
+        assert_eq!(request.declared, Some(file().names()));
     }
 
     #[test]
@@ -329,28 +236,29 @@ mod tests {
                     --from 7 --max-attempts 9 --backoff list:1s,2s --dlq t --unrouted keep \
                     --memory 64MiB --deadline 1s --order partition --max-parked 9 \
                     --idempotency key --idempotency-window 7d --world router";
-        let request = request(line, &file());
+        let request = request(line, &module(file())).unwrap();
+        let patch = request.patch;
         let topic = |name: &str| name.parse::<TopicName>().unwrap();
-        assert_eq!(request.on, Some(vec![topic("c"), topic("d"), topic("e")]));
+        assert_eq!(patch.on, Some(vec![topic("c"), topic("d"), topic("e")]));
         let out = vec![
             OutputGrant { alias: None, topic: topic("f") },
             OutputGrant { alias: Some("y".into()), topic: topic("g") },
         ];
-        assert_eq!(request.out, Some(out));
+        assert_eq!(patch.out, Some(out));
         // The file has the whole configuration; the flags change single values of it.
-        assert_eq!(request.config, file().config);
+        assert_eq!(patch.config, file().config);
         let set = [("team", "edge"), ("k", "v=w")];
         let set = set.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!((request.config_set, request.config_unset), (set.to_vec(), vec!["n".into()]));
-        assert_eq!(request.from, Some(StartPosition::Offset(logmill_model::Offset(7))));
-        assert_eq!(request.max_attempts, Some(9));
-        assert_eq!(request.backoff, Some(Backoff::List(vec![1000, 2000])));
-        assert_eq!((request.dlq, request.unrouted), (Some(topic("t")), Some(Unrouted::Keep)));
-        assert_eq!((request.memory_bytes, request.deadline_ms), (Some(64 << 20), Some(1000)));
+        assert_eq!(patch.from, Some(StartPosition::Offset(logmill_model::Offset(7))));
+        assert_eq!(patch.max_attempts, Some(9));
+        assert_eq!(patch.backoff, Some(Backoff::List(vec![1000, 2000])));
+        assert_eq!((patch.dlq, patch.unrouted), (Some(topic("t")), Some(Unrouted::Keep)));
+        assert_eq!((patch.memory_bytes, patch.deadline_ms), (Some(64 << 20), Some(1000)));
         assert_eq!(request.world, Some(World::Router));
-        assert_eq!((request.order, request.max_parked), (Some(Order::Partition), Some(9)));
-        assert_eq!(request.idempotency, Some(Idempotency::Key));
-        assert_eq!(request.idempotency_window_ms, Some(7 * 86_400_000));
+        assert_eq!((patch.order, patch.max_parked), (Some(Order::Partition), Some(9)));
+        assert_eq!(patch.idempotency, Some(Idempotency::Key));
+        assert_eq!(patch.idempotency_window_ms, Some(7 * 86_400_000));
     }
 
     #[test]
@@ -371,14 +279,14 @@ mod tests {
             ("--alternate t", &[World::Router]),
         ] {
             for world in World::MODULE_WORLDS {
-                let verdict = parse::<Flags>(line).unwrap().check_fit(world);
+                let verdict = parse::<Flags>(line).unwrap().check_fit(&"m".parse().unwrap(), world);
                 assert_eq!(verdict.is_ok(), fits.contains(&world), "{line} on a {world}");
             }
         }
     }
 
     #[test]
-    fn a_bad_value_is_reported_with_its_flag_or_key() {
+    fn a_bad_value_is_reported_with_its_flag() {
         for line in [
             "--out =b",
             "--out x=a/b",
@@ -393,15 +301,7 @@ mod tests {
         ] {
             assert!(parse::<Flags>(line).is_err(), "{line}");
         }
-        let name = || "triage".parse().unwrap();
-        let error = parse::<Flags>("--on a/b")
-            .unwrap()
-            .request(name(), ModuleDigest([7; 32]), None, &Deploy::default())
-            .unwrap_err();
+        let error = request("--on a/b", &module(DeploymentPatch::default())).unwrap_err();
         assert!(error.is::<Failure>(), "{error}");
-        let bad = Deploy { backoff: Some("1s".into()), ..Deploy::default() };
-        let error =
-            Flags::default().request(name(), ModuleDigest([7; 32]), None, &bad).unwrap_err();
-        assert!(error.to_string().starts_with("invalid `backoff` in logmill.toml"), "{error}");
     }
 }

@@ -1,0 +1,227 @@
+//! Changes of a deployment's settings, as flags, project files and requests express them.
+//!
+//! The table in this file is the one list of these settings. Each row names a setting's place in a
+//! [`DeploymentSpec`] or in [`ModuleLimits`]; a setting applies to the kinds that have this place.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, Idempotency, ModuleLimits,
+    Order, OutputGrant, StartPosition, TopicName, Unrouted, World,
+};
+
+/// A setting that a kind of deployment does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InapplicableSetting {
+    /// The setting with this flag.
+    #[error("{0} does not apply to a {1}; remove it")]
+    Flag(&'static str, World),
+    /// The settings of a queue, binding or webhook.
+    #[error("the built-in settings do not match a {0}")]
+    BuiltIn(World),
+}
+
+/// The values that a patch changes.
+struct Places<'a> {
+    spec: &'a mut DeploymentSpec,
+    limits: &'a mut ModuleLimits,
+}
+
+macro_rules! settings {
+    ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal => $place:expr;)*) => {
+        /// Changes of a deployment's settings and limits. None keeps a value.
+        #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+        pub struct DeploymentPatch {
+            $(
+                $(#[$doc])*
+                #[serde(skip_serializing_if = "Option::is_none")]
+                pub $name: Option<$type>,
+            )*
+            /// The settings that only a queue, binding or webhook has.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub built_in: Option<BuiltIn>,
+        }
+
+        impl Places<'_> {
+            $(fn $name(&mut $this) -> Option<&mut $type> {
+                Some(&mut $place)
+            })*
+
+            /// Takes the named setting from `other`, if this kind has it.
+            fn take(&mut self, name: &str, other: &mut Places<'_>) {
+                $(if name == stringify!($name)
+                    && let Some((place, other)) = self.$name().zip(other.$name())
+                {
+                    std::mem::swap(place, other);
+                })*
+            }
+        }
+
+        impl DeploymentPatch {
+            /// Fills the settings that are None from `fallback`.
+            #[must_use]
+            pub fn or(self, fallback: Self) -> Self {
+                Self {
+                    $($name: self.$name.or(fallback.$name),)*
+                    built_in: self.built_in.or(fallback.built_in),
+                }
+            }
+
+            /// The field names of the settings that it sets, and that later versions inherit.
+            pub fn names(&self) -> BTreeSet<String> {
+                let all = [$(self.$name.as_ref().map(|_| stringify!($name))),*].into_iter();
+                all.flatten().filter(|name| *name != "from").map(str::to_owned).collect()
+            }
+
+            fn write(&self, places: &mut Places<'_>) -> Result<(), InapplicableSetting> {
+                let world = places.spec.world();
+                $(if let Some(value) = &self.$name {
+                    let place = places.$name().ok_or(InapplicableSetting::Flag($flag, world))?;
+                    place.clone_from(value);
+                })*
+                Ok(())
+            }
+        }
+    };
+}
+
+settings! {
+    self;
+    /// The topics it reads.
+    on: Vec<TopicName>, "--on" => self.spec.on;
+    /// The topics that it may write to.
+    out: Vec<OutputGrant>, "--out" => self.spec.out;
+    /// The whole configuration that is passed to the module's `init`.
+    config: Vec<(String, String)>, "--config" => self.spec.config;
+    /// Where a new deployment starts; rejected for an existing one.
+    from: StartPosition, "--from" => self.spec.delivery_mut()?.from;
+    /// Failed attempts until a record is dead-lettered.
+    max_attempts: u32, "--max-attempts" => self.spec.delivery_mut()?.max_attempts;
+    /// How long a failed record waits for its next attempt.
+    backoff: Backoff, "--backoff" => self.spec.delivery_mut()?.backoff;
+    /// Which records are blocked by a record awaiting retry.
+    order: Order, "--order" => self.spec.delivery_mut()?.order;
+    /// Maximum number of parked records per lane under [`Order::Key`].
+    max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
+    /// The dead-letter topic.
+    dlq: TopicName, "--dlq" => self.spec.delivery_mut()?.dlq;
+    /// The source of a record's idempotency key.
+    idempotency: Idempotency, "--idempotency" => self.spec.consumer_mut()?.idempotency;
+    /// How long an idempotency key stays claimed, in milliseconds.
+    idempotency_window_ms: u64, "--idempotency-window"
+        => self.spec.consumer_mut()?.idempotency_window_ms;
+    /// The policy for records without a route.
+    unrouted: Unrouted, "--unrouted or --alternate" => *self.spec.unrouted_mut()?;
+    /// Hosts that the module may send HTTP requests to.
+    allow_http: Vec<String>, "--allow-http" => self.spec.consumer_mut()?.http.hosts;
+    /// Whether the hosts may resolve to private addresses.
+    allow_private: bool, "--allow-private" => self.spec.consumer_mut()?.http.allow_private;
+    /// Secrets for request headers, as pairs of name and source.
+    secrets: Vec<(String, String)>, "--secret" => self.spec.consumer_mut()?.http.secrets;
+    /// Memory limit per instance, in bytes.
+    memory_bytes: u64, "--memory" => self.limits.memory_bytes;
+    /// Time limit per call, in milliseconds.
+    deadline_ms: u64, "--deadline" => self.limits.deadline_ms;
+    /// Limit on the module state of a lane, in bytes.
+    max_state_bytes: u64, "--max-state" => self.limits.max_state_bytes;
+}
+
+impl DeploymentPatch {
+    /// Writes the settings that it has.
+    ///
+    /// # Errors
+    /// If one does not apply to this kind of deployment. Others may have been written then.
+    pub fn apply(
+        &self,
+        spec: &mut DeploymentSpec,
+        limits: &mut ModuleLimits,
+    ) -> Result<(), InapplicableSetting> {
+        self.write(&mut Places { spec, limits })?;
+        if spec.kind == DeploymentKind::Filter && !spec.out.is_empty() {
+            return Err(InapplicableSetting::Flag("--out", World::Filter));
+        }
+        match (&mut spec.kind, self.built_in.clone()) {
+            (_, None) => {}
+            (DeploymentKind::Queue { lease_ms, .. }, Some(BuiltIn::Queue { lease_ms: new })) => {
+                *lease_ms = new
+            }
+            (DeploymentKind::Webhook { target, .. }, Some(BuiltIn::Webhook(new))) => *target = *new,
+            (DeploymentKind::Binding { conditions, .. }, Some(BuiltIn::Binding(new))) => {
+                *conditions = new
+            }
+            (_, Some(_)) => return Err(InapplicableSetting::BuiltIn(spec.world())),
+        }
+        Ok(())
+    }
+
+    /// Returns the settings with these [names](Self::names) to the defaults of deployment `name`.
+    pub fn reset(
+        names: &BTreeSet<String>,
+        name: &DeploymentName,
+        spec: &mut DeploymentSpec,
+        limits: &mut ModuleLimits,
+    ) {
+        let mut defaults = Places {
+            spec: &mut DeploymentSpec::new(name, spec.world()),
+            limits: &mut ModuleLimits::default(),
+        };
+        let mut places = Places { spec, limits };
+        for setting in names {
+            places.take(setting, &mut defaults);
+        }
+    }
+
+    /// The topics that it names.
+    pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
+        let outputs = self.out.iter().flatten().map(|grant| &grant.topic);
+        let alternate = self.unrouted.as_ref().and_then(Unrouted::alternate);
+        self.on.iter().flatten().chain(outputs).chain(alternate).chain(&self.dlq)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_undoes_a_patch_except_for_its_start_position() {
+        let name = "d".parse().unwrap();
+        let patch = DeploymentPatch {
+            from: Some(StartPosition::Earliest),
+            dlq: Some("dead".parse().unwrap()),
+            allow_http: Some(vec!["a.com".into()]),
+            deadline_ms: Some(7),
+            ..DeploymentPatch::default()
+        };
+        let mut expected = DeploymentSpec::new(&name, World::Consumer);
+        let mut spec = expected.clone();
+        let mut limits = ModuleLimits::default();
+        patch.apply(&mut spec, &mut limits).unwrap();
+        assert_eq!((spec.dlq(), limits.deadline_ms), (patch.dlq.as_ref(), 7));
+        DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
+        expected.delivery_mut().unwrap().from = StartPosition::Earliest;
+        assert_eq!((spec, limits), (expected, ModuleLimits::default()));
+    }
+
+    #[test]
+    fn a_setting_applies_to_the_kinds_that_have_it() {
+        use World::{Binding, Consumer, Queue, Router, Webhook};
+        let none = DeploymentPatch::default;
+        let lease = Some(BuiltIn::Queue { lease_ms: 1 });
+        for (patch, fits) in [
+            (DeploymentPatch { max_attempts: Some(1), ..none() }, &[Consumer, Queue, Webhook][..]),
+            (DeploymentPatch { allow_private: Some(true), ..none() }, &[Consumer]),
+            (DeploymentPatch { unrouted: Some(Unrouted::Refuse), ..none() }, &[Router, Binding]),
+            (DeploymentPatch { built_in: lease, ..none() }, &[Queue]),
+            (DeploymentPatch { out: Some(Vec::new()), ..none() }, &World::ALL),
+        ] {
+            for world in World::ALL {
+                let mut spec = DeploymentSpec::new(&"d".parse().unwrap(), world);
+                let applied = patch.apply(&mut spec, &mut ModuleLimits::default());
+                assert_eq!(applied.is_ok(), fits.contains(&world), "{patch:?} on a {world}");
+            }
+        }
+    }
+}

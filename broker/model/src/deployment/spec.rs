@@ -1,0 +1,261 @@
+//! The settings of one version of a deployment, by kind, and their defaults.
+
+use serde::{Deserialize, Serialize};
+
+use super::stored::StoredSpec;
+use crate::limits::PARKED_RECORDS_MAX;
+use crate::{
+    Backoff, DeploymentName, HttpGrants, Idempotency, Order, OutputGrant, RecordConditions,
+    StartPosition, TopicName, Unrouted, WebhookSettings, World,
+};
+
+/// The settings of one version of a deployment. Immutable once deployed.
+#[derive(Debug, Clone, Eq, Serialize, Deserialize)]
+#[serde(try_from = "StoredSpec", into = "StoredSpec")]
+pub struct DeploymentSpec {
+    /// The topics it reads.
+    pub on: Vec<TopicName>,
+    /// The topics it may write to.
+    pub out: Vec<OutputGrant>,
+    /// Passed to the module's `init`. A queue keeps its SQS attributes here.
+    pub config: Vec<(String, String)>,
+    /// Its kind, with the settings that only this kind has.
+    pub kind: DeploymentKind,
+    /// The stored form names a dead-letter topic even for the kinds that have none.
+    pub(super) placeholder_dlq: TopicName,
+}
+
+/// What a deployment does with the records of its sources.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DeploymentKind {
+    /// A module returns a verdict for each record.
+    Consumer(ConsumerSpec),
+    /// A module routes produced records to additional topics.
+    Router {
+        /// The policy for records without a route.
+        unrouted: Unrouted,
+    },
+    /// A module selects the records that a subscriber gets.
+    Filter,
+    /// Leases records to workers.
+    Queue {
+        /// How records are retried and dead-lettered.
+        delivery: DeliverySpec,
+        /// The default lease duration, in milliseconds.
+        lease_ms: u64,
+    },
+    /// Sends records to a URL.
+    Webhook {
+        /// How records are retried and dead-lettered.
+        delivery: DeliverySpec,
+        /// Where they are sent, and how they are selected and signed.
+        target: WebhookSettings,
+    },
+    /// Copies the records that match to its output topics.
+    Binding {
+        /// The records to copy.
+        conditions: RecordConditions,
+        /// The policy for records that no binding matches.
+        unrouted: Unrouted,
+    },
+}
+
+/// The settings that only a consumer has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsumerSpec {
+    /// How records are retried and dead-lettered.
+    pub delivery: DeliverySpec,
+    /// The source of a record's idempotency key.
+    pub idempotency: Idempotency,
+    /// How long an idempotency key stays claimed, in milliseconds.
+    pub idempotency_window_ms: u64,
+    /// Where its module may send HTTP requests.
+    pub http: HttpGrants,
+}
+
+/// How a deployment with lanes starts, retries and dead-letters records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeliverySpec {
+    /// Where the first version starts.
+    pub from: StartPosition,
+    /// Failed attempts until a record is dead-lettered, at least 1.
+    pub max_attempts: u32,
+    /// How long a failed record waits for its next attempt.
+    pub backoff: Backoff,
+    /// Which records are blocked by a record awaiting retry.
+    pub order: Order,
+    /// Maximum number of parked records per lane under [`Order::Key`], at least 1.
+    pub max_parked: u32,
+    /// The dead-letter topic.
+    pub dlq: TopicName,
+}
+
+impl DeliverySpec {
+    /// The default of [`max_parked`](Self::max_parked).
+    pub const MAX_PARKED: u32 = 10_000;
+
+    /// A consumer's defaults.
+    pub(super) fn new(dlq: TopicName) -> Self {
+        Self {
+            from: StartPosition::Latest,
+            max_attempts: 5,
+            backoff: Backoff::default(),
+            order: Order::default(),
+            max_parked: Self::MAX_PARKED,
+            dlq,
+        }
+    }
+}
+
+impl DeploymentSpec {
+    /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
+    pub fn new(name: &DeploymentName, world: World) -> Self {
+        let delivery = DeliverySpec::new(name.dead_letter_topic());
+        let kind = match world {
+            World::Consumer => DeploymentKind::Consumer(ConsumerSpec {
+                delivery,
+                idempotency: Idempotency::None,
+                idempotency_window_ms: Idempotency::WINDOW_MS,
+                http: HttpGrants::default(),
+            }),
+            World::Router => DeploymentKind::Router { unrouted: Unrouted::Keep },
+            World::Filter => DeploymentKind::Filter,
+            World::Queue => DeploymentKind::Queue {
+                delivery: DeliverySpec {
+                    from: StartPosition::Earliest,
+                    order: Order::None,
+                    max_parked: PARKED_RECORDS_MAX as u32,
+                    ..delivery
+                },
+                lease_ms: 30_000,
+            },
+            World::Webhook => DeploymentKind::Webhook {
+                delivery: DeliverySpec {
+                    order: Order::Key,
+                    // Five hours in total, not counting time during which the receiver is down.
+                    max_attempts: 16,
+                    backoff: Backoff::Exponential { first_ms: 1000, max_ms: 3_600_000 },
+                    ..delivery
+                },
+                target: WebhookSettings::default(),
+            },
+            World::Binding => DeploymentKind::Binding {
+                conditions: RecordConditions::default(),
+                unrouted: Unrouted::Keep,
+            },
+        };
+        let placeholder_dlq = name.dead_letter_topic();
+        Self { on: Vec::new(), out: Vec::new(), config: Vec::new(), kind, placeholder_dlq }
+    }
+
+    /// The name of its kind.
+    pub fn world(&self) -> World {
+        match self.kind {
+            DeploymentKind::Consumer(_) => World::Consumer,
+            DeploymentKind::Router { .. } => World::Router,
+            DeploymentKind::Filter => World::Filter,
+            DeploymentKind::Queue { .. } => World::Queue,
+            DeploymentKind::Webhook { .. } => World::Webhook,
+            DeploymentKind::Binding { .. } => World::Binding,
+        }
+    }
+
+    /// The settings of a consumer.
+    pub fn consumer(&self) -> Option<&ConsumerSpec> {
+        if let DeploymentKind::Consumer(consumer) = &self.kind { Some(consumer) } else { None }
+    }
+
+    /// The settings of a consumer.
+    pub fn consumer_mut(&mut self) -> Option<&mut ConsumerSpec> {
+        if let DeploymentKind::Consumer(consumer) = &mut self.kind { Some(consumer) } else { None }
+    }
+
+    /// The target of a webhook.
+    pub fn webhook(&self) -> Option<&WebhookSettings> {
+        if let DeploymentKind::Webhook { target, .. } = &self.kind { Some(target) } else { None }
+    }
+
+    /// The delivery settings of a deployment that has lanes.
+    pub fn delivery(&self) -> Option<&DeliverySpec> {
+        use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
+        match &self.kind {
+            Consumer(consumer) => Some(&consumer.delivery),
+            Queue { delivery, .. } | Webhook { delivery, .. } => Some(delivery),
+            Router { .. } | Filter | Binding { .. } => None,
+        }
+    }
+
+    pub(super) fn delivery_mut(&mut self) -> Option<&mut DeliverySpec> {
+        use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
+        match &mut self.kind {
+            Consumer(consumer) => Some(&mut consumer.delivery),
+            Queue { delivery, .. } | Webhook { delivery, .. } => Some(delivery),
+            Router { .. } | Filter | Binding { .. } => None,
+        }
+    }
+
+    /// The policy of a router or binding for records without a route.
+    pub fn unrouted(&self) -> Option<&Unrouted> {
+        use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
+        match &self.kind {
+            Router { unrouted } | Binding { unrouted, .. } => Some(unrouted),
+            Consumer(_) | Filter | Queue { .. } | Webhook { .. } => None,
+        }
+    }
+
+    pub(super) fn unrouted_mut(&mut self) -> Option<&mut Unrouted> {
+        use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
+        match &mut self.kind {
+            Router { unrouted } | Binding { unrouted, .. } => Some(unrouted),
+            Consumer(_) | Filter | Queue { .. } | Webhook { .. } => None,
+        }
+    }
+
+    /// Where its module may send HTTP requests. Only a consumer's grants can be non-empty.
+    pub fn http(&self) -> &HttpGrants {
+        static EMPTY: HttpGrants = HttpGrants {
+            hosts: Vec::new(),
+            allow_private: false,
+            secrets: Vec::new(),
+            has_unapproved_hosts: false,
+        };
+        self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
+    }
+
+    /// The dead-letter topic of a deployment that has lanes.
+    pub fn dlq(&self) -> Option<&TopicName> {
+        self.delivery().map(|delivery| &delivery.dlq)
+    }
+
+    /// The output topics, without the dead-letter topic.
+    pub fn outputs(&self) -> impl Iterator<Item = &TopicName> {
+        let alternate = self.unrouted().and_then(Unrouted::alternate);
+        self.out.iter().map(|grant| &grant.topic).chain(alternate)
+    }
+
+    /// The topics that it reads or writes, without its dead-letter topic. May repeat topics.
+    pub fn sources_and_outputs(&self) -> impl Iterator<Item = &TopicName> {
+        self.on.iter().chain(self.outputs())
+    }
+
+    /// Every topic that it reads or writes, including its dead-letter topic. May repeat topics.
+    pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.sources_and_outputs().chain(self.dlq())
+    }
+
+    /// The settings for display, with the encrypted secrets removed.
+    pub fn without_secrets(&self) -> Self {
+        let mut spec = self.clone();
+        if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {
+            target.keys.clear();
+        }
+        spec
+    }
+}
+
+impl PartialEq for DeploymentSpec {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { on, out, config, kind, placeholder_dlq: _ } = self;
+        (on, out, config, kind) == (&other.on, &other.out, &other.config, &other.kind)
+    }
+}

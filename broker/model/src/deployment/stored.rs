@@ -1,0 +1,162 @@
+//! The stored and JSON form of a [`DeploymentSpec`]: one flat map, in which the settings that do not
+//! apply to the deployment's kind have their defaults.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec, HttpGrants, Idempotency,
+    InapplicableSetting, Order, OutputGrant, RecordConditions, StartPosition, TopicName, Unrouted,
+    WebhookSettings, World,
+};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredSpec {
+    world: World,
+    on: Vec<TopicName>,
+    #[serde(default)]
+    out: Vec<OutputGrant>,
+    #[serde(default)]
+    config: Vec<(String, String)>,
+    from: StartPosition,
+    max_attempts: u32,
+    backoff: Backoff,
+    #[serde(default)]
+    order: Order,
+    #[serde(default = "default_max_parked")]
+    max_parked: u32,
+    dlq: TopicName,
+    #[serde(default)]
+    idempotency: Idempotency,
+    #[serde(default = "default_window_ms")]
+    idempotency_window_ms: u64,
+    unrouted: Unrouted,
+    #[serde(default, skip_serializing_if = "HttpGrants::is_empty")]
+    http: HttpGrants,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    built_in: Option<BuiltIn>,
+}
+
+/// The settings of a deployment without a module, as they are stored and sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BuiltIn {
+    /// Those of a queue.
+    Queue {
+        /// The default lease duration, in milliseconds.
+        lease_ms: u64,
+    },
+    /// Those of a binding.
+    Binding(RecordConditions),
+    /// Those of a webhook.
+    Webhook(Box<WebhookSettings>),
+}
+
+fn default_max_parked() -> u32 {
+    DeliverySpec::MAX_PARKED
+}
+
+fn default_window_ms() -> u64 {
+    Idempotency::WINDOW_MS
+}
+
+impl From<DeploymentSpec> for StoredSpec {
+    fn from(spec: DeploymentSpec) -> Self {
+        let unused = || DeliverySpec::new(spec.placeholder_dlq.clone());
+        let DeliverySpec { from, max_attempts, backoff, order, max_parked, dlq } =
+            spec.delivery().cloned().unwrap_or_else(unused);
+        let consumer = spec.consumer();
+        Self {
+            world: spec.world(),
+            from,
+            max_attempts,
+            backoff,
+            order,
+            max_parked,
+            dlq,
+            idempotency: consumer.map(|consumer| consumer.idempotency.clone()).unwrap_or_default(),
+            idempotency_window_ms: consumer
+                .map_or(Idempotency::WINDOW_MS, |consumer| consumer.idempotency_window_ms),
+            unrouted: spec.unrouted().cloned().unwrap_or_default(),
+            http: spec.http().clone(),
+            built_in: match spec.kind {
+                DeploymentKind::Queue { lease_ms, .. } => Some(BuiltIn::Queue { lease_ms }),
+                DeploymentKind::Webhook { target, .. } => Some(BuiltIn::Webhook(target.into())),
+                DeploymentKind::Binding { conditions, .. } => Some(BuiltIn::Binding(conditions)),
+                DeploymentKind::Consumer(_)
+                | DeploymentKind::Router { .. }
+                | DeploymentKind::Filter => None,
+            },
+            on: spec.on,
+            out: spec.out,
+            config: spec.config,
+        }
+    }
+}
+
+impl TryFrom<StoredSpec> for DeploymentSpec {
+    type Error = InapplicableSetting;
+
+    fn try_from(stored: StoredSpec) -> Result<Self, InapplicableSetting> {
+        let StoredSpec { from, max_attempts, backoff, order, max_parked, dlq, .. } = stored;
+        let StoredSpec { idempotency, idempotency_window_ms, http, unrouted, .. } = stored;
+        let placeholder_dlq = dlq.clone();
+        let delivery = DeliverySpec { from, max_attempts, backoff, order, max_parked, dlq };
+        let kind = match (stored.world, stored.built_in) {
+            (World::Consumer, None) => DeploymentKind::Consumer(ConsumerSpec {
+                delivery,
+                idempotency,
+                idempotency_window_ms,
+                http,
+            }),
+            (World::Router, None) => DeploymentKind::Router { unrouted },
+            (World::Filter, None) => DeploymentKind::Filter,
+            (World::Queue, Some(BuiltIn::Queue { lease_ms })) => {
+                DeploymentKind::Queue { delivery, lease_ms }
+            }
+            (World::Webhook, Some(BuiltIn::Webhook(target))) => {
+                DeploymentKind::Webhook { delivery, target: *target }
+            }
+            (World::Binding, Some(BuiltIn::Binding(conditions))) => {
+                DeploymentKind::Binding { conditions, unrouted }
+            }
+            (world, _) => return Err(InapplicableSetting::BuiltIn(world)),
+        };
+        Ok(Self { on: stored.on, out: stored.out, config: stored.config, kind, placeholder_dlq })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn defaults(world: World) -> DeploymentSpec {
+        DeploymentSpec::new(&"d".parse().unwrap(), world)
+    }
+
+    #[test]
+    fn every_kind_round_trips() {
+        for world in World::ALL {
+            let stored = serde_json::to_value(defaults(world)).unwrap();
+            let read: DeploymentSpec = serde_json::from_value(stored.clone()).unwrap();
+            assert_eq!(read, defaults(world));
+            assert_eq!(serde_json::to_value(read).unwrap(), stored);
+        }
+    }
+
+    #[test]
+    fn settings_of_other_kinds_are_stored_with_their_defaults() {
+        let mut consumer = serde_json::to_value(defaults(World::Consumer)).unwrap();
+        assert_eq!((&consumer["dlq"], &consumer["unrouted"]), (&json!("d.dlq"), &json!("keep")));
+        consumer["world"] = json!("filter");
+        assert_eq!(serde_json::to_value(defaults(World::Filter)).unwrap(), consumer);
+    }
+
+    #[test]
+    fn built_in_settings_of_another_kind_are_rejected() {
+        let mut stored = serde_json::to_value(defaults(World::Queue)).unwrap();
+        stored["world"] = json!("webhook");
+        assert!(serde_json::from_value::<DeploymentSpec>(stored).is_err());
+    }
+}
