@@ -113,3 +113,21 @@ async fn an_identical_deploy_creates_no_version_and_does_not_resume() {
     assert_eq!((second.version, second.changed.len()), (2, 2));
     broker.running("c").await;
 }
+
+#[tokio::test]
+async fn a_rollback_recreates_deleted_output_and_dead_letter_topics() {
+    let component = guest(SCRIPTED).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 2).await;
+    let deploy = async |flags: &str| broker.deploy("c", World::Consumer, &component, flags).await;
+    deploy("--on in --out old --dlq old.dead").await;
+    deploy("--out new --dlq new.dead").await;
+    broker.run("topic delete old --yes").await.ok();
+    broker.run("topic delete old.dead --yes").await.ok();
+    broker.run("module rollback c").await.ok();
+    let admin = broker.admin().await;
+    for (topic, partitions) in [("old", 2), ("old.dead", 1)] {
+        let described = admin.topic(topic.parse().unwrap()).await.unwrap();
+        assert_eq!(described.partitions.len(), partitions, "{topic}");
+    }
+}

@@ -61,7 +61,7 @@ impl Deployments {
     }
 
     /// Activates an earlier version immediately; None is the one before the active one. A paused deployment
-    /// runs again.
+    /// runs again. Output and dead-letter topics that were deleted meanwhile are created.
     ///
     /// # Errors
     /// As for a deploy; [`Error::DeploymentRejected`] if the version is not kept.
@@ -138,6 +138,7 @@ impl Deployments {
             return Err(Error::UnknownTopic(missing.clone()));
         }
         let mut change = CatalogChange::default();
+        let created = self.create_missing(&target.settings, catalog, &mut change)?;
         let before = version(catalog, name, record.active_version)?;
         let records_before = self.end_version(name, record, catalog, on, &mut change);
         let active_version = to;
@@ -160,7 +161,7 @@ impl Deployments {
             version: to,
             digest: target.digest,
             start,
-            created: Vec::new(),
+            created,
             previous_version: Some(record.active_version),
             changed: difference(before, target),
         };
