@@ -183,7 +183,7 @@ async fn an_invalid_or_expensive_expression_is_rejected_or_aborted() {
         ("value.amount >", "1:"),
         ("valeu.amount > 3", "1:1: unknown name valeu"),
         ("value.map(x, x)", "map and filter are not available"),
-        (&many, "more than 3072 bytes"),
+        (&many, "must be at most 3072 bytes"),
     ] {
         let create = ["binding", "create", "b", "--on", "t", "--to", "u", "--where", expression];
         broker.logmill(&create).await.rejected(1, message);

@@ -228,7 +228,7 @@ async fn grants_are_checked_at_deploy() {
     for (flags, message) in [
         ("--allow-http https://a.com/", "use HOST or HOST:PORT"),
         ("--allow-http a.com --secret t=env:NO_SUCH", "the broker has no variable NO_SUCH"),
-        ("--allow-http a.com --secret t=file:/no/such", "no file /no/such"),
+        ("--allow-http a.com --secret t=file:/no/such", "file /no/such does not exist"),
         ("--allow-http a.com --secret t=hunter2", "use env:VARIABLE or file:PATH"),
     ] {
         let flags = format!("--on in {flags}");

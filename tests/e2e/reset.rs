@@ -58,7 +58,7 @@ async fn an_invalid_reset_is_rejected_with_the_reason() {
     broker.running("m").await;
     for (flags, code, message) in [
         ("m --to 0 --yes", 1, "specify the topic and the partition"),
-        ("m --to 7 --partition 0 --yes", 1, "offset out of range: 7"),
+        ("m --to 7 --partition 0 --yes", 1, "offset out of range: requested 7"),
         ("m --to earliest --topic other --yes", 1, "has no such lane"),
         ("m --to earliest --partition 9 --yes", 1, "has no such lane"),
         ("n --to earliest --yes", 1, "deployment n does not exist"),

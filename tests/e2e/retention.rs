@@ -112,7 +112,7 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     assert_eq!((lane.state, lane.cursor.0), (LaneState::Lost, 0));
     let reason = lane.waiting.as_deref().unwrap();
     assert!(
-        reason.contains("before 3") && reason.contains("module resume m --skip-lost"),
+        reason.contains("0 to 3 (exclusive)") && reason.contains("module resume m --skip-lost"),
         "{reason}"
     );
     let status = broker.run("status").await.ok().stdout;

@@ -72,7 +72,7 @@ async fn each_attempt_has_its_verdict_and_output_positions_after_a_kill() {
     let shown = broker.run("trace in 0 5").await.ok().stdout;
     assert!(shown.contains("m v1 attempt 2: dead-letter (error)"), "{shown}");
     assert!(shown.contains("wrote m.dlq/0@2"), "{shown}");
-    broker.run("trace in 0 7").await.rejected(1, "offset out of range: 7");
+    broker.run("trace in 0 7").await.rejected(1, "offset out of range: requested 7");
     broker
         .run("trace in 1 0")
         .await

@@ -628,6 +628,7 @@ fn unknown_request_parameters_are_rejected() {
     for request in &[
         alter(PolicyChange::default()),
         Request::ModuleState(ops::ModuleState(StateQuery::all(name("m")))),
+        Request::ModuleDeploy(ops::ModuleDeploy(Box::new(deploy_request()))),
     ] {
         assert!(
             Request::from_bytes(&cbor(&Misspelled { request, dryrun: true })).is_err(),
