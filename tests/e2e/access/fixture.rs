@@ -115,14 +115,16 @@ async fn add_tenant(broker: &Broker, tenant: &str) -> ModuleDigest {
     values.resize(60, format!("{payload} none"));
     broker.produce(&topic, &values).await;
     broker.described(&worker, |worker| worker.counts.dead_lettered == 10).await;
-    let second = DeployRequest::new(deployed.name, deployed.digest);
-    admin.deploy(DeployRequest { max_attempts: Some(2), ..second }).await.unwrap();
+    let digest = deployed.digest.unwrap();
+    let mut second = DeployRequest::new(deployed.name, digest);
+    second.patch.max_attempts = Some(2);
+    admin.deploy(second).await.unwrap();
     broker.settled(&worker).await;
     add_group(broker, &format!("{tenant}.readers"), &topic).await;
     broker.run(&format!("queue create {tenant}.jobs --on {tenant}.jobs")).await.ok();
     broker.produce(&format!("{tenant}.jobs"), &[&payload; 10]).await;
     admin.call(cron(&format!("{tenant}.yearly"), &topic, &payload)).await.unwrap();
-    deployed.digest
+    digest
 }
 
 /// Creates a group with an offset in a topic.

@@ -37,10 +37,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let partition = TopicPartition { topic: "acme.in".parse().unwrap(), partition: 0 };
     let edit =
         DeadLetterEdit { name: "acme.worker".parse().unwrap(), partition: 0, offset: Offset(2) };
-    let deploy = DeployRequest {
-        max_attempts: Some(3),
-        ..DeployRequest::new("acme.worker".parse().unwrap(), fixture.digest)
-    };
+    let mut deploy = DeployRequest::new("acme.worker".parse().unwrap(), fixture.digest);
+    deploy.patch.max_attempts = Some(3);
     let webhook = ops::TopicWebhook {
         topic: "acme.new".parse().unwrap(),
         webhook: Some((WebhookScheme::GitHub, Secret::new("secret"))),
