@@ -32,7 +32,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 18] = [
+const SUBJECTS: [(&str, &str); 19] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/engine/src/deployments/reset.rs", "module reset"),
@@ -50,6 +50,7 @@ const SUBJECTS: [(&str, &str); 18] = [
     ("broker/http/src/guard.rs", "serve"),
     ("broker/server/src/http_client/address.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
+    ("broker/model/src/deployment/patch.rs", "module deploy"),
     ("broker/wasm/src/budget.rs", "module deploy"),
 ];
 
