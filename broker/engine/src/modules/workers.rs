@@ -30,8 +30,32 @@ impl Workers {
     }
 }
 
+impl Drop for Workers {
+    /// Stops the threads even if the engine's startup failed or its shutdown timed out.
+    fn drop(&mut self) {
+        self.pool.close();
+        self.front_pool.close();
+    }
+}
+
 /// The memory budget for instances that lanes cache, in MiB.
 fn instances_mib_max() -> usize {
     let mib = (machine_memory::total_bytes() / INSTANCES_MEMORY_PART) >> 20;
     usize::try_from(mib).map_or(INSTANCES_MAX, |mib| mib.clamp(1, INSTANCES_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+
+    #[tokio::test]
+    async fn dropping_the_workers_closes_their_pools() {
+        let workers = Workers::start().unwrap();
+        let pools = [workers.pool.clone(), workers.front_pool.clone()];
+        drop(workers);
+        for pool in pools {
+            assert!(matches!(pool.run(None, || ()).await, Err(Error::ShuttingDown)));
+        }
+    }
 }
