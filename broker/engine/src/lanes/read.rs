@@ -62,7 +62,11 @@ impl Lane {
         for offset in due {
             let dead_letter = self.driver.dead_letter_of(offset);
             let position = dead_letter.unwrap_or_else(|| self.driver.source.position(offset));
-            if let Some(due) = batches.due.iter_mut().find(|due| covers(&due.stored, position)) {
+            if let Some(due) = batches
+                .due
+                .iter_mut()
+                .find(|due| covers(due.stored.partition, &due.stored.envelope, position))
+            {
                 due.records.insert(position.offset, offset);
                 continue;
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, PartitionId, Record, RecordBatch};
+use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch};
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
@@ -64,9 +64,13 @@ impl SourceReader {
 }
 
 /// Whether a position is within the offsets of a batch.
-pub(crate) fn covers(stored: &StoredBatch, position: RecordPosition) -> bool {
-    let offsets = stored.envelope.base_offset..stored.envelope.end_offset();
-    stored.partition == position.partition && offsets.contains(&position.offset)
+pub(crate) fn covers(
+    partition: PartitionId,
+    envelope: &Envelope,
+    position: RecordPosition,
+) -> bool {
+    let offsets = envelope.base_offset..envelope.end_offset();
+    partition == position.partition && offsets.contains(&position.offset)
 }
 
 /// Decodes the records of a batch, each with its offset.

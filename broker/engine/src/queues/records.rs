@@ -1,7 +1,7 @@
 //! Reads the records that a queue delivers, both new and redelivered.
 
 use logmill_log::StoredBatch;
-use logmill_model::{DeadLetter, Envelope, Offset, Record, Timestamp};
+use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, Timestamp};
 use logmill_state::internal::RecordPosition;
 
 use super::QueuedRecord;
@@ -11,7 +11,8 @@ use crate::lanes::source::{covers, decode};
 
 /// A batch that was read, with the offset of each record.
 pub(super) struct DecodedBatch {
-    stored: StoredBatch,
+    partition: PartitionId,
+    envelope: Envelope,
     records: Vec<(Offset, Record)>,
 }
 
@@ -38,11 +39,13 @@ impl QueueLane {
         loop {
             let next = self.driver.delivery.cursor().next;
             let position = self.driver.source.position(next);
-            if let Some(batch) =
-                self.new_batch.as_ref().filter(|batch| covers(&batch.stored, position))
+            if let Some(batch) = self
+                .new_batch
+                .as_ref()
+                .filter(|batch| covers(batch.partition, &batch.envelope, position))
             {
                 if let Some((offset, record)) = batch.first_from(next) {
-                    let Envelope { append_ts, hops, .. } = batch.stored.envelope;
+                    let Envelope { append_ts, hops, .. } = batch.envelope;
                     return Ok(Some(QueuedRecord {
                         offset: *offset,
                         append_ts,
@@ -54,7 +57,7 @@ impl QueueLane {
                     }));
                 }
                 // Compaction has removed its last records.
-                self.driver.delivery.skip_to(batch.stored.envelope.end_offset());
+                self.driver.delivery.skip_to(batch.envelope.end_offset());
                 continue;
             }
             if next >= self.driver.source.end() {
@@ -65,7 +68,7 @@ impl QueueLane {
                 continue;
             }
             let Some(batch) = self.read(position).await? else { return Ok(None) };
-            self.driver.delivery.skip_to(batch.stored.envelope.base_offset);
+            self.driver.delivery.skip_to(batch.envelope.base_offset);
             self.new_batch = Some(batch);
         }
     }
@@ -108,7 +111,7 @@ impl QueueLane {
     ) -> Result<Option<StoredRecord>, Error> {
         let position = place.unwrap_or_else(|| self.driver.source.position(offset));
         let offset = position.offset;
-        let has_record = |batch: &&DecodedBatch| covers(&batch.stored, position);
+        let has_record = |batch: &&DecodedBatch| covers(batch.partition, &batch.envelope, position);
         if ![&self.new_batch, &self.old_batch].into_iter().flatten().any(|batch| has_record(&batch))
         {
             self.old_batch = self.read(position).await?;
@@ -116,7 +119,7 @@ impl QueueLane {
         let batch = [&self.new_batch, &self.old_batch].into_iter().flatten().find(has_record);
         Ok(batch.and_then(|batch| {
             let (_, record) = batch.first_from(offset).filter(|(at, _)| *at == offset)?;
-            let Envelope { append_ts, hops, .. } = batch.stored.envelope;
+            let Envelope { append_ts, hops, .. } = batch.envelope;
             let record = record.clone();
             if place.is_none() {
                 return Some(StoredRecord { record, append_ts: Some(append_ts), hops });
@@ -129,6 +132,7 @@ impl QueueLane {
 
     async fn read(&self, position: RecordPosition) -> Result<Option<DecodedBatch>, Error> {
         let Some(stored) = self.driver.source.batch_at(position).await? else { return Ok(None) };
-        Ok(Some(DecodedBatch { records: decode(&stored)?, stored }))
+        let StoredBatch { partition, envelope, .. } = stored;
+        Ok(Some(DecodedBatch { partition, envelope, records: decode(&stored)? }))
     }
 }
