@@ -19,7 +19,7 @@ use crate::{World, parse_bytes, parse_ms};
 #[serde(deny_unknown_fields)]
 struct ProjectFile {
     name: Option<String>,
-    world: Option<World>,
+    world: Option<Parsed<World>>,
     build: Option<String>,
     component: Option<PathBuf>,
     input: Option<Input>,
@@ -35,7 +35,7 @@ struct ProjectFile {
 #[serde(deny_unknown_fields)]
 struct ModuleTable {
     name: String,
-    world: Option<World>,
+    world: Option<Parsed<World>>,
     path: PathBuf,
     build: Option<String>,
     component: Option<PathBuf>,
@@ -162,7 +162,7 @@ impl ModuleTable {
         Ok(Module {
             has_project_file: true,
             name,
-            world: self.world,
+            world: self.world.map(|world| world.0),
             source,
             paused: self.deploy.paused,
             deploy: self.deploy.into(),
