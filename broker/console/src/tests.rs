@@ -97,6 +97,11 @@ fn respond(request: &Request) -> Value {
             json!({"letters": [{"offset": 0, "status": "open", "reason": "rejected",
                 "source": {"topic": "in", "partition": 0, "offset": 2}}]}),
         ),
+        R::ModuleRollback(_) => (
+            "deployed",
+            json!({"name": "triage", "version": 1, "digest": "07".repeat(32), "start": []}),
+        ),
+        R::ModuleLimits(_) => ("limits", json!({"memory_bytes": 64 << 20, "deadline_ms": 1000})),
         R::DlqRedrive(_) | R::DlqPurge(_) => ("marked", json!({"marked": 1, "not_open": 0})),
         R::Trace(_) => (
             "trace",
