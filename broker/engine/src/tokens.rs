@@ -190,6 +190,11 @@ impl Tokens {
         self.grant(token.token.hash.as_ref()).is_some_and(|current| current.token == token.token)
     }
 
+    /// Whether the secret of a token is still accepted, possibly with other rights.
+    pub fn accepts_secret(&self, token: &Token) -> bool {
+        self.grant(token.token.hash.as_ref()).is_some()
+    }
+
     /// Waits until a token was revoked or replaced, or has expired.
     pub async fn token_invalidated(&self, grant: &Token) {
         let mut changes = self.db.views.watch(PartitionId::TOKENS);

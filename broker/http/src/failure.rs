@@ -109,6 +109,7 @@ fn status_for(code: ErrorCode) -> StatusCode {
         }
         E::Overloaded
         | E::ShuttingDown
+        | E::RightsChanged
         | E::RouterNotReady
         | E::FilterNotReady
         | E::NotOwner

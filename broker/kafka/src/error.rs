@@ -77,6 +77,7 @@ pub(crate) fn code(fault: Fault) -> i16 {
         E::Unauthenticated
         | E::Overloaded
         | E::ShuttingDown
+        | E::RightsChanged
         | E::Unknown
         | E::DiskFull
         | E::TopicFull

@@ -206,7 +206,9 @@ impl Credential {
         match self {
             // A stopping shard's copy of the tokens is no longer updated.
             Self::Token(_) if home.is_stopping() => Err(Fault::shutting_down()),
-            Self::Token(token) if !home.engine.tokens().is_valid(token) => Err(revoked()),
+            Self::Token(token) if !home.engine.tokens().is_valid(token) => {
+                Err(self.invalidated(home))
+            }
             // A connection outlives the broker that issued its operator token.
             Self::Operator(_) | Self::Token(_) | Self::Signature(_) => Ok(()),
         }
@@ -221,13 +223,14 @@ impl Credential {
             Self::Token(token) => home.engine.tokens().token_invalidated(token).await,
             Self::Signature(_) => std::future::pending().await,
         }
-        revoked()
+        self.invalidated(home)
     }
-}
 
-fn revoked() -> Fault {
-    Fault::new(
-        ErrorCode::Unauthenticated,
-        "this token was revoked or altered, or has expired; reconnect",
-    )
+    /// Clients retry if their token was only altered, and then have its new rights.
+    fn invalidated(&self, home: &Shard) -> Fault {
+        if matches!(self, Self::Token(token) if home.engine.tokens().accepts_secret(token)) {
+            return Fault::new(ErrorCode::RightsChanged, "this token was altered");
+        }
+        Fault::new(ErrorCode::Unauthenticated, "this token was revoked or has expired")
+    }
 }

@@ -166,6 +166,7 @@ impl From<Fault> for Error {
             | E::ConfirmationRequired => Kind::BadParameter,
             E::Overloaded
             | E::ShuttingDown
+            | E::RightsChanged
             | E::DiskFull
             | E::TopicFull
             | E::RouterNotReady

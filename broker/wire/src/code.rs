@@ -151,6 +151,8 @@ codes! {
     GroupInUse = 50 "group in use" no_retry no_effect;
     /// A quota of the token does not allow the change.
     QuotaExceeded = 51 "quota exceeded" no_retry no_effect;
+    /// The token is still valid, but has other rights than when the client authenticated.
+    RightsChanged = 52 "rights changed" retry no_effect;
 }
 
 impl ErrorCode {

@@ -184,12 +184,16 @@ impl Error {
     }
 
     /// Whether a new connection may help: this one was lost or could not be made, the broker was
-    /// shutting down, or the shard had no owner, before the request had any effect.
+    /// shutting down, the shard had no owner or the token was altered, before the request had any
+    /// effect.
     pub(crate) fn is_connection_error(&self) -> bool {
         match self {
             Self::Disconnected { .. } | Self::Connect { .. } => self.is_retryable(),
             Self::Rejected { code, no_side_effects, .. } => {
-                matches!(code, ErrorCode::ShuttingDown | ErrorCode::NotOwner) && *no_side_effects
+                matches!(
+                    code,
+                    ErrorCode::ShuttingDown | ErrorCode::NotOwner | ErrorCode::RightsChanged
+                ) && *no_side_effects
             }
             _ => false,
         }

@@ -15,8 +15,13 @@ async fn opened(broker: &Connector, operation: &str, protocol: &str, count: u64)
     until(&series, async || (metric(broker, &series).await >= count).then_some(())).await;
 }
 
-/// Opens every kind of handle on the topic `t`, and checks that the command closes it. Returns the token.
-async fn open_handles_are_closed_by(broker: &Broker, command: &str) -> Connector {
+/// Opens every kind of handle on the topic `t`, and checks that the command closes it. The long polls of
+/// HTTP and SQS must end with these statuses. Returns the token.
+async fn open_handles_are_closed_by(
+    broker: &Broker,
+    command: &str,
+    statuses: [u16; 2],
+) -> Connector {
     broker.run("queue create q --on t").await.ok();
     let app = broker.with_token("app", "--allow produce --allow consume").await;
     let client = app.client().await;
@@ -40,7 +45,7 @@ async fn open_handles_are_closed_by(broker: &Broker, command: &str) -> Connector
         admin.poll_queue(QueuePoll { wait_ms: 20_000, ..QueuePoll::new("q".parse().unwrap()) }),
         change,
     );
-    assert_eq!((read.status, received.status), (401, 403), "{read:?} {received:?}");
+    assert_eq!([read.status, received.status], statuses, "{read:?} {received:?}");
     assert!(kafka.receive().await.is_none());
     broker.produce("t", &["hidden"]).await;
     let next = within("the subscription ends", subscriber.next()).await.unwrap();
@@ -48,7 +53,10 @@ async fn open_handles_are_closed_by(broker: &Broker, command: &str) -> Connector
     for error in [polled.unwrap_err(), next.unwrap_err(), within("an ack", sent).await.unwrap_err()]
     {
         assert!(
-            matches!(error.code(), Some(ErrorCode::Unauthenticated | ErrorCode::Forbidden)),
+            matches!(
+                error.code(),
+                Some(ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::RightsChanged)
+            ),
             "{error}"
         );
     }
@@ -58,7 +66,8 @@ async fn open_handles_are_closed_by(broker: &Broker, command: &str) -> Connector
 
 #[tokio::test]
 async fn revoking_a_token_closes_its_handles() {
-    open_handles_are_closed_by(&Broker::start(PROGRAM).await, "token revoke app --yes").await;
+    open_handles_are_closed_by(&Broker::start(PROGRAM).await, "token revoke app --yes", [401, 403])
+        .await;
 }
 
 #[tokio::test]
@@ -66,10 +75,25 @@ async fn narrowing_a_token_closes_its_handles_and_keeps_its_secret() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("kept", 1).await;
     let command = "token alter app --grant produce:topic:kept --yes";
-    let app = open_handles_are_closed_by(&broker, command).await;
+    let app = open_handles_are_closed_by(&broker, command, [503, 503]).await;
     for (topic, expected) in [("kept", "ok"), ("t", "forbidden")] {
         assert_eq!(Request::produce(topic).send(&app, app.token()).await.status, expected);
     }
+}
+
+#[tokio::test]
+async fn a_subscriber_continues_after_its_token_is_altered() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let app = broker.with_token("app", "--allow consume --topic t").await;
+    let client = app.client().await;
+    let mut subscriber =
+        client.subscribe(SubscribeOptions::new("t".parse().unwrap())).await.unwrap();
+    let altered =
+        broker.run("token alter app --allow consume --max-deployments 2 --yes").await.ok();
+    assert!(altered.stdout.contains("consume:topic:*; quotas: 2 deployments"), "{altered}");
+    broker.produce("t", &["later"]).await;
+    within("a record", subscriber.next()).await.unwrap().unwrap();
 }
 
 #[tokio::test]

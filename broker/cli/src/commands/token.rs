@@ -1,8 +1,8 @@
-//! `logmill token`: creates, lists and revokes tokens.
+//! `logmill token`: creates, alters, lists and revokes tokens.
 
 use std::num::NonZeroU64;
 
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
 use itertools::Itertools as _;
 use logmill_client::ops;
 use logmill_model::{Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern};
@@ -12,7 +12,7 @@ use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time, parse_bytes, parse_ms};
 use crate::{Result, Session, usage};
 
-/// Create, list and revoke access tokens
+/// Create, alter, list and revoke access tokens
 ///
 /// A client connects with a token in LOGMILL_TOKEN and the broker's address in
 /// LOGMILL_CONNECT=quic://HOST:PORT; a connection file contains its own token. Kafka clients send
@@ -70,9 +70,10 @@ pub(crate) enum Commands {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("granted").args(["allow", "grant"]).required(true).multiple(true)))]
 pub(crate) struct RightsFlags {
     /// Right on the topics of --topic: produce, consume, deploy or admin (all of them); may be repeated
-    #[arg(long, value_name = "RIGHT", required_unless_present = "grant")]
+    #[arg(long, value_name = "RIGHT")]
     allow: Vec<Right>,
     /// Topic pattern for --allow; * matches any text [default: *]
     #[arg(long, value_name = "PATTERN", requires = "allow")]
@@ -114,16 +115,23 @@ impl From<RightsFlags> for Rights {
     }
 }
 
-fn row(token: &TokenDescription) -> Vec<String> {
-    let Rights { allow, topic, grants, quotas } = &token.rights;
+fn format_grants(Rights { allow, topic, grants, .. }: &Rights) -> String {
     let allowed = allow.iter().map(|right| format!("{right}:topic:{topic}"));
-    let grants = allowed.chain(grants.iter().map(Grant::to_string)).join(" ");
+    allowed.chain(grants.iter().map(Grant::to_string)).join(" ")
+}
+
+fn format_quotas(quotas: &Quotas) -> String {
     let quotas = [
         quotas.bytes_per_second.map(|bytes| format!("{}/s", format_bytes(bytes.get()))),
         quotas.deployments.map(|count| counted(count, "deployment")),
         quotas.module_memory_bytes.map(|bytes| format!("{} of module memory", format_bytes(bytes))),
     ];
-    let quotas = quotas.iter().flatten().join(", ");
+    quotas.iter().flatten().join(", ")
+}
+
+fn row(token: &TokenDescription) -> Vec<String> {
+    let grants = format_grants(&token.rights);
+    let quotas = format_quotas(&token.rights.quotas);
     let expires = token.expires_ts.map_or_else(|| "never".to_owned(), format_time);
     row![token.name, grants, format_time(token.created_ts), expires, quotas]
 }
@@ -152,9 +160,15 @@ impl Commands {
                     "replace all grants and quotas of token {name} and disconnect its clients"
                 ))?;
                 let alter = ops::TokenAlter { name: name.clone(), rights: rights.into() };
+                let grants = format_grants(&alter.rights);
+                let quotas = format_quotas(&alter.rights.quotas);
+                let quotas = if quotas.is_empty() { "none" } else { &quotas };
                 session.admin().await?.call(alter).await?;
                 let altered = serde_json::json!({"altered": name});
-                session.output.show(&altered, format_args!("altered token {name}"))
+                session.output.show(
+                    &altered,
+                    format_args!("altered token {name}; grants: {grants}; quotas: {quotas}"),
+                )
             }
             Self::Ls => {
                 let tokens = session.admin().await?.tokens().await?;
