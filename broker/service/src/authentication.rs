@@ -111,7 +111,7 @@ impl Peer {
                 return Ok(Caller::new(self, shard, Credential::Token(token)));
             }
             if shard.engine.require_first_shard().is_ok() || Instant::now() >= deadline {
-                let text = "unknown token; use the one in the broker's connection.json, or ask its operator";
+                let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
                 return Err(self.unauthenticated(shard, text));
             }
             sleep(limits::TOKEN_WAIT / 10).await;

@@ -149,7 +149,7 @@ pub enum Error {
     GroupInUse(GroupName),
     /// The client's token lacks a right. Nothing was changed.
     #[error(
-        "token {token} lacks the {right} right on {resource}; list each token's rights with `logmill token ls`"
+        "token {token} lacks the {right} right on {resource}; an administrator can grant it with `logmill token alter`"
     )]
     Forbidden {
         /// The token's name.
