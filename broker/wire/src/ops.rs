@@ -149,7 +149,8 @@ operations! {
         pub deadline_ms: Option<u64>,
         /// Limit on the module state of a lane, in bytes; absent keeps it.
         pub max_state_bytes: Option<u64>,
-    } -> logmill_model::ModuleLimits, Admin;
+    } -> logmill_model::ModuleLimits, Admin,
+        unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
     /// Traces a record.

@@ -53,6 +53,22 @@ async fn the_audit_log_survives_a_crash_and_is_filtered_by_principal_and_time() 
 }
 
 #[tokio::test]
+async fn entries_have_the_grants_of_deployments_and_tokens() {
+    let broker = Broker::start(PROGRAM).await;
+    let flags = "--on in --allow-http 127.0.0.1:9 --allow-private";
+    broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;
+    broker.run("module limits m").await.ok();
+    broker.with_token("app", "--grant produce:topic:in").await;
+    let entries = audit_entries(&broker).await;
+    let [deploy, token] = &entries[..] else { panic!("{entries:?}") };
+    assert!(
+        deploy.detail.contains(r#"allow_http=["127.0.0.1:9"] allow_private=true"#),
+        "{deploy:?}"
+    );
+    assert!(token.detail.contains("grants=") && !token.detail.contains('*'), "{token:?}");
+}
+
+#[tokio::test]
 async fn the_audit_log_holds_no_secrets_or_payloads() {
     let broker = Broker::start(PROGRAM).await;
     let file = broker.data().path().join("secret");

@@ -1,9 +1,9 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
 use logmill_engine::{Error, NewToken, Principal};
-use logmill_model::{Secret, TokenName};
+use logmill_model::{Rights, Secret, TokenName};
 use logmill_wire::ops;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
 use super::{Result, list, parameters};
@@ -83,7 +83,7 @@ impl Handler for ops::TokenCreate {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        token_parameters(json!(self), &self.rights)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -119,7 +119,7 @@ impl Handler for ops::TokenAlter {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        token_parameters(json!(self), &self.rights)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -149,4 +149,13 @@ impl Handler for ops::TokenRevoke {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().tokens().revoke(&self.name).await
     }
+}
+
+/// Omits `topic` if it grants nothing: its default `*` would suggest an unrestricted token.
+fn token_parameters(mut request: Value, rights: &Rights) -> String {
+    if rights.allow.is_empty() {
+        request["allow"] = Value::Null;
+        request["topic"] = Value::Null;
+    }
+    parameters([request])
 }

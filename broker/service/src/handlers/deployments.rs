@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_engine::Error;
-use logmill_model::{LimitsChange, ModuleDescription, Right};
+use logmill_model::{DeploymentPatch, LimitsChange, ModuleDescription, Right};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
-use logmill_wire::ops;
+use logmill_wire::{DeployRequest, ops};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -40,7 +40,16 @@ impl Handler for ops::ModuleDeploy {
     }
 
     fn detail(&self) -> String {
-        parameters([json!({"world": self.0.world, "digest": self.0.digest, "on": self.0.patch.on})])
+        let DeployRequest { world, digest, patch, paused, confirmed, .. } = &*self.0;
+        // The configuration and a webhook's URL may hold credentials.
+        let mut patch = DeploymentPatch { config: None, built_in: None, ..patch.clone() };
+        let secrets =
+            patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
+        let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
+        let flags =
+            json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
+        // Long details are truncated, so the most sensitive parameters come first.
+        parameters([json!({"world": world, "digest": digest}), flags, grants, json!(patch)])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
