@@ -81,3 +81,17 @@ async fn a_restricted_token_cannot_lift_its_restrictions() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_trace_shows_only_granted_deployments() {
+    let broker = Broker::start(PROGRAM).await;
+    for queue in ["app.jobs", "ops.archive"] {
+        broker.run(&format!("queue create {queue} --on t")).await.ok();
+    }
+    broker.produce("t", &["a"]).await;
+    let app = broker
+        .with_token("app", "--allow consume --topic t --grant consume:deployment:app.*")
+        .await;
+    let trace = app.run("trace t/0@0").await.ok().stdout;
+    assert!(trace.contains("app.jobs") && !trace.contains("ops.archive"), "{trace}");
+}
