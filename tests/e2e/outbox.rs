@@ -265,3 +265,16 @@ async fn traces_and_replays_show_the_requests_of_a_module() {
     assert_eq!(received[1].target, "POST /charge?v2");
     assert_ne!(received[0].key(), received[1].key());
 }
+
+#[tokio::test]
+async fn rotating_repairs_a_webhook_whose_secrets_key_is_lost() {
+    let receiver = Receiver::start(|_, _| Reply::Status(200, "", String::new())).await;
+    let broker = Broker::start(PROGRAM).await;
+    webhook(&broker, &receiver, "").await;
+    let data = broker.kill().await;
+    std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.run("webhook rotate w").await.ok();
+    broker.produce("in", &["sent"]).await;
+    broker.described("w", |webhook| webhook.counts.done == 1).await;
+}

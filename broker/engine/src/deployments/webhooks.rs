@@ -78,7 +78,11 @@ impl Deployments {
             .keys
             .into_iter()
             .map(|key| WebhookKey { until: key.until.or(Some(until)), ..key });
-        let previous: Vec<_> = previous.filter(|key| key.until > Some(now)).collect();
+        // A secret whose key file is lost can sign nothing, and would keep the webhook from starting.
+        let is_readable =
+            |key: &WebhookKey| self.secrets.unseal(&purpose(&name), &key.secret).is_ok();
+        let previous: Vec<_> =
+            previous.filter(|key| key.until > Some(now) && is_readable(key)).collect();
         if previous.len() >= WEBHOOK_KEYS_MAX {
             let what = format!(
                 "{name} has {WEBHOOK_KEYS_MAX} valid secrets; rotate it when the oldest has expired"
