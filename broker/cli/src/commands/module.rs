@@ -71,7 +71,8 @@ pub(crate) enum Commands {
     },
     /// Activate an earlier version immediately
     ///
-    /// It continues from the active version's cursors. A paused deployment is resumed.
+    /// It continues from the active version's cursors. A paused deployment is resumed. Limits are
+    /// not versioned: change them with `logmill module limits`.
     #[command(
         after_help = "Example:\n  logmill module rollback triage\n  logmill module rollback triage --to 2"
     )]
