@@ -54,7 +54,7 @@ pub(crate) async fn write(to: &Path) {
     life.end().await;
 
     let life = Life::begin(stopped.path()).await;
-    let torn = files(stopped.path()).into_iter().filter(|it| ends_with(it, ".torn"));
+    let torn = files(stopped.path()).into_iter().filter(|path| ends_with(path, ".torn"));
     assert!(torn.count() > 0, "something was torn");
     life.put("plain", 0, &[record("k", "after a kill")]).await;
     for value in ["third", "this rots", "fifth"] {
@@ -232,42 +232,44 @@ impl Life {
     }
 
     async fn deploy_modules(&self, component: Bytes) {
-        let earliest = |it: &mut DeployRequest| it.patch.from = Some(StartPosition::Earliest);
+        let earliest =
+            |request: &mut DeployRequest| request.patch.from = Some(StartPosition::Earliest);
         let consumer = World::Consumer;
         let work = async |name: &str, on: &[&str], more: fn(&mut DeployRequest)| {
-            let settings = |it: &mut DeployRequest| {
-                earliest(it);
-                more(it);
+            let settings = |request: &mut DeployRequest| {
+                earliest(request);
+                more(request);
             };
             self.deploy(name, consumer, on, &["main=out"], settings, &component).await;
         };
-        work("worker", &["in"], |it| it.patch.backoff = Some(Backoff::List(vec![5, 1]))).await;
+        work("worker", &["in"], |request| request.patch.backoff = Some(Backoff::List(vec![5, 1])))
+            .await;
         let values = ["0 done", "1 drop", "2 flaky 2", "3 fail", "4 done 2"];
         self.put("in", 0, &values.map(|value| record("k", value))).await;
         self.settled("worker").await;
-        let tagged = |it: &mut DeployRequest| {
-            it.patch.config = Some(vec![("tag".to_owned(), "again".to_owned())]);
-            it.patch.max_attempts = Some(2);
+        let tagged = |request: &mut DeployRequest| {
+            request.patch.config = Some(vec![("tag".to_owned(), "again".to_owned())]);
+            request.patch.max_attempts = Some(2);
         };
         self.deploy("worker", consumer, &["in"], &["out"], tagged, &component).await;
         self.put("in", 1, &["5 done", "6 fail", "7 reject"].map(|value| record("k", value))).await;
         self.settled("worker").await;
 
-        work("gone", &["in"], |it| it.paused = true).await;
+        work("gone", &["in"], |request| request.paused = true).await;
         self.admin.delete_deployment("gone".parse().unwrap()).await.unwrap();
-        work("patient", &["slow"], |it| {
-            it.patch.backoff = Some(Backoff::List(vec![3000, 1]));
-            it.patch.max_attempts = Some(3);
+        work("patient", &["slow"], |request| {
+            request.patch.backoff = Some(Backoff::List(vec![3000, 1]));
+            request.patch.max_attempts = Some(3);
         })
         .await;
         self.put("slow", 0, &["0 fail", "1 done"].map(|value| record("k", value))).await;
-        self.counted("patient", |it| it.errors == 1).await;
+        self.counted("patient", |counts| counts.errors == 1).await;
         self.admin.pause("patient".parse().unwrap()).await.unwrap();
-        self.counted("patient", |it| it.errors == 1).await;
+        self.counted("patient", |counts| counts.errors == 1).await;
 
         self.deploy("router", World::Router, &["routed"], &["elsewhere"], |_| (), &component).await;
-        let keep = |it: &mut DeployRequest| {
-            it.patch.config = Some(vec![("keep".to_owned(), "elsewhere".to_owned())]);
+        let keep = |request: &mut DeployRequest| {
+            request.patch.config = Some(vec![("keep".to_owned(), "elsewhere".to_owned())]);
         };
         self.deploy("filter", World::Filter, &["routed"], &[], keep, &component).await;
         let values = ["0 to elsewhere", "1 none"].map(|value| record("k", value));
@@ -279,7 +281,7 @@ impl Life {
             (!read.is_empty()).then_some(())
         })
         .await;
-        work("lagging", &["short"], |it| it.paused = true).await;
+        work("lagging", &["short"], |request| request.paused = true).await;
         self.lose_records("lagging", "short").await;
     }
 
@@ -322,7 +324,7 @@ impl Life {
         self.admin.delete_topic("deleted".parse().unwrap()).await.unwrap();
         self.set_keys(60..200).await;
         let mut stats = self.server.engine().watch_cleaner();
-        stats.wait_for(|it| it.segments > 0 && it.files_removed > 5).await.unwrap();
+        stats.wait_for(|stats| stats.segments > 0 && stats.files_removed > 5).await.unwrap();
     }
 
     async fn settled(&self, name: &str) {
@@ -398,8 +400,8 @@ fn flip(data: &Path, bytes: &[u8]) {
 
 /// Removes the second half of the newest entry, like a power cut.
 fn tear_last_entry(data: &Path) {
-    let files = files(&data.join("journal")).into_iter().filter(|it| ends_with(it, ".journal"));
-    let path = files.max_by_key(|it| (epoch(it), it.clone())).unwrap();
+    let files = files(&data.join("journal")).into_iter().filter(|path| ends_with(path, ".journal"));
+    let path = files.max_by_key(|path| (epoch(path), path.clone())).unwrap();
     let mut file = std::fs::read(&path).unwrap();
     let mut at = 4096;
     let mut last = None;
