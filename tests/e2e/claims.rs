@@ -245,7 +245,7 @@ async fn a_redeploy_keeps_claims_and_a_delete_removes_them() {
     for (flags, number) in [
         ("--on in --on more", 1),
         ("--on more --idempotency-window 2h", 2),
-        ("--on in --on more --idempotency-window 10m", 3),
+        ("--on in --on more --idempotency-window 10m --yes", 3),
     ] {
         broker.deploy("r", World::Consumer, &component, flags).await;
         produce(&broker, "more", 0, &numbered(0..10, "echo")).await;

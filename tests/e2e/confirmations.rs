@@ -141,3 +141,42 @@ async fn receiving_through_sqs_skips_lost_records_only_on_topics_that_sqs_create
         assert_eq!(broker.describe(queue).await.lanes[0].state == LaneState::Lost, stays_halted);
     }
 }
+
+#[tokio::test]
+async fn expiring_a_backlog_or_shortening_a_dedupe_window_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --dedupe-window 1h").await.ok();
+    broker.produce("t", &["a"]).await;
+    broker.run("queue create q --on t").await.ok();
+    for (flags, consequence) in [
+        ("--ttl 1ms", "drop the unprocessed records of topic t"),
+        ("--dedupe-window 1m", "forget its older keys"),
+        ("--dedupe-window off", "forget its older keys"),
+    ] {
+        broker.run(&format!("topic alter t {flags}")).await.rejected(2, consequence);
+    }
+    for flags in ["--dedupe-window 2h", "--ttl 1h", "--ttl 1ms --on-expired dead-letter"] {
+        broker.run(&format!("topic alter t {flags}")).await.ok();
+    }
+    broker.run("topic alter t --on-expired drop").await.rejected(2, "drop the unprocessed records");
+}
+
+#[tokio::test]
+async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let module = guest("scripted").await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out --idempotency key").await;
+    for (key, value) in [("a", "1 done"), ("b", "2 reject")] {
+        broker.logmill(&["produce", "in", value, "--key", key]).await.ok();
+    }
+    broker.settled("m").await;
+    for (flags, consequence) in [
+        ("--idempotency-window 1h", "forget its older keys"),
+        ("--dlq other", "leave open dead letters (1)"),
+    ] {
+        broker.try_deploy("m", World::Consumer, &module, flags).await.rejected(2, consequence);
+    }
+    broker.deploy("m", World::Consumer, &module, "--idempotency-window 7d").await;
+    broker.run("module rollback m").await.rejected(2, "forget its older keys");
+    broker.deploy("m", World::Consumer, &module, "--idempotency-window 1h --dlq other --yes").await;
+}

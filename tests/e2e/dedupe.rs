@@ -33,12 +33,12 @@ async fn a_key_is_deduplicated_across_kills_until_its_window_expires() {
     }
     assert_eq!(broker.values("t").await.len(), 3);
     // Shortening the window frees older keys.
-    broker.run("topic alter t --dedupe-window 100ms").await.ok();
+    broker.run("topic alter t --dedupe-window 100ms --yes").await.ok();
     let delay = tokio::time::timeout(Duration::from_millis(150), std::future::pending::<()>());
     assert!(delay.await.is_err());
     assert!(!produce(&broker, "fourth", "a").await.2);
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    broker.run("topic alter t --dedupe-window off").await.ok();
+    broker.run("topic alter t --dedupe-window off --yes").await.ok();
     assert!(!produce(&broker, "fifth", "a").await.2);
     assert_eq!(broker.values("t").await.len(), 5);
     let args = ["topic", "alter", "t", "--dedupe-window", "5m", "--compact"];

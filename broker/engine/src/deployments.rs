@@ -133,8 +133,7 @@ impl Deployments {
         if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
-        let deployed = match self.prepare_sources(name, &plan.settings.on, request.confirmed).await
-        {
+        let deployed = match self.prepare_version(name, &plan.settings, request.confirmed).await {
             Ok(()) => self.commit_deploy(request, &plan).await,
             Err(error) => Err(error),
         };

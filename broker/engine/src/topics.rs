@@ -10,7 +10,7 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, PolicyChange, ShardId, TopicName, TopicPolicy, limits,
+    CommitClass, DeploymentName, OnExpired, PolicyChange, ShardId, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -127,10 +127,38 @@ impl Topics {
             0 if policy.compact && !topic.policy.compact && has_records => {
                 format!("delete all but the latest record of each key in topic {name}")
             }
+            0 if has_records && policy.dedupe_window_ms < topic.policy.dedupe_window_ms => {
+                format!("shorten the dedupe window of topic {name} and forget its older keys")
+            }
+            0 if self.drops_backlog(&topic, &policy).await => {
+                format!("drop the unprocessed records of topic {name} that are older than the ttl")
+            }
             0 => return Ok(()),
             records => format!("delete the oldest records of topic {name} ({records})"),
         };
         Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+    }
+
+    /// Whether a deployment would drop an unprocessed record as expired only under the new policy.
+    async fn drops_backlog(&self, topic: &TopicRecord, policy: &TopicPolicy) -> bool {
+        let drops_after =
+            |policy: &TopicPolicy| policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop);
+        let before = drops_after(&topic.policy).unwrap_or(u64::MAX);
+        let Some(ttl_ms) = drops_after(policy).filter(|ttl_ms| *ttl_ms < before) else {
+            return false;
+        };
+        let catalog = self.db.views.catalog();
+        let lanes = catalog.deployments().flat_map(|(_, record)| self.db.views.lanes_of(record.id));
+        let lanes: Vec<_> = lanes.filter(|(lane, _)| lane.source.topic == topic.id).collect();
+        for (lane, cursor) in lanes {
+            if self.db.lag(lane, &cursor) > 0
+                && let Some(oldest) = self.db.append_time(lane.source, cursor.low_watermark()).await
+                && oldest.ms_until(self.db.now()) >= ttl_ms
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Deletes a topic and its records.

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentId, DeploymentName, LaneId, PartitionId, Record, TopicName,
+    CommitClass, DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, Record,
+    TopicName,
 };
 use logmill_state::views::batches::batches;
 use logmill_state::views::keyed_state::SharedKeyedState;
@@ -15,30 +16,61 @@ use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
 
 impl Deployments {
-    /// Prepares a stopped deployment for a version that reads `sources`. Unless it is `confirmed`, fails
-    /// if a lane with module state or unprocessed records would be removed.
-    pub(super) async fn prepare_sources(
+    /// Prepares a stopped deployment for a version with these settings. Unless it is `confirmed`,
+    /// fails if the change would lose state, records, claims or dead letters.
+    pub(super) async fn prepare_version(
         &self,
         name: &DeploymentName,
-        sources: &[TopicName],
+        settings: &DeploymentSpec,
         confirmed: bool,
     ) -> Result<(), Error> {
         self.clear_state(name).await?;
         let catalog = self.db.views.catalog();
-        let Some(record) = catalog.deployment(name).filter(|_| !confirmed) else { return Ok(()) };
+        let active = catalog.deployment(name).zip(catalog.active_version(name));
+        let Some((record, active)) = active.filter(|_| !confirmed) else { return Ok(()) };
+        let mut losses = Vec::from_iter(self.source_loss(name, record.id, &settings.on).await?);
+        let window = |settings: &DeploymentSpec| Some(settings.consumer()?.idempotency_window_ms);
+        let claims = PartitionId::claims_of(record.id);
+        if window(settings) < window(&active.settings)
+            && claims.is_some_and(|claims| !self.db.log.ends(claims).is_empty())
+        {
+            losses.push(format!(
+                "shorten the idempotency window of {name} and forget its older keys, which a rollback does not undo"
+            ));
+        }
+        if let Some(dlq) = active.settings.dlq().filter(|dlq| Some(*dlq) != settings.dlq())
+            && let open @ 1.. = self.dead_letters.count_open_in(&catalog, dlq)
+        {
+            losses.push(format!(
+                "leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"
+            ));
+        }
+        if losses.is_empty() {
+            return Ok(());
+        }
+        Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+    }
+
+    /// Describes the module state and unprocessed records of the lanes that do not read `sources`.
+    async fn source_loss(
+        &self,
+        name: &DeploymentName,
+        id: DeploymentId,
+        sources: &[TopicName],
+    ) -> Result<Option<String>, Error> {
+        let catalog = self.db.views.catalog();
         let mut removed = BTreeSet::new();
         let mut state_bytes = 0;
         let mut lag = 0;
-        for (lane, cursor) in self.db.views.lanes_of(record.id) {
+        for (lane, cursor) in self.db.views.lanes_of(id) {
             let topic = catalog.topic_name(lane.source.topic);
             let Some(topic) = topic.filter(|topic| !sources.contains(topic)) else { continue };
             removed.insert(topic.as_str());
-            state_bytes +=
-                self.deployment_store(name, record.id).await?.lane(lane.source).read().bytes();
+            state_bytes += self.deployment_store(name, id).await?.lane(lane.source).read().bytes();
             lag += self.db.lag(lane, &cursor);
         }
         let loss = match (state_bytes, lag) {
-            (0, 0) => return Ok(()),
+            (0, 0) => return Ok(None),
             (0, _) => format!("abandon its unprocessed records ({lag})"),
             (_, 0) => format!("delete its module state ({state_bytes} bytes)"),
             _ => format!(
@@ -46,10 +78,9 @@ impl Deployments {
             ),
         };
         let removed = Vec::from_iter(removed).join(", ");
-        let consequence = format!(
+        Ok(Some(format!(
             "remove the source {removed} from {name} and {loss}, which a rollback does not undo"
-        );
-        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+        )))
     }
 
     /// Deletes the state of a deployment's removed lanes. Must run before lanes are created: a new lane of the

@@ -197,6 +197,8 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
     if !sets_redrive {
         (request.patch.max_attempts, request.patch.dlq) = (None, None);
     }
+    // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
+    request.confirmed = true;
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
     Ok(())
 }

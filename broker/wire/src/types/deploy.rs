@@ -33,7 +33,7 @@ pub struct DeployRequest {
     /// A note for `module versions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Confirms the removal of sources that have module state or unprocessed records.
+    /// Confirms a change that loses module state, unprocessed records, claims or open dead letters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirmed: bool,
     /// The [names](DeploymentPatch::names) of the settings that a project file declares; None without a project
