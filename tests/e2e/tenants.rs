@@ -57,6 +57,7 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
         "module diff a.m 1 2",
         "module rollback a.m",
         "replay a.m --version 1 --from earliest --mode shadow",
+        "replay a.m --compare 1 --from earliest",
     ] {
         let denied = tenant.run(line).await.rejected(1, "forbidden");
         assert!(!denied.stderr.contains("b.pay"), "{denied}");

@@ -1,7 +1,7 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
 use logmill_model::{DeploymentName, HttpOutput, ResourceKind, Right, TopicName};
-use logmill_wire::ops;
+use logmill_wire::{ReplayBaseline, ops};
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
@@ -61,7 +61,8 @@ impl Handler for ops::ReplayStart {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let versioned = self.0.version.map(|_| self.0.name.clone());
+        let is_versioned = self.0.version.is_some() || self.0.compare != ReplayBaseline::Recorded;
+        let versioned = is_versioned.then(|| self.0.name.clone());
         cx.engine().replays().create(cx.principal(), self.0).await.map_err(
             |error| match versioned {
                 Some(name) => redact_topic(cx, &name, error),
