@@ -109,6 +109,7 @@ async fn a_live_replay_reprocesses_only_failed_records_and_closes_their_dead_let
     let (_, summary) = replay(&broker, "--from earliest --mode live --yes").await;
     assert_eq!((&summary["records"], &summary["skipped"]), (&json!(0), &json!(5)), "{summary}");
     assert_eq!(broker.values("out").await, expected);
+    broker.run("replay m --from 0 --again").await.rejected(1, "--again requires --mode live");
     let (_, summary) = replay(&broker, "--from 0 --to 1 --mode live --again --yes").await;
     assert_eq!(summary["records"], json!(1));
     assert_eq!(broker.values("out").await.len(), 5);

@@ -40,6 +40,9 @@ impl Replays {
         let db = &self.db;
         let catalog = db.views.catalog();
         let deployment = catalog.existing(name)?;
+        if request.again && request.mode != ReplayMode::Live {
+            return Err(rejected("--again requires --mode live"));
+        }
         if deployment.world != World::Consumer {
             return Err(rejected(format!(
                 "{name} is a {}; only consumers can be replayed",

@@ -108,9 +108,13 @@ pub(crate) async fn deploy_all(
         if let Some(last_ms) = flags.check_last {
             check_last(session, &admin, &request, last_ms, flags.yes).await?;
         }
+        let has_note = request.note.is_some();
         let inherits_hosts = module.has_project_file && request.patch.allow_http.is_none();
         let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
         session.output.show_lines(&deployed, summary(&deployed, "deployed"))?;
+        if has_note && deployed.previous_version == Some(deployed.version) {
+            terminal::note("the note was not saved, since there is no new version");
+        }
         if inherits_hosts && deployed.previous_version.is_some() {
             report_inherited_hosts(&admin, &deployed.name).await?;
         }
