@@ -207,3 +207,14 @@ async fn a_restricted_token_has_a_quota_of_group_memory() {
         }
     }
 }
+
+#[tokio::test]
+async fn listing_dead_letters_omits_foreign_topics() {
+    let (broker, tenant) = start().await;
+    for queue in ["a.jobs", "foreign"] {
+        broker.run(&format!("queue create {queue} --on a.jobs")).await.ok();
+    }
+    let listed = tenant.run("dlq ls").await.ok();
+    assert!(listed.stdout.contains("a.jobs.dlq") && !listed.stdout.contains("foreign"), "{listed}");
+    assert!(listed.stderr.contains("foreign is omitted"), "{listed}");
+}

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
+use logmill_client::{Error, ErrorCode};
 use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 
 use super::selection::{Filter, Selection};
 use crate::output::row;
-use crate::{Result, Session};
+use crate::{Result, Session, terminal};
 
 #[derive(Debug, Serialize)]
 struct Summary {
@@ -25,7 +26,18 @@ pub(super) async fn run(session: &mut Session) -> Result<()> {
     deployments.retain(|deployment| deployment.world.has_lanes());
     for deployment in deployments.into_iter().map(|deployment| deployment.name) {
         let mut reasons = BTreeMap::new();
-        let mut selection = Selection::open(admin.clone(), &deployment, Filter::default()).await?;
+        let mut selection =
+            match Selection::open(admin.clone(), &deployment, Filter::default()).await {
+                Err(error)
+                    if error.downcast_ref().and_then(Error::code) == Some(ErrorCode::Forbidden) =>
+                {
+                    terminal::note(&format!(
+                        "{deployment} is omitted: the token has no right on its dead-letter topic"
+                    ));
+                    continue;
+                }
+                selection => selection?,
+            };
         while let Some((_, dead_letters)) = selection.next().await? {
             for dead_letter in dead_letters {
                 *reasons.entry(dead_letter.reason).or_insert(0) += 1;
