@@ -179,7 +179,7 @@ impl Deliverer {
     fn wait(&mut self, db: &Database, now: Timestamp) -> Duration {
         let view = db.views.schedules();
         self.skipped.retain(|_, until| now < *until);
-        if view.len() == 0 {
+        if view.is_empty() {
             self.topics.clear();
         }
         let next_due = |topic| match self.topics.get(&topic) {

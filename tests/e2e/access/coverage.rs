@@ -59,10 +59,12 @@ fn routes() -> BTreeSet<String> {
     for file in [sources("http/src"), sources("console/src")].concat() {
         for call in file.split(".route(").skip(1).map(arguments) {
             // A variable stands for all paths of its file, or for the methods of its function.
-            let paths = Some(paths(call)).filter(|paths| !paths.is_empty()).unwrap_or(paths(&file));
+            let paths =
+                Some(paths(call)).filter(|paths| !paths.is_empty()).unwrap_or_else(|| paths(&file));
             let function = between(&file, "fn routes(", "\n}").next().unwrap_or_default();
-            let methods =
-                Some(methods(call)).filter(|found| !found.is_empty()).unwrap_or(methods(function));
+            let methods = Some(methods(call))
+                .filter(|found| !found.is_empty())
+                .unwrap_or_else(|| methods(function));
             assert!(!paths.is_empty() && !methods.is_empty(), "can't read the route {call}");
             for path in paths {
                 routes.extend(methods.iter().map(|method| format!("{method} /{path}")));

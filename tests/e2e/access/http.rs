@@ -77,7 +77,8 @@ impl From<HttpResponse> for Outcome {
     fn from(response: HttpResponse) -> Self {
         let json: Value = serde_json::from_str(&response.body).unwrap_or_default();
         let code = json["code"].as_str().or_else(|| json["__type"].as_str()?.rsplit('#').next());
-        let code = code.or(response.head.contains("location: /sign-in").then_some("sign-in"));
+        let code =
+            code.or_else(|| response.head.contains("location: /sign-in").then_some("sign-in"));
         let status = response.status;
         Self {
             status: code.map_or_else(|| status.to_string(), |code| format!("{status} {code}")),

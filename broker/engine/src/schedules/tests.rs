@@ -272,7 +272,7 @@ async fn no_record_is_lost_or_delivered_twice_when_the_power_fails() {
         machine.mock_clock.advance(MINUTE);
         let views = &engine.topics().db.views;
         let mut changes = views.watch(PartitionId::SCHEDULES);
-        let waiting = changes.wait_for(|_| views.schedules().len() == 0);
+        let waiting = changes.wait_for(|_| views.schedules().is_empty());
         tokio::time::timeout(DEADLINE, waiting).await.unwrap().unwrap();
         let mut found = BTreeMap::new();
         for (value, _) in delivered(&engine, "t").await {

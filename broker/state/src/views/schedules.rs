@@ -33,6 +33,11 @@ impl Schedules {
         self.by_id.len()
     }
 
+    /// Whether no record is pending.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
     /// Whether no more records may wait.
     pub fn is_full(&self) -> bool {
         self.by_id.len() + self.delivered.len() >= SCHEDULES_MAX
