@@ -152,7 +152,7 @@ async fn dev_shows_the_log_and_verdicts_of_a_module_that_is_added_later() {
     let component = guest("stateful").await;
     let module = |name: &str| {
         format!(
-            "[[module]]\nname = \"{name}\"\ncomponent = {component:?}\n\
+            "[[module]]\nname = \"{name}\"\npath = \".\"\ncomponent = {component:?}\n\
              [module.deploy]\non = [\"in\"]\nout = [\"out\"]\nfrom = \"earliest\"\n"
         )
     };
