@@ -1,7 +1,7 @@
 //! A consumer's progress on one partition: which record is next, and how each is settled.
 //!
 //! Every record before `next` has an outcome, except *parked* records, which wait for a retry or
-//! for an earlier record with their key, and [leased](leases) records. A driver, such as a lane,
+//! for an earlier record with their key, and leased records. A driver, such as a lane,
 //! reads the records, reports the result of each attempt, and commits the
 //! [changes](Delivery::commit). While nothing is parked, a successful record costs no hash,
 //! allocation or lookup.

@@ -115,7 +115,7 @@ impl Deployments {
             running.stop_lanes().await;
         }
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
-        let deployed = match self.prepare_version(name, &target, confirmed).await {
+        let deployed = match self.prepare_version(name, target, confirmed).await {
             Ok(()) => self.db.change_catalog(change).await,
             Err(error) => Err(error),
         };

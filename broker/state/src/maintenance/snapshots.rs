@@ -11,7 +11,7 @@ use crate::database::Database;
 use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES};
 use crate::views::snapshot::{capture, write};
 
-/// Writes a snapshot when the log has grown by [`SNAPSHOT_LOG_BYTES`] since the last one.
+/// Writes a snapshot when the log has grown by `SNAPSHOT_LOG_BYTES` since the last one.
 #[derive(Clone)]
 pub struct SnapshotTask {
     db: Arc<Database>,
