@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use logmill_tests::kafka::{Connection, record};
 use logmill_tests::{Abuse, Attack, Broker, Neighbor, Protocol, get, sqs};
 use serde_json::json;
+use tokio::sync::Mutex;
 
 use crate::PROGRAM;
 
@@ -22,8 +23,13 @@ const ATTACK_TIME: Duration = Duration::from_secs(3);
 /// The broker's memory limit with default settings (`broker/docs/memory.md`), in bytes.
 const MEMORY_MAX: u64 = 900 << 20;
 
+/// Held during an attack. A broker shares the cores fairly among its own clients, but cannot
+/// protect them from an attack on another test's broker.
+static ATTACKING: Mutex<()> = Mutex::const_new(());
+
 /// Exercises every protocol during the attacks.
 async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
+    let _exclusive = ATTACKING.lock().await;
     let broker = Broker::start(PROGRAM).await;
     let mut neighbor = Neighbor::new(&broker).await;
     broker.run("queue create side --on side").await.ok();
