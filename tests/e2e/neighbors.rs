@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use logmill_tests::kafka::{Connection, record};
-use logmill_tests::{Abuse, Attack, Broker, Neighbor, Protocol, get, sqs};
+use logmill_tests::{Abuse, Attack, Broker, Connector, Neighbor, Protocol, get, sqs};
 use serde_json::json;
+use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 
 use crate::PROGRAM;
@@ -36,9 +37,13 @@ async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
     for attack in attacks {
         attack.prepare(&broker).await;
     }
+    // On the test's own thread, the well-behaved client would wait for the attackers, whatever the
+    // broker does.
+    let attackers = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut attacking = Vec::new();
-    for attack in attacks {
-        attacking.push(attack.start(&broker).await);
+    for &attack in attacks {
+        let target = Connector::clone(&broker);
+        attacking.push(attackers.spawn(async move { attack.start(&target).await }).await.unwrap());
     }
     let started = Instant::now();
     while started.elapsed() < ATTACK_TIME {
@@ -60,6 +65,7 @@ async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
         assert_eq!(promptly("metrics", get(&broker, "/metrics")).await.0, 200);
     }
     let peak = broker.peak_memory();
+    attackers.shutdown_background();
     assert!(peak < memory_max, "{attacks:?}: {} MB", peak / 1_000_000);
 }
 
