@@ -16,11 +16,13 @@ async fn opened(broker: &Connector, operation: &str, protocol: &str, count: u64)
 }
 
 /// Opens every kind of handle on the topic `t`, and checks that the command closes it. The long polls of
-/// HTTP and SQS must end with these statuses. Returns the token.
+/// HTTP and SQS must end with these statuses, and the QUIC handles with one of these codes. Returns
+/// the token.
 async fn open_handles_are_closed_by(
     broker: &Broker,
     command: &str,
     statuses: [u16; 2],
+    codes: &[ErrorCode],
 ) -> Connector {
     broker.run("queue create q --on t").await.ok();
     let app = broker.with_token("app", "--allow produce --allow consume").await;
@@ -52,13 +54,7 @@ async fn open_handles_are_closed_by(
     let sent = async { producer.send(record("k", "denied")).await?.wait().await };
     for error in [polled.unwrap_err(), next.unwrap_err(), within("an ack", sent).await.unwrap_err()]
     {
-        assert!(
-            matches!(
-                error.code(),
-                Some(ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::RightsChanged)
-            ),
-            "{error}"
-        );
+        assert!(error.code().is_some_and(|code| codes.contains(&code)), "{error}");
     }
     assert_eq!(broker.values("t").await, ["hidden"]);
     app
@@ -66,8 +62,9 @@ async fn open_handles_are_closed_by(
 
 #[tokio::test]
 async fn revoking_a_token_closes_its_handles() {
-    open_handles_are_closed_by(&Broker::start(PROGRAM).await, "token revoke app --yes", [401, 403])
-        .await;
+    let broker = Broker::start(PROGRAM).await;
+    let codes = [ErrorCode::Unauthenticated, ErrorCode::Forbidden];
+    open_handles_are_closed_by(&broker, "token revoke app --yes", [401, 403], &codes).await;
 }
 
 #[tokio::test]
@@ -75,7 +72,8 @@ async fn narrowing_a_token_closes_its_handles_and_keeps_its_secret() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("kept", 1).await;
     let command = "token alter app --grant produce:topic:kept --yes";
-    let app = open_handles_are_closed_by(&broker, command, [503, 503]).await;
+    let codes = [ErrorCode::RightsChanged, ErrorCode::Forbidden];
+    let app = open_handles_are_closed_by(&broker, command, [503, 503], &codes).await;
     for (topic, expected) in [("kept", "ok"), ("t", "forbidden")] {
         assert_eq!(Request::produce(topic).send(&app, app.token()).await.status, expected);
     }
