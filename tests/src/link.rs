@@ -15,6 +15,8 @@ use tokio::task::JoinSet;
 use crate::{Broker, Rng, pause};
 
 const PACKET_BYTES_MAX: usize = 65_536;
+/// The bit of the first byte that marks a packet of the handshake.
+const LONG_HEADER: u8 = 0x80;
 
 /// The properties of a link, in each direction.
 #[derive(Debug, Clone, Copy)]
@@ -138,8 +140,10 @@ async fn forward(front: Arc<UdpSocket>, broker: SocketAddr, network: Arc<Network
                 }
             });
         }
-        if packet[0].is_multiple_of(16) {
-            // Simulates a replay attack. The copy may be lost.
+        // Simulates a replay attack on established connections. A copy that overtakes the first
+        // packet of a handshake would take it over, which QUIC cannot prevent (RFC 9000, 21.2).
+        if packet[0] & LONG_HEADER == 0 && packet[0].is_multiple_of(16) {
+            // The copy may be lost.
             let _ = network.copier.send_to(&packet[..length], broker).await;
         }
         network.send(&packet[..length], &clients[&client].0, broker);
