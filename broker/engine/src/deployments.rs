@@ -108,7 +108,7 @@ impl Deployments {
             if !plan.settings.http().is_empty() {
                 let outbox = &self.supervisor.lane_services().outbox;
                 ModuleRequests::new(plan.settings.http(), outbox)
-                    .map_err(Error::DeploymentRejected)?;
+                    .map_err(|error| Error::DeploymentRejected(error.to_string()))?;
             }
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.try_init(&plan.settings, plan.limits, module).await?;

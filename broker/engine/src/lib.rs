@@ -51,7 +51,7 @@ pub use crate::groups::{CommittedOffset, Committer, Groups};
 pub use crate::lanes::call::BeforeCall;
 pub use crate::modules::crash_reports::report_crash;
 pub use crate::options::Options;
-pub use crate::outbox::{HttpClient, HttpError, HttpRequest, HttpResponse};
+pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{Principal, Token};
 pub use crate::queues::QueuedRecord;

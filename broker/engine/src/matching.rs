@@ -7,15 +7,34 @@ mod input;
 mod key_pattern;
 mod number;
 
-use logmill_model::RecordConditions;
+use logmill_model::{RecordConditions, TopicName};
 
-pub(crate) use expression::{Expression, TooSlow};
+pub(crate) use expression::{Expression, InvalidExpression, TooSlow};
 pub(crate) use failures::FailureCounter;
 pub(crate) use input::MatchInput;
-use key_pattern::KeyPattern;
+use key_pattern::{KeyPattern, WORDS_MAX};
 
 /// Headers that a binding may name.
 const HEADERS_MAX: usize = 64;
+
+/// Why the conditions or topics of a binding are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidBinding {
+    #[error("must match on at most {HEADERS_MAX} headers, got {0}")]
+    TooManyHeaders(usize),
+    #[error("matching any header requires at least one header")]
+    NoHeaders,
+    #[error("pattern must have at most {WORDS_MAX} words")]
+    TooManyWords,
+    #[error("* and # must be whole words, as in a.*.b, got {0:?}")]
+    PartialWildcard(String),
+    #[error("invalid expression: {0}")]
+    Expression(#[from] InvalidExpression),
+    #[error("a binding must have at least one destination topic")]
+    NoDestination,
+    #[error("{0} is both a source and a destination")]
+    Loop(TopicName),
+}
 
 /// Compiled conditions.
 #[derive(Debug)]
@@ -29,20 +48,16 @@ pub(crate) struct Matcher {
 
 impl Matcher {
     /// Compiles conditions, or returns why they are invalid.
-    pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, String> {
+    pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, InvalidBinding> {
         let RecordConditions { pattern, headers, any, expression } = conditions;
         if headers.len() > HEADERS_MAX {
-            return Err(format!(
-                "must match on at most {HEADERS_MAX} headers, got {}",
-                headers.len()
-            ));
+            return Err(InvalidBinding::TooManyHeaders(headers.len()));
         }
         if *any && headers.is_empty() {
-            return Err("matching any header requires at least one header".to_owned());
+            return Err(InvalidBinding::NoHeaders);
         }
         let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
-        let expression = expression.as_deref().map(Expression::new).transpose();
-        let expression = expression.map_err(|why| format!("invalid expression: {why}"))?;
+        let expression = expression.as_deref().map(Expression::new).transpose()?;
         Ok(Self { pattern, headers: headers.clone(), any: *any, expression })
     }
 

@@ -21,12 +21,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Method};
 use logmill_log::TaskFuture;
-use logmill_model::Secret;
-use logmill_state::secrets_key::Secrets;
+use logmill_model::{DeploymentName, Secret};
+use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use tokio::sync::Semaphore;
 
+use crate::egress::access::InvalidGrants;
+use crate::egress::url::{self, InvalidUrl};
 use crate::limits::SENDING_KIB_MAX;
+use crate::matching::InvalidExpression;
 use gate::Hosts;
+
+/// An error that the implementation of an [`HttpClient`] defines.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The engine's interface for outbound HTTP.
 pub trait HttpClient: Send + Sync {
@@ -37,13 +43,13 @@ pub trait HttpClient: Send + Sync {
     ///
     /// # Errors
     /// The reason the URL is denied, and how to fix it.
-    fn check(&self, url: &::url::Url, allow_private: bool) -> Result<(), String>;
+    fn check(&self, url: &::url::Url, allow_private: bool) -> Result<(), BoxError>;
 
     /// Reads a local secret: `env:VARIABLE` or `file:PATH`.
     ///
     /// # Errors
     /// The reason the secret cannot be read, and how to fix it.
-    fn read_secret(&self, source: &str) -> Result<Secret, String>;
+    fn read_secret(&self, source: &str) -> Result<Secret, BoxError>;
 }
 
 /// A request to send.
@@ -87,6 +93,29 @@ pub enum HttpError {
     Failed(String),
 }
 
+/// Why the sender of a webhook or a module cannot run.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SetupError {
+    #[error("outbound HTTP is disabled on this broker")]
+    Disabled,
+    #[error(transparent)]
+    Url(#[from] InvalidUrl),
+    #[error(transparent)]
+    Grants(#[from] InvalidGrants),
+    #[error(transparent)]
+    Expression(#[from] InvalidExpression),
+    #[error(transparent)]
+    Denied(BoxError),
+    #[error("secret {0} not readable: {1}")]
+    UnreadableSecret(String, BoxError),
+    #[error(transparent)]
+    Decrypt(#[from] SecretsKeyError),
+    #[error("bad secret; run `logmill webhook rotate {0}`")]
+    BadSecret(DeploymentName),
+    #[error("its key is missing; deploy it again")]
+    NoKey,
+}
+
 /// State shared by all senders.
 pub(crate) struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
@@ -102,7 +131,13 @@ impl Outbox {
         Self { client, secrets, hosts: Hosts::default(), memory }
     }
 
-    pub(super) fn client(&self) -> Result<Arc<dyn HttpClient>, String> {
-        self.client.clone().ok_or_else(|| "outbound HTTP is disabled on this broker".to_owned())
+    fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {
+        self.client.clone().ok_or(SetupError::Disabled)
+    }
+
+    /// Rejects a URL that the client would never connect to.
+    pub(crate) fn check_url(&self, text: &str, allow_private: bool) -> Result<(), SetupError> {
+        let url = url::parse(text)?;
+        self.client()?.check(&url, allow_private).map_err(SetupError::Denied)
     }
 }

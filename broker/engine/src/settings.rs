@@ -4,6 +4,7 @@
 pub(crate) mod previous;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use logmill_model::{
     DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
@@ -43,8 +44,8 @@ pub(crate) struct ResolvedSettings {
     pub(crate) previous: Option<Previous>,
 }
 
-pub(crate) fn rejected(why: impl Into<String>) -> Error {
-    Error::DeploymentRejected(why.into())
+pub(crate) fn rejected(why: impl Display) -> Error {
+    Error::DeploymentRejected(why.to_string())
 }
 
 impl ResolvedSettings {

@@ -177,8 +177,9 @@ impl Supervisor {
             deployment.expression_failures.reset();
             deployment.set_module_status(bindings::without_module(&deployment, &version.settings));
             if self.db.quarantine.everything().is_none()
-                && let Err(why) = launcher.start_built_in()
+                && let Err(error) = launcher.start_built_in()
             {
+                let why = error.to_string();
                 tracing::error!(deployment = %name, why, "deployment failed");
                 deployment.set_module_status(ModuleStatus::Failed(why));
             }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::{
-    Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal, SecretsKey,
+    BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal,
+    SecretsKey,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
@@ -54,12 +55,12 @@ impl HttpClient for Receiver {
         })
     }
 
-    fn check(&self, _: &url::Url, _: bool) -> Result<(), String> {
+    fn check(&self, _: &url::Url, _: bool) -> Result<(), BoxError> {
         Ok(())
     }
 
-    fn read_secret(&self, source: &str) -> Result<Secret, String> {
-        Err(format!("{source} is missing"))
+    fn read_secret(&self, source: &str) -> Result<Secret, BoxError> {
+        Err(format!("{source} is missing").into())
     }
 }
 

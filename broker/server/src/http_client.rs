@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
-use logmill_engine::{HttpClient, HttpError, HttpRequest, HttpResponse};
+use logmill_engine::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 use logmill_model::Secret;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
@@ -77,27 +77,26 @@ impl HttpClient for Requests {
         Box::pin(self.exchange(request))
     }
 
-    fn check(&self, url: &reqwest::Url, allow_private: bool) -> Result<(), String> {
+    fn check(&self, url: &reqwest::Url, allow_private: bool) -> Result<(), BoxError> {
         let address = match url.host_str() {
             // Other names are resolved for each request.
             Some("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
             _ => address::from_url(url),
         };
         match address {
-            Some(address) if !allow_private => address::check(address),
+            Some(address) if !allow_private => Ok(address::check(address)?),
             _ => Ok(()),
         }
     }
 
-    fn read_secret(&self, source: &str) -> Result<Secret, String> {
+    fn read_secret(&self, source: &str) -> Result<Secret, BoxError> {
         let value = match source.split_once(':') {
             Some(("env", name)) => std::env::var(name).map_err(|_| {
                 format!("the broker has no variable {name} in its environment; set it and restart the broker")
             })?,
-            Some(("file", path)) => private_file::read_provided(Path::new(path))
-                .map_err(|error| error.to_string())?
+            Some(("file", path)) => private_file::read_provided(Path::new(path))?
                 .ok_or_else(|| format!("file {path} does not exist on the broker host; create it"))?,
-            _ => return Err(format!("invalid source {source}; use env:VARIABLE or file:PATH")),
+            _ => Err(format!("invalid source {source}; use env:VARIABLE or file:PATH"))?,
         };
         Ok(Secret::new(value.trim_end_matches(['\r', '\n']).to_owned()))
     }

@@ -95,48 +95,51 @@ impl DeadLetters {
             return Err(Skip::NotOpen);
         }
         let source = provenance.source.offset;
-        let lane = self.lane_of(dlq, &provenance).map_err(Skip::Reason)?;
+        let lane = self.lane_of(dlq, &provenance)?;
         Ok((lane, RedriveCandidate { source, position, key, bytes }))
     }
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.
-    fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, String> {
+    fn lane_of(&self, dlq: &Dlq, provenance: &DeadLetter) -> Result<LaneId, Skip> {
         let db = &self.db;
         let source = &provenance.source;
         if source.topic == HttpOutput::TOPIC {
             let lane = db.views.requests_lane(dlq.deployment.id).map(|(lane, _)| lane);
-            return lane
-                .ok_or_else(|| format!("{} is no longer allowed to send HTTP requests", dlq.name));
+            let denied = || format!("{} is no longer allowed to send HTTP requests", dlq.name);
+            return lane.ok_or_else(|| Skip::Reason(denied()));
         }
         let catalog = db.views.catalog();
         let topic = source.topic.parse().ok().and_then(|name| catalog.topic(&name).cloned());
         let Some(topic) = topic else {
-            return Err(format!("its source, topic {}, no longer exists", source.topic));
+            return Err(Skip::Reason(format!(
+                "its source, topic {}, no longer exists",
+                source.topic
+            )));
         };
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };
         let Some(cursor) = db.views.cursor(lane) else {
             let topic = &source.topic;
             let name = &dlq.name;
-            return Err(format!("topic {topic} is no longer a source of {name}"));
+            return Err(Skip::Reason(format!("topic {topic} is no longer a source of {name}")));
         };
         if let Some(why) = db.quarantine.lane(lane) {
-            return Err(why.to_owned());
+            return Err(Skip::Reason(why.to_owned()));
         }
         if db.lost(lane, &cursor).is_some() {
             let topic = &source.topic;
             let partition = source.partition;
-            return Err(format!(
+            return Err(Skip::Reason(format!(
                 "the lane on {topic}/{partition} is lost; resume it with `logmill module resume {} --skip-lost`",
                 dlq.name
-            ));
+            )));
         }
         if source.offset >= db.log.end_offset(partition) {
             let topic = &source.topic;
             let partition = source.partition;
-            return Err(format!(
+            return Err(Skip::Reason(format!(
                 "its source was an earlier {topic}/{partition}, which was deleted"
-            ));
+            )));
         }
         Ok(lane)
     }

@@ -4,7 +4,6 @@ use logmill_model::{DeploymentName, DeploymentPatch, WebhookKey, WebhookSettings
 use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
 
 use crate::deployments::Deployments;
-use crate::egress::url;
 use crate::limits::WEBHOOK_KEY_MS;
 use crate::matching::Expression;
 use crate::outbox::signature::new_secret;
@@ -31,17 +30,14 @@ impl Deployments {
         }
         let rejected =
             |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
-        let checked = url::parse(&url).and_then(|url| {
-            self.supervisor.lane_services().outbox.client()?.check(&url, allow_private)
-        });
-        checked.map_err(rejected)?;
+        self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(rejected)?;
         if let Some(filter) = &filter {
             on.iter().try_for_each(|topic| {
                 self.supervisor.open_filter(topic, filter.clone()).map(drop)
             })?;
         }
         if let Some(expression) = &expression {
-            Expression::new(expression).map_err(Error::BadExpression)?;
+            Expression::new(expression)?;
         }
         let (secret, key) = self.new_key(&name)?;
         let settings = WebhookSettings { url, keys: vec![key], filter, expression, allow_private };

@@ -38,17 +38,30 @@ pub(crate) struct HttpAccess {
 /// The reason a request is rejected.
 pub(crate) type Rejected = (FailureReason, String);
 
+/// Why the HTTP grants of a deployment are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidGrants {
+    #[error("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets are allowed")]
+    TooMany,
+    #[error("bad host {0:?}; use HOST or HOST:PORT")]
+    Host(String),
+    #[error("bad secret name {0:?}; use letters, digits, - and _")]
+    SecretName(String),
+    #[error("bad source of secret {0}; use env:VARIABLE or file:PATH")]
+    SecretSource(String),
+    #[error("secret {0} is named twice")]
+    DuplicateSecret(String),
+}
+
 impl HttpAccess {
-    /// # Errors
-    /// If the grants are invalid.
-    pub(crate) fn new(grants: &HttpGrants) -> Result<Self, String> {
+    pub(crate) fn new(grants: &HttpGrants) -> Result<Self, InvalidGrants> {
         let HttpGrants { hosts, allow_private, secrets, .. } = grants;
         if hosts.len() > HOSTS_MAX || secrets.len() > SECRETS_MAX {
-            return Err(format!("at most {HOSTS_MAX} hosts and {SECRETS_MAX} secrets are allowed"));
+            return Err(InvalidGrants::TooMany);
         }
         let mut access = Self { allow_private: *allow_private, ..Self::default() };
         for host in hosts {
-            let bad = || format!("bad host {host:?}; use HOST or HOST:PORT");
+            let bad = || InvalidGrants::Host(host.clone());
             let urls = ["http", "https"].map(|scheme| parse(&format!("{scheme}://{host}/")));
             for url in urls {
                 let url = url.map_err(|_| bad())?;
@@ -63,16 +76,16 @@ impl HttpAccess {
         for (name, source) in secrets {
             let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
             if name.is_empty() || !name.chars().all(is_name) {
-                return Err(format!("bad secret name {name:?}; use letters, digits, - and _"));
+                return Err(InvalidGrants::SecretName(name.clone()));
             }
             if !["env:", "file:"]
                 .iter()
                 .any(|scheme| source.len() > scheme.len() && source.starts_with(scheme))
             {
-                return Err(format!("bad source of secret {name}; use env:VARIABLE or file:PATH"));
+                return Err(InvalidGrants::SecretSource(name.clone()));
             }
             if !access.secrets.insert(name.clone()) {
-                return Err(format!("secret {name} is named twice"));
+                return Err(InvalidGrants::DuplicateSecret(name.clone()));
             }
         }
         Ok(access)
@@ -94,7 +107,7 @@ impl HttpAccess {
         if method.is_none_or(|method| method == Method::CONNECT || method == Method::TRACE) {
             return Err(invalid(format!("bad method {:?}", request.method)));
         }
-        let url = parse(&request.url).map_err(invalid)?;
+        let url = parse(&request.url).map_err(|error| invalid(error.to_string()))?;
         let host = host_of(&url);
         if !self.hosts.contains(&host) {
             let granted = self.hosts.iter().map(String::as_str).collect::<Vec<_>>().join(", ");

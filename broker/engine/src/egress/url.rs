@@ -4,23 +4,21 @@ use url::{Host, Url};
 
 const URL_BYTES_MAX: usize = 8 * 1024;
 
+/// Why a URL cannot be requested. Never quotes the URL, because it may contain a secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("bad URL: {0}; use https://HOST/PATH")]
+pub(crate) struct InvalidUrl(String);
+
 /// Parses a URL for requests.
-///
-/// # Errors
-/// A message that describes the problem and the fix.
-pub(crate) fn parse(text: &str) -> Result<Url, String> {
-    // Errors never quote the URL, because it may contain a secret.
-    let bad = |why: &str| Err(format!("bad URL: {why}; use https://HOST/PATH"));
+pub(crate) fn parse(text: &str) -> Result<Url, InvalidUrl> {
+    let bad = |why: &str| Err(InvalidUrl(why.to_owned()));
     if text.len() > URL_BYTES_MAX {
         return bad("must be at most 8 KiB");
     }
     if text.chars().any(|c| c.is_control() || c.is_whitespace()) {
         return bad("must not contain spaces or control characters");
     }
-    let url = match Url::parse(text) {
-        Ok(url) => url,
-        Err(error) => return bad(&error.to_string()),
-    };
+    let url = Url::parse(text).map_err(|error| InvalidUrl(error.to_string()))?;
     if !matches!(url.scheme(), "http" | "https") {
         return bad("scheme must be http or https");
     }
@@ -67,7 +65,7 @@ mod tests {
             "http://example.com/a b",
             &format!("https://example.com/{}", "a".repeat(URL_BYTES_MAX)),
         ] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with("bad URL: ") && !error.contains("secret"), "{text}: {error}");
         }
     }

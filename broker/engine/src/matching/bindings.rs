@@ -9,7 +9,7 @@ use std::sync::Arc;
 use logmill_model::{DeploymentName, DeploymentSpec, RecordConditions, TopicName, Unrouted};
 use tokio::sync::Semaphore;
 
-use super::{FailureCounter, MatchInput, Matcher};
+use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
 use crate::limits::{BATCHES_MAX, HOPS_MAX};
 
 /// A binding with its compiled conditions.
@@ -27,12 +27,12 @@ impl Binding {
     pub(crate) fn new(
         conditions: &RecordConditions,
         settings: &DeploymentSpec,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidBinding> {
         if settings.out.is_empty() {
-            return Err("a binding must have at least one destination topic".to_owned());
+            return Err(InvalidBinding::NoDestination);
         }
         if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
-            return Err(format!("{same} is both a source and a destination"));
+            return Err(InvalidBinding::Loop(same.clone()));
         }
         Ok(Self {
             matcher: Matcher::new(conditions)?,

@@ -45,6 +45,26 @@ pub(crate) struct Expression {
     failures: Arc<FailureCounter>,
 }
 
+/// Why an expression does not compile.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidExpression {
+    #[error("must be at most {EXPRESSION_BYTES_MAX} bytes, got {0}")]
+    TooLong(usize),
+    #[error("failed to spawn the parser thread: {0}")]
+    Spawn(std::io::Error),
+    #[error("the parser panicked")]
+    Panicked,
+    /// The position and the cause.
+    #[error("{0}")]
+    Syntax(String),
+}
+
+impl From<InvalidExpression> for crate::Error {
+    fn from(error: InvalidExpression) -> Self {
+        Self::BadExpression(error.to_string())
+    }
+}
+
 /// An expression took too long for a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the expression took more than {} ms", EXPRESSION_TIME_MAX.as_millis())]
@@ -60,21 +80,16 @@ enum NoResult {
 
 impl Expression {
     /// Compiles an expression, or returns the position and cause of the error.
-    pub(crate) fn new(source: &str) -> Result<Self, String> {
+    pub(crate) fn new(source: &str) -> Result<Self, InvalidExpression> {
         if source.len() > EXPRESSION_BYTES_MAX {
-            return Err(format!(
-                "must be at most {EXPRESSION_BYTES_MAX} bytes, got {}",
-                source.len()
-            ));
+            return Err(InvalidExpression::TooLong(source.len()));
         }
         // Parse on a dedicated thread whose stack is large enough for any input of this size.
         let parser = thread::Builder::new().stack_size(PARSER_STACK_BYTES);
         thread::scope(|scope| {
             let parsing = parser.spawn_scoped(scope, || Self::parse(source));
-            let parsed = parsing
-                .map_err(|error| format!("failed to spawn the parser thread: {error}"))?
-                .join();
-            parsed.unwrap_or_else(|_| Err("the parser panicked".to_owned()))
+            let parsed = parsing.map_err(InvalidExpression::Spawn)?.join();
+            parsed.unwrap_or(Err(InvalidExpression::Panicked))
         })
     }
 
@@ -83,22 +98,22 @@ impl Expression {
         Self { failures: Arc::clone(failures), ..self }
     }
 
-    fn parse(source: &str) -> Result<Self, String> {
+    fn parse(source: &str) -> Result<Self, InvalidExpression> {
         let parsed = ENV.parser().parse_with_source_info(source);
         let (mut expression, positions) = parsed.map_err(|errors| {
             let first = errors.errors.into_iter().next();
-            first.map_or_else(String::new, |error| {
+            InvalidExpression::Syntax(first.map_or_else(String::new, |error| {
                 let is_deep = error.msg.contains("Recursion limit");
                 let why = if is_deep { "expression is nested too deeply" } else { &error.msg };
                 format!("{}:{}: {why}", error.pos.0, error.pos.1)
-            })
+            }))
         })?;
         let uses_value = check::check(&mut expression).map_err(|invalid| {
             let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
             let line = before.iter().filter(|c| **c == '\n').count() + 1;
             let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
-            format!("{line}:{column}: {}", invalid.why)
+            InvalidExpression::Syntax(format!("{line}:{column}: {}", invalid.why))
         })?;
         Ok(Self { checked: expression, uses_value, failures: Arc::default() })
     }

@@ -5,8 +5,10 @@
 
 use std::collections::HashMap;
 
+use super::InvalidBinding;
+
 /// Words of a pattern that are not `#`: one bit fewer than a mask has.
-const WORDS_MAX: usize = 127;
+pub(super) const WORDS_MAX: usize = 127;
 
 /// A compiled pattern. Bit `n` of a mask stands for: the first `n` words of the pattern have matched.
 #[derive(Debug, Default)]
@@ -22,12 +24,12 @@ pub(crate) struct KeyPattern {
 
 impl KeyPattern {
     /// Compiles a pattern, or returns why it is invalid.
-    pub(crate) fn new(text: &str) -> Result<Self, String> {
+    pub(crate) fn new(text: &str) -> Result<Self, InvalidBinding> {
         let mut pattern = Self { last: 1, ..Self::default() };
         let mut position = 1_u128;
         let words = words(text.as_bytes());
         if words.clone().filter(|word| *word != b"#").count() > WORDS_MAX {
-            return Err(format!("pattern must have at most {WORDS_MAX} words"));
+            return Err(InvalidBinding::TooManyWords);
         }
         for word in words {
             if word == b"#" {
@@ -39,7 +41,7 @@ impl KeyPattern {
                 b"*" => pattern.any_word |= position,
                 word if word.iter().any(|byte| matches!(byte, b'*' | b'#')) => {
                     let word = String::from_utf8_lossy(word);
-                    return Err(format!("* and # must be whole words, as in a.*.b, got {word:?}"));
+                    return Err(InvalidBinding::PartialWildcard(word.into_owned()));
                 }
                 word => *pattern.words.entry(word.into()).or_default() |= position,
             }

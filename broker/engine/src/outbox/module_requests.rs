@@ -10,7 +10,7 @@ use logmill_model::{
 use logmill_state::delivery::RecordWrite;
 
 use super::gate::Gate;
-use super::{HttpClient, HttpRequest, HttpResponse, Outbox};
+use super::{HttpRequest, HttpResponse, Outbox, SetupError};
 use crate::egress::access::{HttpAccess, Rejected};
 use crate::egress::url::host_of;
 use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
@@ -26,16 +26,18 @@ pub(crate) struct ModuleRequests {
 impl ModuleRequests {
     /// # Errors
     /// If the sender cannot run, for example because a secret is unreadable.
-    pub(crate) fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, String> {
+    pub(crate) fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, SetupError> {
         let access = HttpAccess::new(grants)?;
         let client = outbox.client()?;
-        check_hosts(&access, &*client)?;
+        for host in &access.hosts {
+            outbox.check_url(&format!("http://{host}/"), access.allow_private)?;
+        }
         let secrets = grants.secrets.iter().map(|(name, source)| {
             let read = client.read_secret(source);
-            let secret = read.map_err(|why| format!("secret {name} not readable: {why}"))?;
+            let secret = read.map_err(|why| SetupError::UnreadableSecret(name.clone(), why))?;
             Ok((name.clone(), secret))
         });
-        let secrets = secrets.collect::<Result<_, String>>()?;
+        let secrets = secrets.collect::<Result<_, SetupError>>()?;
         let gates = access.hosts.iter().map(|host| (host.clone(), outbox.hosts.gate(host)));
         Ok(Self { gates: gates.collect(), access, secrets })
     }
@@ -111,19 +113,11 @@ pub(super) fn reply(
     Some(RecordWrite { topic, record, hops: hops.saturating_add(1), deliver_at: None })
 }
 
-/// Rejects granted hosts that the client would never connect to.
-fn check_hosts(access: &HttpAccess, client: &dyn HttpClient) -> Result<(), String> {
-    access.hosts.iter().try_for_each(|host| {
-        let url = crate::egress::url::parse(&format!("http://{host}/"))?;
-        client.check(&url, access.allow_private)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::egress::key_of;
-    use crate::outbox::{HttpClient, HttpError};
+    use crate::outbox::{BoxError, HttpClient, HttpError};
 
     struct Client;
 
@@ -135,14 +129,14 @@ mod tests {
             unreachable!("nothing is sent")
         }
 
-        fn check(&self, _: &::url::Url, _: bool) -> Result<(), String> {
+        fn check(&self, _: &::url::Url, _: bool) -> Result<(), BoxError> {
             Ok(())
         }
 
-        fn read_secret(&self, source: &str) -> Result<Secret, String> {
+        fn read_secret(&self, source: &str) -> Result<Secret, BoxError> {
             match source {
                 "env:TOKEN" => Ok(Secret::new("hunter2")),
-                _ => Err(format!("{source} is missing")),
+                _ => Err(format!("{source} is missing").into()),
             }
         }
     }
@@ -162,7 +156,7 @@ mod tests {
             Some(std::sync::Arc::new(Client)),
             logmill_state::secrets_key::Secrets(None),
         );
-        let error = ModuleRequests::new(&grants("env:OTHER"), &outbox).err().unwrap();
+        let error = ModuleRequests::new(&grants("env:OTHER"), &outbox).err().unwrap().to_string();
         assert!(error.contains("secret token not readable: env:OTHER is missing"), "{error}");
         let requests = ModuleRequests::new(&grants("env:TOKEN"), &outbox).unwrap();
         let secret =

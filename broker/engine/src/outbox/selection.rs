@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::Error;
 use crate::lanes::spec::LaneSpec;
 use crate::limits::FILTER_TIME_MAX;
-use crate::matching::{Expression, FailureCounter, MatchInput, TooSlow};
+use crate::matching::{Expression, FailureCounter, InvalidExpression, MatchInput, TooSlow};
 use crate::modules::active_version::{ActiveVersion, NotReady};
 use crate::modules::filter::Filter;
 use crate::modules::pool::Pool;
@@ -57,7 +57,7 @@ impl Selection {
         WebhookSettings { expression, filter, .. }: &WebhookSettings,
         LaneSpec { topic, partition, .. }: &LaneSpec,
         failures: &Arc<FailureCounter>,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, InvalidExpression> {
         let expression = expression.as_deref().map(Expression::new).transpose()?;
         Ok((filter.is_some() || expression.is_some()).then(|| Self {
             host,

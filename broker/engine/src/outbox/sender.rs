@@ -22,7 +22,7 @@ use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
 use super::selection::{Selection, Skipped};
 use super::webhook::Webhook;
-use super::{HttpClient, HttpRequest, Outbox};
+use super::{HttpClient, HttpRequest, Outbox, SetupError};
 use crate::egress::access::Rejected;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
@@ -80,7 +80,7 @@ impl Sender {
         clock: Clock,
         key: [u64; 2],
         requests: Requests,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SetupError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.map(u64::to_be_bytes).concat());
         Ok(Self { client: outbox.client()?, outbox, clock, key, requests })
     }

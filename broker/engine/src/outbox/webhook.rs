@@ -8,7 +8,7 @@ use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::gate::Gate;
-use super::{HttpRequest, Outbox, signature};
+use super::{HttpRequest, Outbox, SetupError, signature};
 use crate::egress::url;
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 
@@ -37,20 +37,15 @@ impl Webhook {
         name: &DeploymentName,
         settings: &WebhookSettings,
         outbox: &Outbox,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SetupError> {
         let WebhookSettings { url, keys, allow_private, .. } = settings;
         let url = url::parse(url)?;
         let keys = keys.iter().map(|key| {
-            let opened = outbox
-                .secrets
-                .key()
-                .and_then(|secrets_key| secrets_key.open(&purpose(name), &key.secret));
-            let secret = opened.map_err(|error| error.to_string())?;
-            let key_of = signature::key_of(&secret);
-            let rotate = || format!("bad secret; run `logmill webhook rotate {name}`");
-            Ok((key_of.ok_or_else(rotate)?, key.until))
+            let secret = outbox.secrets.key()?.open(&purpose(name), &key.secret)?;
+            let bad = || SetupError::BadSecret(name.clone());
+            Ok((signature::key_of(&secret).ok_or_else(bad)?, key.until))
         });
-        let keys = keys.collect::<Result<_, String>>()?;
+        let keys = keys.collect::<Result<_, SetupError>>()?;
         let gate = outbox.hosts.gate(&url::host_of(&url));
         Ok(Self { url, keys, allow_private: *allow_private, gate })
     }

@@ -58,6 +58,6 @@ pub(super) fn without_module(deployment: &Deployment, settings: &DeploymentSpec)
         Ok(binding) => ModuleStatus::Binding(Arc::new(
             binding.with_failure_counter(&deployment.expression_failures),
         )),
-        Err(why) => ModuleStatus::Failed(why),
+        Err(error) => ModuleStatus::Failed(error.to_string()),
     }
 }

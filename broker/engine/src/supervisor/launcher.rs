@@ -27,6 +27,7 @@ use crate::limits::{
 };
 use crate::modules::active_version::NotReady;
 use crate::modules::handler::Guest;
+use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::request_key::KeyScope;
 use crate::outbox::selection::{FilterHost, Selection};
@@ -97,7 +98,7 @@ impl<'a> Launcher<'a> {
     ///
     /// # Errors
     /// The reason it cannot run.
-    pub(super) fn start_built_in(mut self) -> Result<(), String> {
+    pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
         match &self.version.settings.kind {
             DeploymentKind::Queue { lease_ms, .. } => self.start_queue(*lease_ms),
             DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
@@ -122,7 +123,7 @@ impl<'a> Launcher<'a> {
         self.lanes.queue = Some(Arc::new(queue));
     }
 
-    fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), String> {
+    fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), SetupError> {
         let outbox = &self.supervisor.lane_services.outbox;
         let webhook = Webhook::new(&self.deployment.name, settings, outbox)?;
         let sender = self.sender(Requests::Webhook(webhook))?;
@@ -151,7 +152,8 @@ impl<'a> Launcher<'a> {
         let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
         match requests.and_then(|requests| self.sender(Requests::Module(requests))) {
             Ok(sender) => self.start_sending(&lane, &sender, None),
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::error!(deployment = %self.deployment.name, why, "cannot send the deployment's HTTP requests");
                 lane.status.set_waiting(Some(why));
             }
@@ -238,8 +240,8 @@ impl<'a> Launcher<'a> {
         Leasing { holder, lease_ms, is_paused, available: watch::Sender::new(()) }
     }
 
-    fn sender(&self, requests: Requests) -> Result<Arc<Sender>, String> {
-        let key = self.record.lease_key.ok_or("its key is missing; deploy it again")?;
+    fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {
+        let key = self.record.lease_key.ok_or(SetupError::NoKey)?;
         let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
         Sender::new(outbox, self.supervisor.db.clock.clone(), key, requests).map(Arc::new)
     }

@@ -88,7 +88,7 @@ impl Topics {
                 Some(Selector::Module(name, Arc::new(Mutex::new(filter))))
             }
             Some(RecordFilter::Expression { expression }) => {
-                let expression = Expression::new(&expression).map_err(Error::BadExpression)?;
+                let expression = Expression::new(&expression)?;
                 Some(Selector::Expression(Arc::new(expression)))
             }
             None => None,

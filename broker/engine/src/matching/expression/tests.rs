@@ -104,7 +104,7 @@ fn an_invalid_expression_is_rejected_with_position_and_reason() {
         ("Order{a: 1} == value", "cannot create maps"),
         ("@has_time", "1:1"),
     ] {
-        let why = Expression::new(source).expect_err(source);
+        let why = Expression::new(source).expect_err(source).to_string();
         assert!(why.contains(expected), "{source}: {why}");
     }
     assert!(Expression::new(&format!("key == '{}'", "a".repeat(5000))).is_err());
