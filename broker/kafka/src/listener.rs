@@ -4,7 +4,7 @@
 //! may send only small requests, and can be evicted by newer connections. Once authenticated, it
 //! shares connection slots and memory with clients of other protocols.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
+use crate::Rejected;
 use crate::limits::{self, FRAME_DEADLINE, HELLO_DEADLINE, REPLY_DEADLINE};
 use crate::session::{ResponseFuture, Session};
 
@@ -37,6 +38,45 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// The advertised host and port. `None` uses the connection's local address.
 pub(crate) type Advertised = Option<(String, u16)>;
+
+/// Why the broker closed a connection.
+#[derive(Debug, thiserror::Error)]
+enum Closed {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Rejected(#[from] Rejected),
+    #[error("{}", .0.text)]
+    Fault(Fault),
+    #[error("TLS is required; set security.protocol to SSL or SASL_SSL")]
+    TlsRequired,
+    #[error("the client did not authenticate in time")]
+    HandshakeTimeout,
+    #[error("too many connections are unauthenticated")]
+    Displaced,
+    #[error("the client disconnected before authentication: {0}")]
+    HandshakeIo(io::Error),
+    #[error("request of {length} bytes exceeds the limit of {max} before authentication")]
+    HandshakeTooLarge { length: usize, max: usize },
+    #[error("too many requests before authentication")]
+    TooManyRequests,
+    #[error("connection limit reached")]
+    ConnectionLimit,
+    #[error("the owner of the log serves no Kafka clients")]
+    NoOwnerListener,
+    #[error("timed out connecting to {0}")]
+    ConnectTimeout(String),
+    #[error("failed to connect to {0}: {1}")]
+    Connect(String, io::Error),
+    #[error("request of {length} bytes exceeds the limit of {max}")]
+    RequestTooLarge { length: usize, max: usize },
+    #[error("timed out reading a request")]
+    ReadTimeout,
+    #[error("a request arrived too slowly while other clients waited for memory")]
+    Evicted,
+    #[error("the client does not read its responses")]
+    Stalled,
+}
 
 /// Accepts connections until the process stops.
 pub async fn serve(
@@ -59,7 +99,7 @@ pub async fn serve(
                 let advertised = advertised.clone();
                 let served = async move {
                     if let Err(reason) = accept(&service, stream, visitor, acceptor, advertised).await {
-                        info!(%peer, reason, "Kafka connection closed");
+                        info!(%peer, reason = reason.to_string(), "Kafka connection closed");
                     }
                 };
                 clients.spawn(served.instrument(debug_span!("kafka", %peer)));
@@ -87,17 +127,17 @@ impl Visitor {
     }
 
     /// Runs a step of the handshake, unless the deadline passes or the connection is displaced.
-    async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, &'static str> {
+    async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, Closed> {
         tokio::select! {
             done = step => Ok(done),
-            () = sleep_until(self.deadline) => Err("the client did not authenticate in time"),
-            () = self.handshake.displaced() => Err("too many connections are unauthenticated"),
+            () = sleep_until(self.deadline) => Err(Closed::HandshakeTimeout),
+            () = self.handshake.displaced() => Err(Closed::Displaced),
         }
     }
 
     /// Exchanges the handshake slot for a connection slot.
-    fn admit(self, service: &Service) -> Result<ConnectionPermit, &'static str> {
-        service.admission.admit(self.peer.ip()).ok_or("connection limit reached")
+    fn admit(self, service: &Service) -> Result<ConnectionPermit, Closed> {
+        service.admission.admit(self.peer.ip()).ok_or(Closed::ConnectionLimit)
     }
 }
 
@@ -107,10 +147,9 @@ async fn accept(
     visitor: Visitor,
     tls: TlsAcceptor,
     advertised: Advertised,
-) -> Result<(), String> {
-    let io_error = |error: std::io::Error| error.to_string();
-    stream.set_nodelay(true).map_err(io_error)?;
-    let local = stream.local_addr().map_err(io_error)?;
+) -> Result<(), Closed> {
+    stream.set_nodelay(true)?;
+    let local = stream.local_addr()?;
     let address = advertised.unwrap_or_else(|| (local.ip().to_string(), local.port()));
     let mut first = [0];
     visitor.handshake.set_silent(true);
@@ -119,10 +158,10 @@ async fn accept(
     visitor.handshake.set_silent(false);
     let is_tls = first[0] == TLS_HANDSHAKE;
     if !is_tls && !local.ip().is_loopback() {
-        return Err("TLS is required; set security.protocol to SSL or SASL_SSL".to_owned());
+        return Err(Closed::TlsRequired);
     }
     // The connection reaches all local shards, and Metadata lists the owners of the others.
-    let broker = match visitor.step(service.locate(None)).await?.map_err(|fault| fault.text)? {
+    let broker = match visitor.step(service.locate(None)).await?.map_err(Closed::Fault)? {
         Owner::Here(broker) => broker,
         Owner::Elsewhere(owner) => {
             // The owner authenticates the client, and closes the connection if that fails.
@@ -134,7 +173,7 @@ async fn accept(
     };
     let session = Session::new(service.peer(Protocol::Kafka, visitor.peer), broker, address);
     if is_tls {
-        let stream = visitor.step(tls.accept(stream)).await?.map_err(io_error)?;
+        let stream = visitor.step(tls.accept(stream)).await??;
         return serve_client(session, stream, visitor).await;
     }
     serve_client(session, stream, visitor).await
@@ -145,14 +184,13 @@ async fn relay(
     service: &Service,
     client: &mut TcpStream,
     owner: &BrokerView,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     let id = owner.id;
-    let owner =
-        owner.address.kafka.as_ref().ok_or("the owner of the log serves no Kafka clients")?;
+    let owner = owner.address.kafka.as_ref().ok_or(Closed::NoOwnerListener)?;
     let connected = timeout(HELLO_DEADLINE, TcpStream::connect(owner)).await;
-    let connected = connected.map_err(|_| format!("timed out connecting to {owner}"))?;
-    let mut owner = connected.map_err(|error| format!("failed to connect to {owner}: {error}"))?;
-    owner.set_nodelay(true).map_err(|error| error.to_string())?;
+    let connected = connected.map_err(|_| Closed::ConnectTimeout(owner.clone()))?;
+    let mut owner = connected.map_err(|error| Closed::Connect(owner.clone(), error))?;
+    owner.set_nodelay(true)?;
     let (mut from_client, mut to_client) = client.split();
     let (mut from_owner, mut to_owner) = owner.split();
     let requests = async {
@@ -171,13 +209,12 @@ async fn relay(
     Ok(())
 }
 
-/// Serves requests until the client disconnects or its token is revoked. An error is the reason for
-/// closing the connection.
+/// Serves requests until the client disconnects or its token is revoked.
 async fn serve_client(
     mut session: Session,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     visitor: Visitor,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     let Peer { service, requests: memory, responses: response_memory, .. } = session.peer.clone();
     let home = Arc::clone(&session.home);
     let caller = session.caller.subscribe();
@@ -202,7 +239,7 @@ async fn serve_client(
     };
     tokio::select! {
         end = serve => end,
-        fault = revoked(caller) => Err(fault.text),
+        fault = revoked(caller) => Err(Closed::Fault(fault)),
     }
 }
 
@@ -210,29 +247,25 @@ async fn serve_client(
 async fn authenticate(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     session: &mut Session,
-) -> Result<(), String> {
-    let io_error =
-        |error: std::io::Error| format!("the client disconnected before authentication: {error}");
+) -> Result<(), Closed> {
     for _ in 0..limits::KAFKA_HANDSHAKE_REQUESTS_MAX {
         if session.is_authenticated() {
             return Ok(());
         }
-        let length = stream.read_u32().await.map_err(io_error)? as usize;
+        let length = stream.read_u32().await.map_err(Closed::HandshakeIo)? as usize;
         let max = limits::HANDSHAKE_BYTES_MAX;
         if length > max {
-            return Err(format!(
-                "request of {length} bytes exceeds the limit of {max} before authentication"
-            ));
+            return Err(Closed::HandshakeTooLarge { length, max });
         }
         let mut request = vec![0; length];
-        stream.read_exact(&mut request).await.map_err(io_error)?;
-        let response = session.handle(request.into()).await.map_err(|error| error.to_string())?;
+        stream.read_exact(&mut request).await.map_err(Closed::HandshakeIo)?;
+        let response = session.handle(request.into()).await?;
         if let Some(response) = response.await {
-            stream.write_all(&response.bytes).await.map_err(io_error)?;
-            stream.flush().await.map_err(io_error)?;
+            stream.write_all(&response.bytes).await.map_err(Closed::HandshakeIo)?;
+            stream.flush().await.map_err(Closed::HandshakeIo)?;
         }
     }
-    Err("too many requests before authentication".to_owned())
+    Err(Closed::TooManyRequests)
 }
 
 /// Waits until the client's token is no longer accepted.
@@ -261,7 +294,7 @@ async fn read(
     mut reader: impl AsyncRead + Unpin,
     memory: &MemoryBudget,
     frames: mpsc::Sender<Frame>,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     loop {
         let mut length = [0; 4];
         match timeout(limits::KAFKA_IDLE_TIMEOUT, reader.read_exact(&mut length)).await {
@@ -272,10 +305,10 @@ async fn read(
         let length = u32::from_be_bytes(length) as usize;
         if length > limits::KAFKA_REQUEST_BYTES_MAX {
             let max = limits::KAFKA_REQUEST_BYTES_MAX;
-            return Err(format!("request of {length} bytes exceeds the limit of {max}"));
+            return Err(Closed::RequestTooLarge { length, max });
         }
         let frame = timeout(FRAME_DEADLINE, read_frame(&mut reader, length, memory)).await;
-        let Some(frame) = frame.map_err(|_| "timed out reading a request")?? else {
+        let Some(frame) = frame.map_err(|_| Closed::ReadTimeout)?? else {
             return Ok(());
         };
         // Fails if the handler stopped on a malformed request.
@@ -290,7 +323,7 @@ async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     length: usize,
     memory: &MemoryBudget,
-) -> Result<Option<Frame>, String> {
+) -> Result<Option<Frame>, Closed> {
     let mut permit = memory.permit();
     let mut bytes = BytesMut::new();
     while bytes.len() < length {
@@ -303,7 +336,7 @@ async fn read_frame(
                 Ok(0) | Err(_) => return Ok(None),
                 Ok(_) => {}
             },
-            () = permit.evicted() => return Err("a request arrived too slowly while other clients waited for memory".to_owned()),
+            () = permit.evicted() => return Err(Closed::Evicted),
         }
     }
     Ok(Some((bytes.freeze(), permit)))
@@ -315,14 +348,14 @@ async fn handle(
     mut frames: mpsc::Receiver<Frame>,
     responses: mpsc::Sender<(ResponseFuture, MemoryPermit)>,
     disconnected: &SetOnce<()>,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     while let Some((frame, permit)) = frames.recv().await {
         let ended = async {
             disconnected.wait().await;
             sleep(DISCONNECT_GRACE).await;
         };
         let response = tokio::select! {
-            response = session.handle(frame) => response.map_err(|error| error.to_string())?,
+            response = session.handle(frame) => response?,
             () = ended => continue,
         };
         // Fails if the client has disconnected.
@@ -338,7 +371,7 @@ async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut responses: mpsc::Receiver<(ResponseFuture, MemoryPermit)>,
     memory: &MemoryBudget,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     while let Some((response, permit)) = responses.recv().await {
         let Some(response) = response.await else { continue };
         drop(permit);
@@ -346,7 +379,7 @@ async fn write(
         match sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut => {
-                return Err("the client does not read its responses".to_owned());
+                return Err(Closed::Stalled);
             }
             // The client has disconnected.
             Err(_) => return Ok(()),
@@ -362,7 +395,7 @@ async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
     mut response: &[u8],
     memory: &MemoryBudget,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     while !response.is_empty() {
         let stalled = async {
             sleep(STALL_TIME).await;
