@@ -38,6 +38,17 @@ use crate::{
     Schedules, Tokens, Topics, Traces, groups, schedules,
 };
 
+/// Why an engine no longer accepts work.
+#[derive(Debug, thiserror::Error)]
+pub enum Unavailable {
+    /// The journal cannot be written or synced.
+    #[error("the journal has failed: {0}")]
+    JournalFailed(String),
+    /// Shutdown has begun.
+    #[error("the broker is shutting down")]
+    ShuttingDown,
+}
+
 /// One shard, with a handle for each feature. All clones share one engine.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
@@ -286,13 +297,11 @@ impl Engine {
     /// Checks that the engine accepts work.
     ///
     /// # Errors
-    /// A user-facing reason why the engine is not ready.
-    pub fn ready(&self) -> Result<(), String> {
+    /// If the journal has failed, or the engine is shutting down.
+    pub fn ready(&self) -> Result<(), Unavailable> {
         match self.failure() {
-            Some(why) => Err(format!("the journal has failed: {why}")),
-            None if self.0.supervisor.stopping.is_canceled() => {
-                Err("the broker is shutting down".to_owned())
-            }
+            Some(why) => Err(Unavailable::JournalFailed(why)),
+            None if self.0.supervisor.stopping.is_canceled() => Err(Unavailable::ShuttingDown),
             None => Ok(()),
         }
     }

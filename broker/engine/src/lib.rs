@@ -44,7 +44,7 @@ pub use crate::backup::Backups;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::{Deployments, Lag};
-pub use crate::engine::Engine;
+pub use crate::engine::{Engine, Unavailable};
 pub use crate::groups::admin::ClassicGroup;
 pub use crate::groups::member::{ClassicMember, Join, Joined};
 pub use crate::groups::{CommittedOffset, Committer, Groups};

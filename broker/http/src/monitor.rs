@@ -10,7 +10,7 @@ use axum::routing::get;
 use logmill_model::DiskLevel;
 
 use super::Endpoint;
-use logmill_service::{Phase, metrics};
+use logmill_service::{NotReady, Phase, Unavailable, metrics};
 
 /// Returns the monitoring routes.
 pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
@@ -22,12 +22,12 @@ pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
 }
 
 /// Returns the disk level if the broker is ready, or the reason why it is not.
-fn ready(endpoint: &Endpoint) -> Result<DiskLevel, String> {
+fn ready(endpoint: &Endpoint) -> Result<DiskLevel, NotReady> {
     if *endpoint.phase.borrow() >= Phase::Stopping {
-        return Err("the broker is shutting down".to_owned());
+        return Err(Unavailable::ShuttingDown.into());
     }
     let started = endpoint.started.get();
-    started.ok_or_else(|| "the log is being recovered".to_owned())?.service.ready()
+    started.ok_or(NotReady::Recovering)?.service.ready()
 }
 
 async fn readyz(State(endpoint): State<Arc<Endpoint>>) -> (StatusCode, String) {

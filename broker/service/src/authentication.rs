@@ -1,5 +1,6 @@
 //! Exchanges credentials for a [`Caller`], and detects their revocation.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -142,26 +143,28 @@ impl Peer {
     ///
     /// # Errors
     /// Unauthenticated, also if the topic does not exist.
-    pub fn authenticate_webhook<T>(
+    pub fn authenticate_webhook<T, E: Display>(
         &self,
         shard: &Arc<Shard>,
         topic: &TopicName,
-        verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, String>,
+        verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, E>,
     ) -> Result<(Caller, T)> {
+        let invalid = |reason: &dyn Display| {
+            self.unauthenticated(shard, &format!("invalid signature: {reason}"))
+        };
         let verified = match shard.engine.topics().webhook(topic) {
-            Ok(Some((scheme, key))) => verify(scheme, &key),
-            Ok(None) | Err(Error::UnknownTopic(_)) => Err(format!(
-                "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
-            )),
+            Ok(Some((scheme, key))) => verify(scheme, &key).map_err(|error| invalid(&error))?,
+            Ok(None) | Err(Error::UnknownTopic(_)) => {
+                return Err(invalid(&format!(
+                    "the topic does not exist or has no webhook secret; set one with `logmill topic alter {topic} --webhook-secret`"
+                )));
+            }
             Err(error) => {
                 tracing::warn!(%topic, %error, "failed to verify a webhook signature");
                 let text = "cannot verify the signature: failed to read the topic's webhook secret; see the broker's log";
                 return Err(Fault::new(ErrorCode::Internal, text));
             }
         };
-        let verified = verified.map_err(|reason| {
-            self.unauthenticated(shard, &format!("invalid signature: {reason}"))
-        })?;
         let rights = Rights::new([Right::Produce], topic.as_str().parse()?);
         let token = Token::transient("webhook".parse()?, rights);
         Ok((Caller::new(self, shard, Credential::Signature(token)), verified))

@@ -33,12 +33,12 @@ pub use handles::scan::Scan;
 pub use handles::writer::{Batches, Published, TopicWriter};
 pub use logmill_engine::{
     Ack, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Join, Joined, MemberError,
-    PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, clock,
+    PartitionChunk, Polled, Produce, QueuedRecord, SecretsKey, Unavailable, clock,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use permission::Permission;
-pub use service::{Owner, Service};
+pub use service::{NotReady, Owner, Service};
 pub use shard::{Phase, Shard};
 
 /// The control operations, and those that only uploads and other protocols offer.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use logmill_engine::{BrokerView, Cluster, Engine, Error};
+use logmill_engine::{BrokerView, Cluster, Engine, Error, Unavailable};
 use logmill_model::{DiskLevel, ShardId, TopicName};
 use logmill_wire::{BrokerDescription, ClusterDescription, ErrorCode, Fault, Protocol};
 use parking_lot::Mutex;
@@ -19,6 +19,23 @@ use crate::memory::Memory;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
 use crate::{Result, limits};
+
+/// Why the broker is not ready.
+#[derive(Debug, thiserror::Error)]
+pub enum NotReady {
+    /// An engine no longer accepts work.
+    #[error(transparent)]
+    Engine(#[from] Unavailable),
+    /// The cluster's store does not respond.
+    #[error("the cluster's store is unreachable")]
+    StoreUnreachable,
+    /// A shard recently failed to open; see [`Service::failure`].
+    #[error("{0}")]
+    ShardFailed(String),
+    /// A shard has no owner yet.
+    #[error("the log is being recovered")]
+    Recovering,
+}
 
 /// The state that all clients share.
 pub struct Service {
@@ -255,7 +272,7 @@ impl Service {
     }
 
     /// Returns the disk level if the broker is ready, or the reason why it is not.
-    pub fn ready(&self) -> Result<DiskLevel, String> {
+    pub fn ready(&self) -> Result<DiskLevel, NotReady> {
         let engines = self.engines();
         engines.iter().try_for_each(Engine::ready)?;
         let has_owner = || match &self.cluster {
@@ -267,13 +284,13 @@ impl Service {
             }
         };
         if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_reachable()) {
-            return Err("the cluster's store is unreachable".to_owned());
+            return Err(NotReady::StoreUnreachable);
         }
         if let Some(reason) = self.failure(None) {
-            return Err(reason);
+            return Err(NotReady::ShardFailed(reason));
         }
         if !has_owner() {
-            return Err("the log is being recovered".to_owned());
+            return Err(NotReady::Recovering);
         }
         let levels = engines.iter().map(Engine::space_level);
         Ok(levels.max_by_key(|level| *level as u8).unwrap_or(DiskLevel::Normal))
