@@ -10,7 +10,6 @@ mod broker;
 mod live;
 mod session;
 
-use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -22,7 +21,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use serde::{Deserialize, Serialize};
+use logmill_model::named_enum;
 
 use super::{Endpoint, no_such_path};
 use crate::limits;
@@ -31,28 +30,15 @@ use crate::limits;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The access that the console allows, further limited by the user's token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ConsoleMode {
-    /// Read and write access.
-    Full,
-    /// Read-only access.
-    ReadOnly,
-    /// The console is disabled.
-    Off,
-}
-
-impl FromStr for ConsoleMode {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "full" => Ok(Self::Full),
-            "read-only" => Ok(Self::ReadOnly),
-            "off" => Ok(Self::Off),
-            _ => Err(format!("invalid console mode {text:?}; use full, read-only or off")),
-        }
+named_enum! {
+    /// The access that the console allows, further limited by the user's token.
+    ConsoleMode as "console mode" {
+        /// Read and write access.
+        Full = "full",
+        /// Read-only access.
+        ReadOnly = "read-only",
+        /// The console is disabled.
+        Off = "off",
     }
 }
 

@@ -46,16 +46,17 @@ pub(super) async fn check(
     };
     let peer = request.extensions().get::<Arc<Connection>>();
     let peer = Arc::clone(peer.expect("each connection adds it"));
-    if let Err(text) = check_access(peer.arrival, started.exposure, request.headers()) {
-        return Failure::from(Fault::new(ErrorCode::Forbidden, text)).into_response();
+    if let Err(fault) = check_access(peer.arrival, started.exposure, request.headers()) {
+        return Failure::from(fault).into_response();
     }
     let visitor = Visitor::new(started, peer, request.uri().clone());
     request.extensions_mut().insert(visitor);
     next.run(request).await
 }
 
-/// Returns the reason to deny a request as an error.
-fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), String> {
+/// Checks the transport, host and origin of a request.
+fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), Fault> {
+    let deny = |text: String| Err(Fault::new(ErrorCode::Forbidden, text));
     let Arrival { is_loopback, is_tls } = arrival;
     let Exposure { is_behind_proxy, has_certificate } = exposure;
     let is_private = is_loopback || is_behind_proxy || (is_tls && has_certificate);
@@ -64,20 +65,20 @@ fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Re
             true => "use https://",
             false => "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE",
         };
-        return Err(format!(
+        return deny(format!(
             "request denied: remote clients must use TLS for this path; {hint}, or with --http-behind-proxy if a proxy terminates TLS"
         ));
     }
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = header(HOST).unwrap_or_default();
     if is_loopback && !is_tls && !is_behind_proxy && !is_local(host) {
-        return Err(format!(
+        return deny(format!(
             "request denied: host {host:?} is not allowed on a loopback address; use localhost, or start the broker with --http-behind-proxy if a proxy sent it"
         ));
     }
     let forwarded = header(FORWARDED_HOST).filter(|_| is_behind_proxy);
     match headers.get(ORIGIN).map(|value| value.to_str().unwrap_or_default()) {
-        Some(origin) if !is_same_origin(origin, forwarded.unwrap_or(host)) => Err(format!(
+        Some(origin) if !is_same_origin(origin, forwarded.unwrap_or(host)) => deny(format!(
             "request denied: it comes from a web page at {origin:?}; only the broker's own pages may send requests"
         )),
         _ => Ok(()),
@@ -142,7 +143,7 @@ mod tests {
             "[::2]",
             "127.0.0.1.nip.io",
         ] {
-            assert!(check_access(bad).unwrap_err().contains("--http-behind-proxy"), "{bad}");
+            assert!(check_access(bad).unwrap_err().text.contains("--http-behind-proxy"), "{bad}");
         }
         assert!(super::check_access(PLAIN, DIRECT, &HeaderMap::new()).is_err(), "it has no host");
     }
@@ -164,7 +165,7 @@ mod tests {
             "file://127.0.0.1:7461",
             "https://mill.example",
         ] {
-            assert!(checked(bad, DIRECT).unwrap_err().contains("web page"), "{bad}");
+            assert!(checked(bad, DIRECT).unwrap_err().text.contains("web page"), "{bad}");
         }
         let proxy = Exposure { is_behind_proxy: true, ..DIRECT };
         assert_eq!(checked("https://mill.example", proxy), Ok(()));

@@ -29,19 +29,38 @@ pub(super) struct Delivery {
     pub(super) headers: Vec<Header>,
 }
 
+/// Why a signed request is denied.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidSignature {
+    #[error("missing header {0}")]
+    MissingHeader(&'static str),
+    #[error("X-Hub-Signature-256 must be sha256= followed by 64 hex digits")]
+    Malformed,
+    #[error(
+        "the signature does not match; set the sender's secret again with `logmill topic alter --webhook-secret`"
+    )]
+    Mismatch,
+    #[error("form bodies are not supported; set the webhook's content type to application/json")]
+    FormBody,
+    #[error("webhook-timestamp must be in seconds")]
+    TimestampFormat,
+    #[error("the timestamp is more than 5 minutes off; check the clocks of both machines")]
+    ClockSkew,
+}
+
 /// Whether a request has a signature of any scheme.
 pub(super) fn is_signed(headers: &HeaderMap) -> bool {
     headers.contains_key(GITHUB_SIGNATURE) || headers.contains_key(STANDARD_SIGNATURE)
 }
 
-/// Verifies a signature. Returns the reason to deny the request as an error.
+/// Verifies a signature.
 pub(super) fn verify(
     scheme: WebhookScheme,
     key: &Secret,
     headers: &HeaderMap,
     body: &[u8],
     now: Timestamp,
-) -> Result<Delivery, String> {
+) -> Result<Delivery, InvalidSignature> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.expose());
     match scheme {
         WebhookScheme::GitHub => github(&key, headers, body),
@@ -49,17 +68,13 @@ pub(super) fn verify(
     }
 }
 
-fn github(key: &hmac::Key, headers: &HeaderMap, body: &[u8]) -> Result<Delivery, String> {
+fn github(key: &hmac::Key, headers: &HeaderMap, body: &[u8]) -> Result<Delivery, InvalidSignature> {
     let signature = text(headers, GITHUB_SIGNATURE)?.strip_prefix("sha256=").and_then(from_hex);
-    let signature =
-        signature.ok_or("X-Hub-Signature-256 must be sha256= followed by 64 hex digits")?;
-    hmac::verify(key, body, &signature).map_err(|_| mismatch())?;
+    let signature = signature.ok_or(InvalidSignature::Malformed)?;
+    hmac::verify(key, body, &signature).map_err(|_| InvalidSignature::Mismatch)?;
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     if kind.starts_with(b"application/x-www-form-urlencoded") {
-        return Err(
-            "form bodies are not supported; set the webhook's content type to application/json"
-                .to_owned(),
-        );
+        return Err(InvalidSignature::FormBody);
     }
     text(headers, GITHUB_DELIVERY)?;
     let event = Header::new("event", text(headers, GITHUB_EVENT)?.to_owned());
@@ -71,33 +86,27 @@ fn standard(
     headers: &HeaderMap,
     body: &[u8],
     now: Timestamp,
-) -> Result<Delivery, String> {
+) -> Result<Delivery, InvalidSignature> {
     let id = text(headers, STANDARD_ID)?;
     let time = text(headers, STANDARD_TIME)?;
-    let seconds: u64 = time.parse().map_err(|_| "webhook-timestamp must be in seconds")?;
+    let seconds: u64 = time.parse().map_err(|_| InvalidSignature::TimestampFormat)?;
     let signed = [id.as_bytes(), b".", time.as_bytes(), b".", body].concat();
     let signatures = text(headers, STANDARD_SIGNATURE)?.split(' ').take(SIGNATURES_MAX);
     let mut signatures = signatures
         .filter_map(|signature| BASE64_STANDARD.decode(signature.strip_prefix("v1,")?).ok());
     if !signatures.any(|signature| hmac::verify(key, &signed, &signature).is_ok()) {
-        return Err(mismatch());
+        return Err(InvalidSignature::Mismatch);
     }
     if seconds.saturating_mul(1000).abs_diff(now.0) > TOLERANCE_MS {
-        return Err("the timestamp is more than 5 minutes off; check the clocks of both machines"
-            .to_owned());
+        return Err(InvalidSignature::ClockSkew);
     }
     Ok(Delivery { id: headers[STANDARD_ID].clone(), headers: Vec::new() })
 }
 
 /// Returns a required header.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, String> {
+fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<&'a str, InvalidSignature> {
     let found = headers.get(name).and_then(|value| value.to_str().ok());
-    found.filter(|text| !text.is_empty()).ok_or_else(|| format!("missing header {name}"))
-}
-
-fn mismatch() -> String {
-    "the signature does not match; set the sender's secret again with `logmill topic alter --webhook-secret`"
-        .to_owned()
+    found.filter(|text| !text.is_empty()).ok_or(InvalidSignature::MissingHeader(name))
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
@@ -135,9 +144,13 @@ mod tests {
             (delivery.id.as_bytes(), delivery.headers),
             (&b"d-1"[..], vec![Header::new("event", "push")])
         );
-        assert!(verify(&all, b"Hello, World?").unwrap_err().contains("does not match"));
-        assert!(verify(&all[..2], b"Hello, World!").unwrap_err().contains(GITHUB_EVENT));
-        assert!(verify(&all[1..], b"Hello, World!").unwrap_err().contains(GITHUB_SIGNATURE));
+        assert!(verify(&all, b"Hello, World?").unwrap_err().to_string().contains("does not match"));
+        assert!(
+            verify(&all[..2], b"Hello, World!").unwrap_err().to_string().contains(GITHUB_EVENT)
+        );
+        assert!(
+            verify(&all[1..], b"Hello, World!").unwrap_err().to_string().contains(GITHUB_SIGNATURE)
+        );
         for bad in ["sha256=", "sha1=757107ea", "757107ea", &signature.replace('7', "x")] {
             assert!(
                 verify(&[(GITHUB_SIGNATURE, bad), all[1], all[2]], b"Hello, World!").is_err(),
@@ -145,7 +158,9 @@ mod tests {
             );
         }
         let form = [all[0], all[1], all[2], ("content-type", "application/x-www-form-urlencoded")];
-        assert!(verify(&form, b"Hello, World!").unwrap_err().contains("application/json"));
+        assert!(
+            verify(&form, b"Hello, World!").unwrap_err().to_string().contains("application/json")
+        );
     }
 
     /// The example from the Standard Webhooks libraries.
@@ -171,7 +186,9 @@ mod tests {
             assert_eq!(verify(good, 0).unwrap().id, "msg_p5jXN8AQM9LWM0D4loKWxJek");
             assert!(verify(good, 2 * TOLERANCE_MS).is_ok());
         }
-        assert!(verify(signature, 2 * TOLERANCE_MS + 1).unwrap_err().contains("5 minutes"));
+        assert!(
+            verify(signature, 2 * TOLERANCE_MS + 1).unwrap_err().to_string().contains("5 minutes")
+        );
         for bad in
             ["v1,AAAA", "", "v1a,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=", &signature[3..]]
         {
