@@ -1,5 +1,7 @@
 //! Messages: CBOR maps (RFC 8949) with stable keys.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -75,26 +77,44 @@ messages! {
 }
 
 fn encode<M: Message>(message: &M) -> Result<Bytes, Error> {
-    let bytes =
-        minicbor_serde::to_vec(message).map_err(|error| malformed(M::NAME, error.to_string()))?;
+    let bytes = minicbor_serde::to_vec(message).map_err(|error| malformed(M::NAME, error))?;
     M::check_length(bytes.len())?;
     Ok(bytes.into())
 }
 
 fn decode<M: Message>(bytes: &[u8]) -> Result<M, Error> {
     M::check_length(bytes.len())?;
-    check_shape(bytes).map_err(|what| malformed(M::NAME, what.to_owned()))?;
-    minicbor_serde::from_slice(bytes).map_err(|error| malformed(M::NAME, error.to_string()))
+    check_shape(bytes).map_err(|error| malformed(M::NAME, error))?;
+    minicbor_serde::from_slice(bytes).map_err(|error| malformed(M::NAME, error))
 }
 
-fn malformed(message: &'static str, what: String) -> Error {
-    Error::Message { message, what }
+fn malformed(message: &'static str, what: impl Display) -> Error {
+    Error::Message { message, what: what.to_string() }
+}
+
+/// Why bytes are not the CBOR of any message.
+#[derive(Debug, thiserror::Error)]
+enum ShapeError {
+    #[error("unexpected end of input")]
+    Truncated,
+    #[error("not CBOR")]
+    NotCbor,
+    #[error("invalid length")]
+    Length,
+    #[error("invalid item count")]
+    ItemCount,
+    #[error("unexpected break, tag or chunked string")]
+    Unsupported,
+    #[error("nested too deeply")]
+    TooDeep,
+    #[error("trailing bytes")]
+    TrailingBytes,
 }
 
 /// Walks over one item without recursion, because serde would recurse as deep and reserve as much
 /// as the sender claims. Rejects what no message contains: deep nesting, wrong counts, tags,
 /// chunked strings, trailing bytes.
-fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
+fn check_shape(bytes: &[u8]) -> Result<(), ShapeError> {
     let mut rest = bytes;
     // How many items each open array or map still needs; None: until a break.
     let mut open = [Some(0); limits::NESTING_MAX];
@@ -104,8 +124,8 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
         let items = match (major, argument) {
             (0 | 1, Some(_)) => 0,
             (2 | 3, Some(length)) => {
-                let length = usize::try_from(length).map_err(|_| "invalid length")?;
-                rest = rest.get(length..).ok_or("invalid length")?;
+                let length = usize::try_from(length).map_err(|_| ShapeError::Length)?;
+                rest = rest.get(length..).ok_or(ShapeError::Length)?;
                 0
             }
             (4 | 5, Some(count)) => count.saturating_mul(if major == 5 { 2 } else { 1 }),
@@ -115,13 +135,13 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
                 depth -= 1;
                 0
             }
-            _ => return Err("unexpected break, tag or chunked string"),
+            _ => return Err(ShapeError::Unsupported),
         };
         if items > 0 {
             if argument.is_some() && items > rest.len() as u64 {
-                return Err("invalid item count");
+                return Err(ShapeError::ItemCount);
             }
-            *open.get_mut(depth).ok_or("nested too deeply")? = argument.map(|_| items);
+            *open.get_mut(depth).ok_or(ShapeError::TooDeep)? = argument.map(|_| items);
             depth += 1;
             continue;
         }
@@ -134,23 +154,22 @@ fn check_shape(bytes: &[u8]) -> Result<(), &'static str> {
             depth -= 1;
         }
         if depth == 0 {
-            return if rest.is_empty() { Ok(()) } else { Err("trailing bytes") };
+            return if rest.is_empty() { Ok(()) } else { Err(ShapeError::TrailingBytes) };
         }
     }
 }
 
 /// The major type of the next item, and its argument; None for an indefinite length or a break.
-fn head(rest: &mut &[u8]) -> Result<(u8, Option<u64>), &'static str> {
-    let truncated = "unexpected end of input";
-    let (&first, tail) = rest.split_first().ok_or(truncated)?;
+fn head(rest: &mut &[u8]) -> Result<(u8, Option<u64>), ShapeError> {
+    let (&first, tail) = rest.split_first().ok_or(ShapeError::Truncated)?;
     let major = first >> 5;
     let info = first & 0x1f;
     let width = match info {
         0..=23 | 31 => 0,
         24..=27 => 1 << (info - 24),
-        _ => return Err("not CBOR"),
+        _ => return Err(ShapeError::NotCbor),
     };
-    let (argument, tail) = tail.split_at_checked(width).ok_or(truncated)?;
+    let (argument, tail) = tail.split_at_checked(width).ok_or(ShapeError::Truncated)?;
     *rest = tail;
     Ok(match info {
         0..=23 => (major, Some(u64::from(info))),

@@ -263,24 +263,49 @@ impl Frame {
                 return Ok(Self::Open(kind, body));
             }
         };
-        decoded.map_err(|what| Error::Layout { frame, what })
+        decoded.map_err(|error| Error::Layout { frame, what: error.to_string() })
     }
 }
 
-fn exactly(body: Bytes, length: usize) -> Result<Bytes, String> {
-    if body.len() == length { Ok(body) } else { Err(format!("body must be {length} bytes")) }
+/// Why a frame's body is invalid.
+#[derive(Debug, thiserror::Error)]
+enum LayoutError {
+    #[error("body must be {0} bytes")]
+    Length(usize),
+    #[error("body must be at least {0} bytes")]
+    TooShort(usize),
+    #[error("unknown flags")]
+    UnknownFlags,
+    #[error("reserved bytes are not zero")]
+    Reserved,
+    #[error("a field whose flag is unset must be zero")]
+    UnsetField,
+    #[error("text is not UTF-8")]
+    NotUtf8,
+    #[error(transparent)]
+    Envelope(#[from] logmill_model::Error),
+    #[error("batch length does not match the envelope")]
+    EnvelopeMismatch,
+    #[error("must have 1 to {max} batches, got {0}", max = limits::APPEND_BATCHES_MAX)]
+    BatchCount(usize),
+    #[error("invalid batch length")]
+    BatchLength,
+    #[error("truncated duplicate record")]
+    TruncatedDuplicate,
+    #[error("duplicate record indices must be ascending")]
+    DuplicateOrder,
 }
 
-fn at_least(body: Bytes, length: usize) -> Result<Bytes, String> {
-    if body.len() >= length {
-        Ok(body)
-    } else {
-        Err(format!("body must be at least {length} bytes"))
-    }
+fn exactly(body: Bytes, length: usize) -> Result<Bytes, LayoutError> {
+    if body.len() == length { Ok(body) } else { Err(LayoutError::Length(length)) }
+}
+
+fn at_least(body: Bytes, length: usize) -> Result<Bytes, LayoutError> {
+    if body.len() >= length { Ok(body) } else { Err(LayoutError::TooShort(length)) }
 }
 
 impl Produce {
-    fn decode(body: Bytes) -> Result<Self, String> {
+    fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut body = at_least(body, PRODUCE_HEAD_BYTES)?;
         Ok(Self {
             request: body.get_u64_le(),
@@ -302,17 +327,17 @@ impl Fault {
         out.put_slice(self.text.as_bytes());
     }
 
-    fn decode(body: Bytes) -> Result<Self, String> {
+    fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut body = at_least(body, FAULT_HEAD_BYTES)?;
         let request = body.get_u64_le();
         let code = ErrorCode::from_number(body.get_u16_le());
         let flags = body.get_u8();
         let zero = body.get_u8();
         if flags & !(RETRYABLE | NO_SIDE_EFFECTS) != 0 || zero != 0 {
-            return Err("unknown flags".into());
+            return Err(LayoutError::UnknownFlags);
         }
         let index = body.get_u32_le();
-        let text = std::str::from_utf8(&body).map_err(|_| "text is not UTF-8")?;
+        let text = std::str::from_utf8(&body).map_err(|_| LayoutError::NotUtf8)?;
         Ok(Self {
             request,
             code,
@@ -325,13 +350,13 @@ impl Fault {
 }
 
 impl Data {
-    fn decode(body: Bytes) -> Result<Self, String> {
+    fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut batch = at_least(body, ENVELOPE_BYTES)?;
         let head = batch.split_to(ENVELOPE_BYTES);
         let head = head[..].try_into().expect("split at the length of an envelope");
-        let envelope = Envelope::decode(head).map_err(|error| error.to_string())?;
+        let envelope = Envelope::decode(head)?;
         if envelope.bytes as usize != batch.len() {
-            return Err("batch length does not match the envelope".into());
+            return Err(LayoutError::EnvelopeMismatch);
         }
         Ok(Self { envelope, batch })
     }

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use logmill_model::{Csn, DuplicateRecord, Epoch, Offset, RecordBatch, ShardId, Timestamp};
 
-use super::at_least;
+use super::{LayoutError, at_least};
 use crate::frame_type::{
     ACK_BYTES, APPEND_BATCH_HEAD_BYTES, APPEND_HEAD_BYTES, DUPLICATE_RECORD_BYTES,
 };
@@ -82,15 +82,15 @@ impl Append {
         }
     }
 
-    pub(super) fn decode(body: Bytes) -> Result<Self, String> {
+    pub(super) fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut body = at_least(body, APPEND_HEAD_BYTES)?;
         let request = body.get_u64_le();
         let count = body.get_u32_le() as usize;
         if body.get_u32_le() != 0 {
-            return Err("reserved bytes are not zero".into());
+            return Err(LayoutError::Reserved);
         }
         if !(1..=APPEND_BATCHES_MAX).contains(&count) {
-            return Err(format!("must have 1 to {APPEND_BATCHES_MAX} batches, got {count}"));
+            return Err(LayoutError::BatchCount(count));
         }
         let heads = count * APPEND_BATCH_HEAD_BYTES;
         let mut body = at_least(body, heads)?;
@@ -106,19 +106,15 @@ impl Append {
             let first_sequence = optional(flags & HAS_SEQUENCE != 0, sequence)?;
             let expected_end = optional(flags & HAS_EXPECTED_END != 0, end)?.map(Offset);
             if flags & !(HAS_SEQUENCE | HAS_EXPECTED_END) != 0 {
-                return Err("unknown flags".into());
+                return Err(LayoutError::UnknownFlags);
             }
             if length > rest.len() {
-                return Err("invalid batch length".into());
+                return Err(LayoutError::BatchLength);
             }
             let batch = rest.split_to(length);
             batches.push(AppendBatch { partition, crc, first_sequence, expected_end, batch });
         }
-        if rest.is_empty() {
-            Ok(Self { request, batches })
-        } else {
-            Err("invalid batch length".into())
-        }
+        if rest.is_empty() { Ok(Self { request, batches }) } else { Err(LayoutError::BatchLength) }
     }
 }
 
@@ -126,11 +122,11 @@ fn length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn optional(is_present: bool, value: u64) -> Result<Option<u64>, String> {
+fn optional(is_present: bool, value: u64) -> Result<Option<u64>, LayoutError> {
     match (is_present, value) {
         (true, value) => Ok(Some(value)),
         (false, 0) => Ok(None),
-        (false, _) => Err("a field whose flag is unset must be zero".into()),
+        (false, _) => Err(LayoutError::UnsetField),
     }
 }
 
@@ -181,7 +177,7 @@ impl Ack {
         }
     }
 
-    pub(super) fn decode(body: Bytes) -> Result<Self, String> {
+    pub(super) fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut body = at_least(body, ACK_BYTES)?;
         let mut ack = Self {
             request: body.get_u64_le(),
@@ -196,18 +192,18 @@ impl Ack {
         };
         let flags = body.get_u16_le();
         if flags & !IS_DUPLICATE != 0 {
-            return Err("unknown flags".into());
+            return Err(LayoutError::UnknownFlags);
         }
         ack.is_duplicate = flags & IS_DUPLICATE != 0;
         if !body.len().is_multiple_of(DUPLICATE_RECORD_BYTES) {
-            return Err("truncated duplicate record".into());
+            return Err(LayoutError::TruncatedDuplicate);
         }
         while body.has_remaining() {
             let index = body.get_u32_le();
             let partition = body.get_u32_le();
             let offset = Offset(body.get_u64_le());
             if ack.duplicates.last().is_some_and(|last| last.index >= index) {
-                return Err("duplicate record indices must be ascending".into());
+                return Err(LayoutError::DuplicateOrder);
             }
             ack.duplicates.push(DuplicateRecord { index, partition, offset });
         }
