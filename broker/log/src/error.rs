@@ -1,5 +1,6 @@
 //! The errors of the log.
 
+use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
@@ -150,8 +151,8 @@ impl Error {
         Self::Sync { site, path: path.to_owned(), source: Arc::new(source) }
     }
 
-    pub(crate) fn corrupt(path: &str, position: u64, what: impl Into<String>) -> Self {
-        Self::Corrupt { path: path.to_owned(), position, what: what.into() }
+    pub(crate) fn corrupt(path: &str, position: u64, what: impl Display) -> Self {
+        Self::Corrupt { path: path.to_owned(), position, what: what.to_string() }
     }
 
     pub(crate) fn foreign(path: &str, what: impl Into<String>) -> Self {

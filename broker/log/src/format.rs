@@ -9,8 +9,8 @@ mod mark;
 
 pub(crate) use coverage::Coverage;
 pub(crate) use entry::{
-    ALIGNMENT, DecodedHead, ENTRY_HEADER_BYTES, EntryHeader, Head, Kind, MAGIC, ROW_BYTES, Row,
-    SealReason, Table,
+    ALIGNMENT, BatchError, DecodedHead, ENTRY_HEADER_BYTES, EntryError, EntryHeader, Head, Kind,
+    MAGIC, ROW_BYTES, Row, SealReason, Table,
 };
 pub use entry::{entry_bytes, fuzzing};
 pub(crate) use file_header::{

@@ -80,8 +80,11 @@ impl<'a> ContinuityCheck<'a> {
     }
 
     /// Checks the next batch of this file.
-    pub(super) fn next(&mut self, file: &LogFile, envelope: &Envelope) -> Result<(), String> {
-        let span = self.part.span_in(file).ok_or("a batch is missing in the index")?;
+    pub(super) fn next(&mut self, file: &LogFile, envelope: &Envelope) -> Result<(), Error> {
+        let span = self
+            .part
+            .span_in(file)
+            .ok_or_else(|| Error::corrupt(&file.path, 0, "a batch is missing in the index"))?;
         let base = envelope.base_offset;
         let is_in_order = match self.reading {
             Some((id, next)) if id == file.id => is_next(file, next, base),
@@ -92,17 +95,17 @@ impl<'a> ContinuityCheck<'a> {
             }
         };
         if !is_in_order || envelope.end_offset() > span.end {
-            return Err(format!(
-                "a batch of {} is out of order: it begins at offset {base}",
-                self.part.partition
-            ));
+            let partition = self.part.partition;
+            let what =
+                format!("a batch of {partition} is out of order: it begins at offset {base}");
+            return Err(Error::corrupt(&file.path, 0, what));
         }
         self.reading = Some((file.id, envelope.end_offset()));
         Ok(())
     }
 
     /// Checks that nothing is missing at the end of a file.
-    pub(super) fn end(&self, file: &LogFile) -> Result<(), String> {
+    pub(super) fn end(&self, file: &LogFile) -> Result<(), Error> {
         let Some(span) = self.part.span_in(file) else { return Ok(()) };
         let is_complete = match self.reading {
             Some((id, next)) if id == file.id => !is_dense(file) || next == span.end,
@@ -111,7 +114,9 @@ impl<'a> ContinuityCheck<'a> {
         if is_complete {
             return Ok(());
         }
-        Err(format!("batches of {} before offset {} are missing", self.part.partition, span.end))
+        let what =
+            format!("batches of {} before offset {} are missing", self.part.partition, span.end);
+        Err(Error::corrupt(&file.path, 0, what))
     }
 }
 

@@ -183,13 +183,11 @@ impl Group<'_> {
                     if row.envelope.end_offset() <= self.parts[at].start {
                         return Ok(());
                     }
-                    let in_order = orders[at].next(file, &row.envelope);
-                    in_order.map_err(|what| walk.corrupt(0, what))?;
+                    orders[at].next(file, &row.envelope)?;
                     visit(at, &row.envelope, batch)
                 },
             )?;
-            let ends = chosen.values().try_for_each(|at| orders[*at].end(file));
-            ends.map_err(|what| walk.corrupt(0, what))?;
+            chosen.values().try_for_each(|at| orders[*at].end(file))?;
         }
         Ok(())
     }

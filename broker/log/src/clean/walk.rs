@@ -1,5 +1,6 @@
 //! Reads the batches of some partitions from parts of a file, in order, and checks each.
 
+use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ impl Walk<'_> {
                 for (row, batch) in head.batch_bytes(&bytes) {
                     if wanted(row.partition) {
                         let batch = row.envelope.check_batch(batch);
-                        let corrupt = |error| self.corrupt(position, format!("{error}"));
+                        let corrupt = |error| self.corrupt(position, error);
                         visit(row, batch.map_err(corrupt)?)?;
                     }
                 }
@@ -61,7 +62,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    pub(super) fn corrupt(&self, position: u64, what: impl Into<String>) -> Error {
+    fn corrupt(&self, position: u64, what: impl Display) -> Error {
         Error::corrupt(&self.file.path, position, what)
     }
 }

@@ -3,6 +3,7 @@
 //! **A file with corruption is quarantined**: the cleaner never touches it, not even after the loss
 //! was accepted.
 
+use std::fmt::Display;
 use std::sync::OnceLock;
 
 use logmill_model::internal::CsnRange;
@@ -48,13 +49,13 @@ pub struct Corruption {
 }
 
 impl Corruption {
-    pub(crate) fn at(path: &str, position: u64, bytes: u64, what: impl Into<String>) -> Self {
+    pub(crate) fn at(path: &str, position: u64, bytes: u64, what: impl Display) -> Self {
         Self {
             path: path.to_owned(),
             position,
             bytes,
             csns: None,
-            what: what.into(),
+            what: what.to_string(),
             lost: Vec::new(),
             may_hide_partitions: false,
             is_cut: false,

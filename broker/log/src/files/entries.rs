@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::read_buffer::ReadBuffer;
 use super::resync::next_entry;
 use crate::Error;
-use crate::format::{Head, Salt};
+use crate::format::{EntryError, Head, Salt};
 
 /// The entries in a byte range of a file. The range starts at an entry boundary.
 pub(crate) struct Entries<'a> {
@@ -20,7 +20,7 @@ pub(crate) struct Entries<'a> {
 }
 
 /// The next item, or why it is unreadable; `None` at the end.
-type Next<T> = Result<Option<Result<T, &'static str>>, Error>;
+type Next<T> = Result<Option<Result<T, EntryError>>, Error>;
 
 impl ReadBuffer {
     /// The entries in this range of a file with this salt.
@@ -50,7 +50,7 @@ impl Entries<'_> {
         let Ok(head) = head else { return Ok(Some(head.map(|head| (head, Bytes::new())))) };
         let Some(bytes) = self.buffer.entry(self.position, &head)? else {
             self.next = self.position;
-            return Ok(Some(Err("the file ends within the entry")));
+            return Ok(Some(Err(EntryError::Truncated)));
         };
         Ok(Some(Ok((head, bytes))))
     }

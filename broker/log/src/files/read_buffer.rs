@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::Error;
-use crate::format::{DecodedHead, ENTRY_HEADER_BYTES, Head, Salt};
+use crate::format::{DecodedHead, ENTRY_HEADER_BYTES, EntryError, Head, Salt};
 use crate::storage::StorageFile;
 
 /// The size of one read, in bytes. Batches of recovered entries share such buffers.
@@ -67,7 +67,7 @@ impl ReadBuffer {
         &mut self,
         position: u64,
         salt: Salt,
-    ) -> Result<Result<Head, &'static str>, Error> {
+    ) -> Result<Result<Head, EntryError>, Error> {
         let mut needs = ENTRY_HEADER_BYTES;
         loop {
             let bytes = self.at(position, needs)?;
@@ -75,7 +75,7 @@ impl ReadBuffer {
                 DecodedHead::Head(head) => return Ok(Ok(head)),
                 DecodedHead::Bad(what) => return Ok(Err(what)),
                 DecodedHead::Needs(_) if bytes.len() < needs => {
-                    return Ok(Err("the file ends within the entry"));
+                    return Ok(Err(EntryError::Truncated));
                 }
                 DecodedHead::Needs(more) => needs = more,
             }

@@ -59,6 +59,8 @@ use super::file_header::Salt;
 use super::layout::{array_at, u16_at, u32_at, u64_at};
 use crate::{OffsetRange, StoredBatch};
 
+pub(crate) use batches::BatchError;
+
 /// The size of an entry's header. Marks consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
 /// The size of a row of the table of appends.
@@ -171,18 +173,18 @@ impl EntryHeader {
     pub(crate) fn decode(
         raw: &[u8; ENTRY_HEADER_BYTES],
         salt: Salt,
-    ) -> Result<(Self, u32), &'static str> {
+    ) -> Result<(Self, u32), EntryError> {
         if raw[..4] != MAGIC {
-            return Err("no entry found");
+            return Err(EntryError::NotFound);
         }
         if u32_at(raw, 8) != header_crc(salt, raw) {
-            return Err("entry header checksum mismatch");
+            return Err(EntryError::HeaderChecksum);
         }
         if raw[4] != VERSION || u32_at(raw, 56) != 0 {
-            return Err("the entry has an unknown version or flags");
+            return Err(EntryError::UnknownVersion);
         }
         let header = Self {
-            kind: Kind::from_code(raw[5]).ok_or("the entry has an unknown kind")?,
+            kind: Kind::from_code(raw[5]).ok_or(EntryError::UnknownKind)?,
             shard: ShardId(u16_at(raw, 6)),
             prev_crc: u32_at(raw, 12),
             length: u32_at(raw, 16),
@@ -197,13 +199,13 @@ impl EntryHeader {
         Ok((header, entry_crc(raw)))
     }
 
-    fn check_lengths(&self) -> Result<(), &'static str> {
+    fn check_lengths(&self) -> Result<(), EntryError> {
         let length = self.length as usize;
         if length > limits::COMMIT_BYTES_MAX || !length.is_multiple_of(ALIGNMENT) {
-            return Err("the entry has an invalid length");
+            return Err(EntryError::Length);
         }
         if self.appends as usize > limits::APPENDS_MAX || length < self.head_bytes() {
-            return Err("the entry has more appends than fit into it");
+            return Err(EntryError::TooManyAppends);
         }
         match self.kind {
             Kind::Commit | Kind::Block => Ok(()),
@@ -211,7 +213,7 @@ impl EntryHeader {
             Kind::Checkpoint | Kind::Recovered | Kind::Seal(_) if length == ENTRY_HEADER_BYTES => {
                 Ok(())
             }
-            _ => Err("the entry's length does not match its kind"),
+            _ => Err(EntryError::KindLength),
         }
     }
 
@@ -254,13 +256,14 @@ impl Row {
         self.envelope.encode(out);
     }
 
-    pub(crate) fn decode(bytes: &[u8; ROW_BYTES]) -> Result<Self, String> {
-        if u32_at(bytes, 12) != 0 {
-            return Err("a row has unknown flags".to_owned());
+    pub(crate) fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
+        let has_unknown_flags = u32_at(bytes, 12) != 0;
+        if has_unknown_flags {
+            return None;
         }
-        let envelope = Envelope::decode(&array_at(bytes, 16)).map_err(|error| error.to_string())?;
+        let envelope = Envelope::decode(&array_at(bytes, 16)).ok()?;
         let partition = PartitionId::new(TopicId(u64_at(bytes, 0)), u32_at(bytes, 8));
-        Ok(Self { partition, envelope })
+        Some(Self { partition, envelope })
     }
 }
 
@@ -303,12 +306,37 @@ pub(crate) struct Head {
     pub(crate) coverage: Vec<Coverage>,
 }
 
+/// Why there is no intact entry at a position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EntryError {
+    #[error("no entry found")]
+    NotFound,
+    #[error("the file ends within the entry")]
+    Truncated,
+    #[error("entry header checksum mismatch")]
+    HeaderChecksum,
+    #[error("the entry has an unknown version or flags")]
+    UnknownVersion,
+    #[error("the entry has an unknown kind")]
+    UnknownKind,
+    #[error("the entry has an invalid length")]
+    Length,
+    #[error("the entry has more appends than fit into it")]
+    TooManyAppends,
+    #[error("the entry's length does not match its kind")]
+    KindLength,
+    #[error("entry table checksum mismatch")]
+    TableChecksum,
+    #[error("the entry's table is invalid")]
+    Table,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DecodedHead {
     Head(Head),
     /// This many bytes are needed to decide.
     Needs(usize),
-    Bad(&'static str),
+    Bad(EntryError),
 }
 
 impl Head {
@@ -325,7 +353,7 @@ impl Head {
             return DecodedHead::Needs(header.head_bytes());
         };
         if crc32c::crc32c(table) != header.table_crc {
-            return DecodedHead::Bad("entry table checksum mismatch");
+            return DecodedHead::Bad(EntryError::TableChecksum);
         }
         let table = table.chunks_exact(ROW_BYTES).map(|row| array_at(row, 0));
         let mut head = Self { header, entry_crc, rows: Vec::new(), coverage: Vec::new() };
@@ -335,14 +363,11 @@ impl Head {
                 .collect::<Option<_>>()
                 .map(|coverage| head.coverage = coverage)
         } else {
-            table
-                .map(|row| Row::decode(&row).ok())
-                .collect::<Option<_>>()
-                .map(|rows| head.rows = rows)
+            table.map(|row| Row::decode(&row)).collect::<Option<_>>().map(|rows| head.rows = rows)
         };
         match read {
             Some(()) => DecodedHead::Head(head),
-            None => DecodedHead::Bad("the entry's table is invalid"),
+            None => DecodedHead::Bad(EntryError::Table),
         }
     }
 }

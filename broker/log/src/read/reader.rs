@@ -8,7 +8,7 @@ use logmill_model::{ENVELOPE_BYTES, Offset, PartitionId, RecordBatch, Timestamp}
 use super::partition::{ByteLimit, CorruptRange};
 use super::span::{FileRange, IndexEntries, points_around, points_from};
 use crate::files::{Files, IndexEntry, LogFile, ReadBuffer};
-use crate::format::{Head, Kind, Row};
+use crate::format::{EntryError, Head, Kind, Row};
 use crate::{EntryId, Error, StoredBatch};
 
 /// Reading this many unneeded bytes is cheaper than another read.
@@ -194,7 +194,7 @@ struct Progress<'a> {
 struct Bad {
     at: u64,
     bytes: u64,
-    what: &'static str,
+    what: EntryError,
 }
 
 enum Seen<'a> {
@@ -300,7 +300,7 @@ impl Progress<'_> {
             Some(Bad { at: position, bytes, what }) if from < base => {
                 let path = self.file.path.as_str().into();
                 let lost = CorruptRange { from, to: base, path, position };
-                visit(Seen::Lost(CorruptRead { lost, bytes, what: what.to_owned() }))
+                visit(Seen::Lost(CorruptRead { lost, bytes, what: what.to_string() }))
             }
             _ => Ok(Flow::Continue),
         }

@@ -9,11 +9,11 @@ use super::continuity::MissingEntries;
 use super::directory::JournalFile;
 use super::evidence::{Lookahead, look_ahead};
 use super::live_files::Live;
-use super::placed::Placed;
+use super::placed::{Overlap, Placed};
 use super::scan::{Next, Scan};
 use super::segment_read::SegmentRead;
 use crate::files::{IndexBuilder, Seal, Summary};
-use crate::format::{ENTRY_HEADER_BYTES, FileKind, Kind, Newest, SealReason};
+use crate::format::{ENTRY_HEADER_BYTES, EntryError, FileKind, Kind, Newest, SealReason};
 use crate::{Corruption, Error};
 
 /// How a file ends.
@@ -158,16 +158,14 @@ impl FileRead {
                 }
                 Next::Mark(Kind::Seal(reason)) => break End::Sealed(reason),
                 Next::Mark(_) => {}
-                Next::Bad(what) => {
-                    match skip(file, &mut scan, &mut commits, until, known, &what)? {
-                        Skipped::Corruption => {}
-                        Skipped::Rest => {
-                            position = scan.position();
-                            break End::Lost;
-                        }
-                        Skipped::Torn => break End::Torn,
+                Next::Bad(what) => match skip(file, &mut scan, &mut commits, until, known, what)? {
+                    Skipped::Corruption => {}
+                    Skipped::Rest => {
+                        position = scan.position();
+                        break End::Lost;
                     }
-                }
+                    Skipped::Torn => break End::Torn,
+                },
             }
             commits.prove(scan.durable_csn()).map_err(|what| scan.corrupt(what))?;
         };
@@ -227,7 +225,7 @@ impl Commits {
         Self { index, newer, proven: newest, corruptions: Vec::new() }
     }
 
-    fn prove(&mut self, durable: Csn) -> Result<(), String> {
+    fn prove(&mut self, durable: Csn) -> Result<(), Overlap> {
         while let Some(commit) = self.newer.pop_front_if(|commit| commit.newest.csn <= durable) {
             let missing = commit.index(&mut self.index)?;
             if let Some(corruption) = self
@@ -308,7 +306,7 @@ fn skip(
     commits: &mut Commits,
     until: Option<Csn>,
     known: Durable,
-    what: &str,
+    what: EntryError,
 ) -> Result<Skipped, Error> {
     let position = scan.position();
     let newest = scan.newest();

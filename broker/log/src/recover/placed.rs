@@ -1,5 +1,7 @@
 //! A recovered commit with its position.
 
+use logmill_model::{Offset, PartitionId};
+
 use crate::OffsetRange;
 use crate::files::{EntryLocation, IndexBuilder};
 use crate::format::{Head, Newest, Row};
@@ -11,6 +13,15 @@ pub(super) struct Placed {
     pub(super) rows: Vec<Row>,
 }
 
+/// A batch overlaps an earlier one.
+#[derive(Debug, thiserror::Error)]
+#[error("{partition} ends at offset {end}, but a batch begins at {base}")]
+pub(super) struct Overlap {
+    partition: PartitionId,
+    end: Offset,
+    base: Offset,
+}
+
 impl Placed {
     pub(super) fn new(position: u64, head: Head) -> Self {
         let Head { header, entry_crc, rows, .. } = head;
@@ -19,8 +30,8 @@ impl Placed {
     }
 
     /// Adds its batches to the index of its file, and returns the offsets that are missing before
-    /// them. Fails when a batch overlaps an earlier one.
-    pub(super) fn index(&self, index: &mut IndexBuilder) -> Result<Vec<OffsetRange>, String> {
+    /// them.
+    pub(super) fn index(&self, index: &mut IndexBuilder) -> Result<Vec<OffsetRange>, Overlap> {
         let location = EntryLocation::new(self.position, self.length);
         let mut missing = Vec::new();
         for Row { partition, envelope } in &self.rows {
@@ -28,9 +39,7 @@ impl Placed {
             let partition = *partition;
             let end = index.partition(partition).map_or(base, |indexed| indexed.end);
             if base < end {
-                return Err(format!(
-                    "{partition} ends at offset {end}, but a batch begins at {base}"
-                ));
+                return Err(Overlap { partition, end, base });
             }
             if base > end {
                 missing.push(OffsetRange { partition, from: end, to: base });

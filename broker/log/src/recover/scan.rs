@@ -1,11 +1,13 @@
 //! Reads the entries of a file in order, and checks that each continues the one before.
 
+use std::fmt::Display;
+
 use logmill_model::Csn;
 
 use super::directory::JournalFile;
 use super::placed::Placed;
 use crate::files::ReadBuffer;
-use crate::format::{EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest};
+use crate::format::{BatchError, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest};
 use crate::{Error, OffsetRange};
 
 pub(super) struct Scan<'a> {
@@ -23,10 +25,10 @@ pub(super) struct Scan<'a> {
 pub(super) enum Next {
     Commit(Placed),
     /// The header and table are valid, but these batches are corrupt.
-    Damaged(Placed, Vec<OffsetRange>, String),
+    Damaged(Placed, Vec<OffsetRange>, BatchError),
     Mark(Kind),
     /// There is no intact entry at the position.
-    Bad(String),
+    Bad(EntryError),
 }
 
 impl<'a> Scan<'a> {
@@ -60,10 +62,10 @@ impl<'a> Scan<'a> {
     pub(super) fn next(&mut self) -> Result<Next, Error> {
         let head = match self.head()? {
             Ok(head) => head,
-            Err(what) => return Ok(Next::Bad(what.to_owned())),
+            Err(what) => return Ok(Next::Bad(what)),
         };
         if matches!(head.header.kind, Kind::Block | Kind::Coverage) {
-            return Err(self.corrupt("a journal file must not contain segment entries".to_owned()));
+            return Err(self.corrupt("a journal file must not contain segment entries"));
         }
         if head.header.kind != Kind::Commit {
             self.check_mark(&head)?;
@@ -72,7 +74,7 @@ impl<'a> Scan<'a> {
         }
         self.check_commit(&head)?;
         let Some(entry) = self.buffer.entry(self.position, &head)? else {
-            return Ok(Next::Bad("the file ends within the entry".to_owned()));
+            return Ok(Next::Bad(EntryError::Truncated));
         };
         let damage = head.batches(&entry).err().map(|what| (head.bad_batches(&entry), what));
         let position = self.position;
@@ -131,7 +133,7 @@ impl<'a> Scan<'a> {
         Ok(self.head()?.ok().map(|head| head.header.kind))
     }
 
-    fn head(&mut self) -> Result<Result<Head, &'static str>, Error> {
+    fn head(&mut self) -> Result<Result<Head, EntryError>, Error> {
         self.buffer.head(self.position, self.file.header.salt)
     }
 
@@ -181,7 +183,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    pub(super) fn corrupt(&self, what: impl Into<String>) -> Error {
+    pub(super) fn corrupt(&self, what: impl Display) -> Error {
         Error::corrupt(&self.file.path, self.position, what)
     }
 }

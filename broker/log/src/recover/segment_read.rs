@@ -9,7 +9,9 @@ use logmill_model::{Offset, PartitionId, limits};
 
 use super::directory::JournalFile;
 use crate::files::{EntryLocation, IndexBuilder};
-use crate::format::{Coverage, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest, ROW_BYTES};
+use crate::format::{
+    Coverage, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest, ROW_BYTES,
+};
 use crate::{Corruption, Error, OffsetRange};
 
 /// The size of a coverage entry that another one follows.
@@ -102,7 +104,7 @@ impl<'a> Reading<'a> {
         }
     }
 
-    fn bad(&mut self, position: u64, bytes: u64, what: &str) {
+    fn bad(&mut self, position: u64, bytes: u64, what: EntryError) {
         let corruption = self.corruptions.len();
         let before = self.last;
         self.corruptions.push(Corruption::at(&self.file.path, position, bytes, what));

@@ -8,6 +8,17 @@ use crate::{OffsetRange, StoredBatch};
 
 type Checked = Result<RecordBatch, logmill_model::Error>;
 
+/// Why the batches after a valid header and table are corrupt.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BatchError {
+    #[error("the batch lengths do not match the entry length")]
+    Lengths,
+    #[error("its padding is not zero")]
+    Padding,
+    #[error(transparent)]
+    Invalid(#[from] logmill_model::Error),
+}
+
 impl Head {
     /// Where each batch begins in the entry.
     pub(crate) fn batch_positions(&self) -> impl Iterator<Item = usize> + '_ {
@@ -39,19 +50,18 @@ impl Head {
     }
 
     /// The batches of the entry, as zero-copy slices of `entry`, which must be the complete entry.
-    pub(crate) fn batches(&self, entry: &Bytes) -> Result<Vec<StoredBatch>, String> {
+    pub(crate) fn batches(&self, entry: &Bytes) -> Result<Vec<StoredBatch>, BatchError> {
         let batch_bytes: usize = self.rows.iter().map(|row| row.envelope.bytes as usize).sum();
         // A coverage entry has appends without batches.
         if entry_bytes(self.header.appends as usize, batch_bytes) != entry.len() {
-            return Err("the batch lengths do not match the entry length".to_owned());
+            return Err(BatchError::Lengths);
         }
         if entry[self.header.head_bytes() + batch_bytes..].iter().any(|byte| *byte != 0) {
-            return Err("its padding is not zero".to_owned());
+            return Err(BatchError::Padding);
         }
         let stored = |(row, batch): (&Row, Checked)| {
             let Row { partition, envelope } = *row;
-            let batch = batch.map_err(|error| error.to_string())?;
-            Ok(StoredBatch { partition, envelope, batch })
+            Ok(StoredBatch { partition, envelope, batch: batch? })
         };
         self.checked(entry).map(stored).collect()
     }
