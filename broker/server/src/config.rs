@@ -199,13 +199,15 @@ impl KafkaAddress {
 }
 
 impl FromStr for KafkaAddress {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         match text {
             "off" => Ok(Self::Off),
             _ => text.parse().map(Self::At).map_err(|_| {
-                format!("invalid address {text:?}; use IP:PORT, such as 127.0.0.1:7462, or off")
+                Error::Config(format!(
+                    "invalid address {text:?}; use IP:PORT, such as 127.0.0.1:7462, or off"
+                ))
             }),
         }
     }

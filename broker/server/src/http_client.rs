@@ -37,7 +37,7 @@ impl Requests {
         let HttpRequest { method, url, headers, body, allow_private, .. } = request;
         let HttpRequest { time_max, response_bytes_max, .. } = request;
         if !allow_private && let Some(address) = address::from_url(&url) {
-            address::check(address).map_err(HttpError::Failed)?;
+            address::check(address).map_err(|error| HttpError::Failed(error.to_string()))?;
         }
         let client = if allow_private { &self.private } else { &self.public };
         let deadline = Instant::now() + time_max;

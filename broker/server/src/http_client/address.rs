@@ -4,6 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use reqwest::Url;
 
+/// An address that a request may reach only with a grant.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} is not a public address; access requires a grant with --allow-private")]
+pub(super) struct PrivateAddress(IpAddr);
+
 /// The IP address in a URL; None if it has a host name.
 pub(super) fn from_url(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_matches(['[', ']']).parse().ok()
@@ -11,15 +16,12 @@ pub(super) fn from_url(url: &Url) -> Option<IpAddr> {
 
 /// # Errors
 /// If the address is not public.
-pub(super) fn check(address: IpAddr) -> Result<(), String> {
+pub(super) fn check(address: IpAddr) -> Result<(), PrivateAddress> {
     let is_public = match address {
         IpAddr::V4(address) => is_public_v4(address),
         IpAddr::V6(address) => is_public_v6(address),
     };
-    if is_public {
-        return Ok(());
-    }
-    Err(format!("{address} is not a public address; access requires a grant with --allow-private"))
+    if is_public { Ok(()) } else { Err(PrivateAddress(address)) }
 }
 
 fn is_public_v4(address: Ipv4Addr) -> bool {
