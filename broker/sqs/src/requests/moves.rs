@@ -40,8 +40,8 @@ struct Task {
     total: u64,
     moved: AtomicU64,
     is_canceled: AtomicBool,
-    /// `None` while the task runs. An error is the failure reason.
-    end: Mutex<Option<Result<(), String>>>,
+    /// `None` while the task runs.
+    end: Mutex<Option<Result<(), Error>>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -138,7 +138,7 @@ pub(crate) async fn start(
     moves.add(Arc::clone(&task))?;
     let task_handle = task.handle.clone();
     tokio::spawn(async move {
-        let end = task.run(&handle, target).await.map_err(|error| error.text);
+        let end = task.run(&handle, target).await;
         *task.end.lock() = Some(end);
     });
     Ok(Started { task_handle })
@@ -199,7 +199,7 @@ impl Moves {
 }
 
 impl Task {
-    fn end(&self) -> Option<Result<(), String>> {
+    fn end(&self) -> Option<Result<(), Error>> {
         self.end.lock().clone()
     }
 
@@ -221,7 +221,7 @@ impl Task {
             max_number_of_messages_per_second: self.per_second,
             approximate_number_of_messages_moved: self.moved.load(Ordering::Relaxed),
             approximate_number_of_messages_to_move: self.total,
-            failure_reason: end.and_then(Result::err),
+            failure_reason: end.and_then(Result::err).map(|error| error.text),
             started_timestamp: self.started.0,
         }
     }
