@@ -257,7 +257,7 @@ impl Search<'_> {
             };
             let request = record.map(|(_, record)| {
                 HttpOutput::from_record(&record)
-                    .map_or_else(|problem| problem, |request| request.line())
+                    .map_or_else(|error| error.to_string(), |request| request.line())
             });
             let delayed = partition == PartitionId::SCHEDULES;
             outputs.push(TracedOutput {

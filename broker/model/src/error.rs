@@ -68,6 +68,18 @@ pub enum Error {
     /// A lease id is malformed.
     #[error("invalid lease {0:?}; use the id that came with the record")]
     LeaseId(String),
+    /// A JSON pointer is not empty and does not start with `/`.
+    #[error("invalid JSON pointer {0:?}; must start with /, as in /payload/id")]
+    PointerStart(String),
+    /// A JSON pointer has an unknown escape.
+    #[error("invalid JSON pointer {0:?}; ~ must be followed by 0 (for ~) or 1 (for /)")]
+    PointerEscape(String),
+    /// The baseline of a replay has none of the supported forms.
+    #[error("invalid comparison {0:?}; use recorded or a version")]
+    ReplayBaseline(String),
+    /// The record of an HTTP request has an invalid value in this header.
+    #[error("invalid {0}")]
+    RequestHeader(String),
     /// A record batch has an invalid layout.
     #[error("malformed record batch: {what}")]
     Batch {

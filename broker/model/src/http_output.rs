@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use crate::{Header, Output, Record};
+use crate::{Error, Header, Output, Record};
 
 const METHOD: &str = "http-method";
 const URL: &str = "http-url";
@@ -83,19 +83,20 @@ impl HttpOutput {
     /// Decodes the request in a record.
     ///
     /// # Errors
-    /// A description of the invalid header.
-    pub fn from_record(record: &Record) -> Result<Self, String> {
+    /// [`Error::RequestHeader`].
+    pub fn from_record(record: &Record) -> Result<Self, Error> {
         let body = record.value.clone().unwrap_or_default();
         let mut request = Self { body, ..Self::default() };
         for Header { name, value, .. } in
             record.headers.iter().filter(|header| !header.is_reserved())
         {
-            let text = || String::from_utf8(value.to_vec()).map_err(|_| format!("invalid {name}"));
+            let invalid = || Error::RequestHeader(name.clone());
+            let text = || String::from_utf8(value.to_vec()).map_err(|_| invalid());
             match name.as_str() {
                 METHOD => request.method = text()?,
                 URL => request.url = text()?,
                 REPLY_TO => request.reply_to = Some(text()?),
-                SECRET => request.headers.push(secret(&text()?).ok_or("invalid http-secret")?),
+                SECRET => request.headers.push(secret(&text()?).ok_or_else(invalid)?),
                 _ => request.headers.push((name.clone(), HttpHeaderValue::Text(value.clone()))),
             }
         }

@@ -9,24 +9,25 @@ use bytes::Bytes;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+use crate::Error;
+
 /// A JSON pointer such as `/payload/repository/full_name`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pointer(Vec<String>);
 
 impl FromStr for Pointer {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         let Some(path) = text.strip_prefix('/') else {
             return if text.is_empty() {
                 Ok(Self(Vec::new()))
             } else {
-                Err(format!("invalid JSON pointer {text:?}; must start with /, as in /payload/id"))
+                Err(Error::PointerStart(text.to_owned()))
             };
         };
-        path.split('/').map(unescaped).collect::<Option<_>>().map(Self).ok_or_else(|| {
-            format!("invalid JSON pointer {text:?}; ~ must be followed by 0 (for ~) or 1 (for /)")
-        })
+        let tokens = path.split('/').map(unescaped).collect::<Option<_>>();
+        tokens.map(Self).ok_or_else(|| Error::PointerEscape(text.to_owned()))
     }
 }
 

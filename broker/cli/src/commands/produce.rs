@@ -99,8 +99,8 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value))
 }
 
-fn parse_header_from(text: &str) -> Result<(String, Pointer), String> {
-    let (name, pointer) = parse_header(text)?;
+fn parse_header_from(text: &str) -> Result<(String, Pointer)> {
+    let (name, pointer) = parse_header(text).map_err(usage)?;
     Ok((name, pointer.parse()?))
 }
 

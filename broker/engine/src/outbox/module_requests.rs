@@ -45,7 +45,8 @@ impl ModuleRequests {
     /// Builds a record's request, and returns it with the gate of its host.
     pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Rejected> {
         let invalid = |what| (FailureReason::InvalidOutput, what);
-        let request = HttpOutput::from_record(record).map_err(invalid)?;
+        let request =
+            HttpOutput::from_record(record).map_err(|error| invalid(error.to_string()))?;
         let url = self.access.check(&request)?;
         let no_gate = || (FailureReason::NotGranted, "its host is not granted".to_owned());
         let gate = self.gates.get(&host_of(&url)).ok_or_else(no_gate)?;

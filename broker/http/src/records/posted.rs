@@ -88,10 +88,7 @@ impl Parameters {
             match &*name {
                 "partition" => read.partition = Some(number("partition", &value)?),
                 "key" => read.key = Some(value.into_owned().into()),
-                "key-from" => {
-                    read.key_from =
-                        Some(value.parse().map_err(|reason: String| Failure::bad(reason))?)
-                }
+                "key-from" => read.key_from = Some(value.parse()?),
                 "header" => match value.split_once('=') {
                     Some((name, value)) if !name.is_empty() => {
                         read.headers.push(Header::new(Header::typed_name(name), value.to_owned()));

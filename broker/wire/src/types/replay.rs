@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use derive_more::Display;
 use logmill_model::{
-    DeploymentName, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
+    DeploymentName, Error, FailureReason, Offset, RecordSource, ShardId, StartPosition, Timestamp,
     TopicName, named_enum,
 };
 use serde::{Deserialize, Serialize};
@@ -75,14 +75,14 @@ pub enum ReplayBaseline {
 }
 
 impl FromStr for ReplayBaseline {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         if text == "recorded" {
             return Ok(Self::Recorded);
         }
         let version = text.parse().map(Self::Version);
-        version.map_err(|_| format!("invalid comparison {text:?}; use recorded or a version"))
+        version.map_err(|_| Error::ReplayBaseline(text.to_owned()))
     }
 }
 
