@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use logmill_model::Timestamp;
 
-pub(crate) use logmill_build::{parse_bytes, parse_ms};
+pub(crate) use logmill_build::{InvalidQuantity, parse_bytes, parse_ms};
 
 /// Parses a name and a value, as in `team=core`. The value may contain equals signs.
 pub(crate) fn parse_assignment(text: &str) -> Result<(String, String), String> {

@@ -36,4 +36,4 @@ pub use error::Error;
 pub use logmill_model::{DeploymentPatch, World};
 pub use options::{NO_INSTALL_VARIABLE, Options, Progress};
 pub use project::Project;
-pub use quantity::{parse_bytes, parse_ms};
+pub use quantity::{InvalidQuantity, parse_bytes, parse_ms};

@@ -89,9 +89,7 @@ impl Project {
     pub fn load(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE);
         match std::fs::read_to_string(&path) {
-            Ok(text) => {
-                file::parse(&text, dir).map_err(|what| Error::ProjectFile { file: path, what })
-            }
+            Ok(text) => file::parse(&text, dir),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err(Error::NoProjectFile { dir: dir.to_owned() })
             }

@@ -2,34 +2,41 @@
 
 use bytesize::ByteSize;
 
+/// A text that is not a duration or a size.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidQuantity {
+    /// A duration was expected.
+    #[error("invalid duration {0:?}; expected a number and ms, s, m, h or d, as in 1s")]
+    Duration(String),
+    /// A size was expected.
+    #[error("invalid size {0:?}; expected a number and KiB, MiB or GiB, as in 64MiB")]
+    Size(String),
+}
+
 /// Parses a duration such as `250ms`, `1s`, `30s`, `5m`, `2h`, `7d` into milliseconds.
 ///
 /// # Errors
-/// A user-facing message if `text` is not a valid duration.
+/// If `text` is not a valid duration.
 ///
 /// ```
 /// assert_eq!(logmill_build::parse_ms("1s"), Ok(1000));
 /// ```
-pub fn parse_ms(text: &str) -> Result<u64, String> {
-    logmill_model::parse_duration(text).ok_or_else(|| {
-        format!("invalid duration {text:?}; expected a number and ms, s, m, h or d, as in 1s")
-    })
+pub fn parse_ms(text: &str) -> Result<u64, InvalidQuantity> {
+    logmill_model::parse_duration(text).ok_or_else(|| InvalidQuantity::Duration(text.to_owned()))
 }
 
 /// Parses a size such as `65536`, `512KiB`, `64MiB`, `2GiB`, `10MB` into bytes.
 ///
 /// # Errors
-/// A user-facing message if `text` is not a valid size.
+/// If `text` is not a valid size.
 ///
 /// ```
 /// assert_eq!(logmill_build::parse_bytes("64MiB"), Ok(64 << 20));
 /// ```
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
+pub fn parse_bytes(text: &str) -> Result<u64, InvalidQuantity> {
     // `ByteSize` saturates on overflow.
     let bytes = text.parse().ok().map(|ByteSize(bytes)| bytes);
-    bytes.filter(|bytes| *bytes < u64::MAX).ok_or_else(|| {
-        format!("invalid size {text:?}; expected a number and KiB, MiB or GiB, as in 64MiB")
-    })
+    bytes.filter(|bytes| *bytes < u64::MAX).ok_or_else(|| InvalidQuantity::Size(text.to_owned()))
 }
 
 #[cfg(test)]
@@ -42,7 +49,7 @@ mod tests {
             assert_eq!(parse_ms(text), Ok(ms), "{text}");
         }
         for bad in ["", "1", "s", "1.5s", "-1s", "1 s", "1y", "18446744073709551615d"] {
-            assert!(parse_ms(bad).unwrap_err().contains("invalid duration"), "{bad}");
+            assert!(parse_ms(bad).unwrap_err().to_string().contains("invalid duration"), "{bad}");
         }
     }
 
@@ -54,7 +61,7 @@ mod tests {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
         for bad in ["", "KiB", "1KiBs", "1.5", "-1", "18446744073709551615GiB"] {
-            assert!(parse_bytes(bad).unwrap_err().contains("invalid size"), "{bad}");
+            assert!(parse_bytes(bad).unwrap_err().to_string().contains("invalid size"), "{bad}");
         }
     }
 }

@@ -5,7 +5,7 @@ use logmill_model::{DeliverAt, ScheduleId, Timestamp, TopicName};
 use serde_json::json;
 
 use crate::output::row;
-use crate::quantity::{format_time, parse_ms};
+use crate::quantity::{InvalidQuantity, format_time, parse_ms};
 use crate::record_json::DelayedJson;
 use crate::{Failure, Result, Session};
 
@@ -70,7 +70,7 @@ impl DelayFlags {
 }
 
 /// Parses a delay, clamping negative values to zero.
-fn parse_delay(text: &str) -> Result<u64, String> {
+fn parse_delay(text: &str) -> Result<u64, InvalidQuantity> {
     match text.strip_prefix('-') {
         Some(past) => parse_ms(past).map(|_| 0),
         None => parse_ms(text),

@@ -12,8 +12,8 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 use toml::Value;
 
-use super::{Input, Module, Project, Source};
-use crate::{World, parse_bytes, parse_ms};
+use super::{FILE, Input, Module, Project, Source};
+use crate::{Error, World, parse_bytes, parse_ms};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -87,23 +87,27 @@ struct Expect {
 
 /// Parses the project file of `dir` without accessing the file system. Errors describe the problem
 /// and its location.
-pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, String> {
+pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, Error> {
     let mut file: ProjectFile =
-        toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+        toml::from_str(text).map_err(|error| invalid(dir, error.to_string().trim_end()))?;
     let input = file.input.take().map(|input| Input { file: dir.join(input.file), ..input });
     let setup = std::mem::take(&mut file.setup);
     let mut modules = Vec::<Module>::new();
     if file.module_key().is_none() && file.modules.is_empty() && !setup.is_empty() {
         return Ok(Project { dir: dir.to_owned(), setup, modules, input });
     }
-    for table in file.modules()? {
+    for table in file.modules(dir)? {
         let name = &table.name;
         if modules.iter().any(|module| module.name == *name) {
-            return Err(format!("two modules have the name {name:?}; rename one"));
+            return Err(invalid(dir, format!("two modules have the name {name:?}; rename one")));
         }
         modules.push(table.into_module(dir)?);
     }
     Ok(Project { dir: dir.to_owned(), setup, modules, input })
+}
+
+fn invalid(dir: &Path, what: impl Into<String>) -> Error {
+    Error::ProjectFile { file: dir.join(FILE), what: what.into() }
 }
 
 impl ProjectFile {
@@ -121,9 +125,10 @@ impl ProjectFile {
     }
 
     /// The modules of the file: several tables, or the file itself.
-    fn modules(self) -> Result<Vec<ModuleTable>, String> {
+    fn modules(self, dir: &Path) -> Result<Vec<ModuleTable>, Error> {
         if self.modules.is_empty() {
-            let name = self.name.ok_or("it has neither a `name` nor a `[[module]]`; add a name")?;
+            let what = "it has neither a `name` nor a `[[module]]`; add a name";
+            let name = self.name.ok_or_else(|| invalid(dir, what))?;
             return Ok(vec![ModuleTable {
                 name,
                 world: self.world,
@@ -135,8 +140,11 @@ impl ProjectFile {
             }]);
         }
         match self.module_key() {
-            Some(key) => Err(format!(
-                "`{key}` belongs to one module, but there are several; move it below a [[module]]"
+            Some(key) => Err(invalid(
+                dir,
+                format!(
+                    "`{key}` belongs to one module, but there are several; move it below a [[module]]"
+                ),
             )),
             None => Ok(self.modules),
         }
@@ -144,20 +152,26 @@ impl ProjectFile {
 }
 
 impl ModuleTable {
-    fn into_module(self, dir: &Path) -> Result<Module, String> {
+    fn into_module(self, dir: &Path) -> Result<Module, Error> {
         let name = self.name;
         let source = match (self.build, self.component.map(|file| dir.join(file))) {
             (None, None) => Source::Cargo,
             (None, Some(component)) => Source::Component(component),
             (Some(command), Some(component)) => Source::Command { command, component },
             (Some(_), None) => {
-                return Err(format!(
-                    "the module {name:?} has a `build` but no `component`; add the file it creates"
+                return Err(invalid(
+                    dir,
+                    format!(
+                        "the module {name:?} has a `build` but no `component`; add the file it creates"
+                    ),
                 ));
             }
         };
         if self.deploy.unrouted.is_some() && self.deploy.alternate.is_some() {
-            return Err(format!("the module {name:?} has `unrouted` and `alternate`; choose one"));
+            return Err(invalid(
+                dir,
+                format!("the module {name:?} has `unrouted` and `alternate`; choose one"),
+            ));
         }
         Ok(Module {
             has_project_file: true,

@@ -170,7 +170,7 @@ fn errors_name_the_key_or_line() {
             "two modules have the name \"a\"",
         ),
     ] {
-        let error = file::parse(text, Path::new("/p")).unwrap_err();
+        let error = file::parse(text, Path::new("/p")).unwrap_err().to_string();
         assert!(error.contains(part), "{text}: {error}");
     }
 }

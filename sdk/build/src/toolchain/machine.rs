@@ -19,7 +19,7 @@ pub(super) trait Machine {
     /// Whether this installer is available.
     fn has_installer(&self, installer: Installer) -> bool;
     /// Runs an installer. The error is its last message.
-    fn install(&mut self, installer: Installer) -> Result<(), String>;
+    fn install(&mut self, installer: Installer) -> io::Result<()>;
 }
 
 /// The real host. Commands run in the crate's directory, so that its toolchain file applies.
@@ -59,7 +59,7 @@ impl Machine for ThisMachine<'_> {
         }
     }
 
-    fn install(&mut self, installer: Installer) -> Result<(), String> {
+    fn install(&mut self, installer: Installer) -> io::Result<()> {
         match installer {
             Installer::Rustup => self.run("rustup", &["target", "add", TARGET]),
             Installer::Apt => {
@@ -87,14 +87,13 @@ impl ThisMachine<'_> {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    fn run(&self, program: &str, arguments: &[&str]) -> Result<(), String> {
-        let result = process::run(&mut self.command(program, arguments), self.options, |_| ())
-            .map_err(|error| error.to_string())?;
+    fn run(&self, program: &str, arguments: &[&str]) -> io::Result<()> {
+        let result = process::run(&mut self.command(program, arguments), self.options, |_| ())?;
         let last = result.output.lines().rfind(|line| !line.trim().is_empty());
         if result.success {
             Ok(())
         } else {
-            Err(last.unwrap_or("it printed nothing").trim().to_owned())
+            Err(io::Error::other(last.unwrap_or("it printed nothing").trim()))
         }
     }
 

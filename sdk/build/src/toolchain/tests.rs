@@ -1,6 +1,7 @@
 //! The order of the search on different machines.
 
 use std::cell::RefCell;
+use std::io;
 use std::path::PathBuf;
 
 use super::*;
@@ -37,11 +38,11 @@ impl Machine for Fake {
         }
     }
 
-    fn install(&mut self, installer: Installer) -> Result<(), String> {
+    fn install(&mut self, installer: Installer) -> io::Result<()> {
         self.installed.push(installer);
         match installer {
-            Installer::Rustup => self.active = self.rustup.unwrap()?,
-            Installer::Apt => self.debian = self.apt.unwrap()?,
+            Installer::Rustup => self.active = self.rustup.unwrap().map_err(io::Error::other)?,
+            Installer::Apt => self.debian = self.apt.unwrap().map_err(io::Error::other)?,
         }
         Ok(())
     }

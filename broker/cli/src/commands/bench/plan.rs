@@ -38,7 +38,7 @@ pub(super) struct Plan {
     pub(super) rate: Option<u64>,
 }
 
-pub(super) fn parse_size(text: &str) -> Result<usize, String> {
+pub(super) fn parse_size(text: &str) -> Result<usize> {
     Ok(usize::try_from(parse_bytes(text)?).unwrap_or(usize::MAX).min(usize::MAX / 2))
 }
 

@@ -2,7 +2,7 @@
 
 use logmill_model::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy};
 
-use crate::quantity::{format_bytes, format_duration, parse_bytes, parse_ms};
+use crate::quantity::{InvalidQuantity, format_bytes, format_duration, parse_bytes, parse_ms};
 use crate::{Output, Result};
 
 /// Topic policy flags. `None` means that the flag was not given.
@@ -53,7 +53,10 @@ fn parse_size(text: &str) -> Result<RetentionLimit, String> {
     limit(text, parse_bytes)
 }
 
-fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<RetentionLimit, String> {
+fn limit(
+    text: &str,
+    parse: fn(&str) -> Result<u64, InvalidQuantity>,
+) -> Result<RetentionLimit, String> {
     match text {
         "unlimited" => Ok(RetentionLimit::Unlimited),
         _ => parse(text).map(RetentionLimit::Of).map_err(|why| format!("{why}, or `unlimited`")),
