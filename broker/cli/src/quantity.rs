@@ -4,24 +4,26 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use logmill_model::Timestamp;
 
+use crate::{Result, usage};
+
 pub(crate) use logmill_build::{InvalidQuantity, parse_bytes, parse_ms};
 
 /// Parses a name and a value, as in `team=core`. The value may contain equals signs.
-pub(crate) fn parse_assignment(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_assignment(text: &str) -> Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(format!("invalid assignment {text:?}; use NAME=VALUE")),
+        _ => Err(usage(format!("invalid assignment {text:?}; use NAME=VALUE"))),
     }
 }
 
 /// Parses a rate, as in `20000/s`.
-pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     let number = text.strip_suffix("/s").unwrap_or(text);
     match number.parse() {
         Ok(rate) if rate > 0 => Ok(rate),
-        _ => Err(format!(
+        _ => Err(usage(format!(
             "invalid rate {text:?}; must be a positive number per second, as in 20000/s"
-        )),
+        ))),
     }
 }
 
@@ -66,7 +68,7 @@ mod tests {
     #[test]
     fn assignment_splits_at_first_equals_sign() {
         for (text, name, value) in [("a=b", "a", "b"), ("a=", "a", ""), ("a=b=c", "a", "b=c")] {
-            assert_eq!(parse_assignment(text), Ok((name.to_owned(), value.to_owned())));
+            assert_eq!(parse_assignment(text).unwrap(), (name.to_owned(), value.to_owned()));
         }
         for bad in ["", "a", "=b"] {
             assert!(parse_assignment(bad).is_err(), "{bad}");
@@ -75,10 +77,10 @@ mod tests {
 
     #[test]
     fn a_rate_is_a_number_per_second() {
-        assert_eq!(parse_rate("20000/s"), Ok(20_000));
-        assert_eq!(parse_rate("5"), Ok(5));
+        assert_eq!(parse_rate("20000/s").unwrap(), 20_000);
+        assert_eq!(parse_rate("5").unwrap(), 5);
         for bad in ["", "0/s", "-1/s", "1.5/s", "5/m", "/s"] {
-            assert!(parse_rate(bad).unwrap_err().contains("as in 20000/s"), "{bad}");
+            assert!(parse_rate(bad).unwrap_err().to_string().contains("as in 20000/s"), "{bad}");
         }
     }
 

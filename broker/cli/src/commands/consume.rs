@@ -63,12 +63,12 @@ pub(crate) struct Args {
     expression: Option<String>,
 }
 
-fn parse_end(text: &str) -> Result<StartPosition, String> {
+fn parse_end(text: &str) -> Result<StartPosition> {
     match text.parse() {
         Ok(end @ (StartPosition::Offset(_) | StartPosition::Time(_))) => Ok(end),
-        _ => Err(format!(
+        _ => Err(usage(format!(
             "invalid end position {text:?}; use an offset, or a time with its zone such as @2026-07-01T12:00:00Z"
-        )),
+        ))),
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) struct Args {
 }
 
 /// Parses `NAME=VALUE`, and warns if the name differs from a control header only in case.
-pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_header(text: &str) -> Result<(String, String)> {
     let (name, value) = parse_assignment(text)?;
     let name = Header::typed_name(&name);
     if let Some(control) = Header::CONTROLS
@@ -100,13 +100,15 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_header_from(text: &str) -> Result<(String, Pointer)> {
-    let (name, pointer) = parse_header(text).map_err(usage)?;
+    let (name, pointer) = parse_header(text)?;
     Ok((name, pointer.parse()?))
 }
 
-fn parse_idempotency_key(text: &str) -> Result<String, &'static str> {
+fn parse_idempotency_key(text: &str) -> Result<String> {
     let is_key = Idempotency::is_key(text.as_bytes());
-    is_key.then(|| text.to_owned()).ok_or("must not be empty; give each record its own key")
+    is_key
+        .then(|| text.to_owned())
+        .ok_or_else(|| usage("must not be empty; give each record its own key"))
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::output::row;
 use crate::quantity::{InvalidQuantity, format_time, parse_ms};
 use crate::record_json::DelayedJson;
-use crate::{Failure, Result, Session};
+use crate::{Failure, Result, Session, usage};
 
 /// List, show and cancel delayed records
 #[derive(Debug, Subcommand)]
@@ -77,10 +77,10 @@ fn parse_delay(text: &str) -> Result<u64, InvalidQuantity> {
     }
 }
 
-fn parse_time(text: &str) -> Result<Timestamp, String> {
+fn parse_time(text: &str) -> Result<Timestamp> {
     let time = Timestamp::from_rfc3339(text);
     time.ok_or_else(|| {
-        format!("invalid time {text:?}; include a time zone, as in 2026-07-01T12:00:00Z")
+        usage(format!("invalid time {text:?}; include a time zone, as in 2026-07-01T12:00:00Z"))
     })
 }
 
@@ -130,6 +130,11 @@ mod tests {
         for bad in ["", "5", "-", "--5m", "soon"] {
             assert!(parse_delay(bad).is_err(), "{bad}");
         }
-        assert!(parse_time("2026-07-01T12:00:00").unwrap_err().contains("include a time zone"));
+        assert!(
+            parse_time("2026-07-01T12:00:00")
+                .unwrap_err()
+                .to_string()
+                .contains("include a time zone")
+        );
     }
 }

@@ -77,9 +77,9 @@ pub(crate) struct CreateArgs {
     allow_private: bool,
 }
 
-fn parse_order(text: &str) -> Result<Order, String> {
-    match text.parse::<Order>().map_err(|error| error.to_string())? {
-        Order::None => Err("webhook order must be partition or key".to_owned()),
+fn parse_order(text: &str) -> Result<Order> {
+    match text.parse::<Order>()? {
+        Order::None => Err(usage("webhook order must be partition or key")),
         order => Ok(order),
     }
 }

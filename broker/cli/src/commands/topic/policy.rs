@@ -3,7 +3,7 @@
 use logmill_model::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy};
 
 use crate::quantity::{InvalidQuantity, format_bytes, format_duration, parse_bytes, parse_ms};
-use crate::{Output, Result};
+use crate::{Output, Result, usage};
 
 /// Topic policy flags. `None` means that the flag was not given.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -38,28 +38,27 @@ pub(crate) struct Flags {
     on_expired: Option<OnExpired>,
 }
 
-fn parse_window(text: &str) -> Result<DedupeWindow, String> {
+fn parse_window(text: &str) -> Result<DedupeWindow> {
     match text {
         "off" => Ok(DedupeWindow::Off),
-        _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| format!("{why}, or `off`")),
+        _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| usage(format!("{why}, or `off`"))),
     }
 }
 
-fn parse_time(text: &str) -> Result<RetentionLimit, String> {
+fn parse_time(text: &str) -> Result<RetentionLimit> {
     limit(text, parse_ms)
 }
 
-fn parse_size(text: &str) -> Result<RetentionLimit, String> {
+fn parse_size(text: &str) -> Result<RetentionLimit> {
     limit(text, parse_bytes)
 }
 
-fn limit(
-    text: &str,
-    parse: fn(&str) -> Result<u64, InvalidQuantity>,
-) -> Result<RetentionLimit, String> {
+fn limit(text: &str, parse: fn(&str) -> Result<u64, InvalidQuantity>) -> Result<RetentionLimit> {
     match text {
         "unlimited" => Ok(RetentionLimit::Unlimited),
-        _ => parse(text).map(RetentionLimit::Of).map_err(|why| format!("{why}, or `unlimited`")),
+        _ => parse(text)
+            .map(RetentionLimit::Of)
+            .map_err(|why| usage(format!("{why}, or `unlimited`"))),
     }
 }
 

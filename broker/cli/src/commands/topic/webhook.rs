@@ -18,21 +18,21 @@ enum Source {
 }
 
 impl FromStr for WebhookFlag {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> crate::Result<Self> {
         if text == "off" {
             return Ok(Self(None));
         }
         let (scheme, source) = text.split_once(':').unwrap_or((text, ""));
         let scheme = WebhookScheme::ALL.into_iter().find(|known| known.as_str() == scheme);
-        let scheme = scheme.ok_or("must start with github: or standard:, or be off")?;
+        let scheme = scheme.context("must start with github: or standard:, or be off")?;
         let source = match source.split_once(':') {
             Some(("env", name)) if !name.is_empty() => Source::Variable(name.to_owned()),
             Some(("file", path)) if !path.is_empty() => Source::File(path.into()),
-            _ => Err(format!(
+            _ => bail!(
                 "other users could read a secret on the command line; use {scheme}:env:NAME or {scheme}:file:PATH"
-            ))?,
+            ),
         };
         Ok(Self(Some((scheme, source))))
     }
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn secret_is_never_accepted_inline() {
-        let parse = |text: &str| text.parse::<WebhookFlag>();
+        let parse = |text: &str| text.parse::<WebhookFlag>().map_err(|error| error.to_string());
         assert_eq!(parse("off"), Ok(WebhookFlag(None)));
         let variable = Source::Variable("S".into());
         assert_eq!(parse("github:env:S"), Ok(WebhookFlag(Some((WebhookScheme::GitHub, variable)))));

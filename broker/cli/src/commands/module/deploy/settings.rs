@@ -99,11 +99,11 @@ pub(crate) struct Flags {
     alternate: Option<TopicName>,
 }
 
-pub(crate) fn parse_unrouted(text: &str) -> Result<Unrouted, String> {
+pub(crate) fn parse_unrouted(text: &str) -> Result<Unrouted> {
     match text {
         "keep" => Ok(Unrouted::Keep),
         "refuse" => Ok(Unrouted::Refuse),
-        _ => Err(format!("invalid value {text:?}; use keep or refuse")),
+        _ => Err(usage(format!("invalid value {text:?}; use keep or refuse"))),
     }
 }
 
