@@ -46,6 +46,49 @@ async fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
 }
 
 #[tokio::test]
+async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
+    const INVALID_CONFIG: i16 = 40;
+    let (_broker, mut kafka) = start().await;
+    for (name, value, error) in [
+        ("segment.bytes", "52428800", ""),
+        ("segment.bytes", "2147483648", "must be an integer between 14 and 2147483647"),
+        ("min.insync.replicas", "2", ""),
+        ("min.cleanable.dirty.ratio", "0.01", ""),
+        ("min.cleanable.dirty.ratio", "2", "must be between 0 and 1"),
+        ("preallocate", " TRUE", ""),
+        ("preallocate", "yes", "must be true or false"),
+        ("leader.replication.throttled.replicas", "0:1, 1:2", ""),
+        ("message.timestamp.type", "CreateTime", ""),
+        ("message.timestamp.type", "LogAppendTime", "omit it, or use CreateTime"),
+        ("message.timestamp.before.max.ms", "1000", "is not supported"),
+        ("compression.type", "producer", ""),
+        ("compression.type", "zstd", "is not supported"),
+        ("compression.type", "brotli", "must be uncompressed or"),
+        ("max.message.bytes", "1048588", ""),
+        ("max.message.bytes", "1000", "is not supported"),
+        ("max.message.bytes", "10485760", "is not supported"),
+        ("delete.retention.ms", "100", ""),
+        ("delete.retention.ms", "86400001", "is not supported"),
+        ("min.compaction.lag.ms", "1", "is not supported"),
+        ("max.compaction.lag.ms", "86400000", "is not supported"),
+    ] {
+        let topic = fields().i32(1).raw(&[2]).string("t");
+        let set = topic.i32(1).string(name).raw(&[0]).string(value).raw(&[0]);
+        let response = kafka.call(Api::IncrementalAlterConfigs, 0, &set).await;
+        let text = String::from_utf8_lossy(&response);
+        let expected = if error.is_empty() { 0 } else { INVALID_CONFIG };
+        assert_eq!(response.slice(8..).get_i16(), expected, "{name}={value}: {text}");
+        assert!(text.contains(error), "{name}={value}: {text}");
+    }
+    let all = fields().i32(1).raw(&[2]).string("t").i32(-1);
+    let described = kafka.call(Api::DescribeConfigs, 0, &all).await;
+    for (name, value) in [("max.message.bytes", "1048576"), ("delete.retention.ms", "86400000")] {
+        let entry = fields().string(name).string(value).0;
+        assert!(described.windows(entry.len()).any(|bytes| bytes == entry), "{name}");
+    }
+}
+
+#[tokio::test]
 async fn only_offset_minus_one_deletes_all_records() {
     const OFFSET_OUT_OF_RANGE: i16 = 1;
     let (broker, mut kafka) = start().await;

@@ -19,7 +19,7 @@ const SASL_AUTHENTICATE: i16 = 36;
 /// The memory charged per array element of a request, including its part of the response.
 const ELEMENT_BYTES: usize = 512;
 /// The same for DescribeConfigs, whose response lists all settings of each element.
-const CONFIG_ELEMENT_BYTES: usize = 1536;
+const CONFIG_ELEMENT_BYTES: usize = 3584;
 /// Longer client IDs are truncated, because they become part of member IDs.
 const CLIENT_ID_BYTES_MAX: usize = 255;
 

@@ -5,9 +5,9 @@
 //! | `cleanup.policy` | `compact` |
 //! | `retention.ms`, `retention.bytes`; −1 is unlimited | the same, if `cleanup.policy` includes `delete` |
 //!
-//! Kafka's other topic settings have no effect, which is logged. Unknown names are rejected.
+//! Kafka's other topic settings are the same for all topics: see [`fixed`].
 
-use std::collections::BTreeSet;
+mod fixed;
 
 use logmill_model::{KafkaCleanup, Right, TopicName, TopicPolicy};
 use logmill_service::{Permission, ops};
@@ -32,20 +32,6 @@ const TEXT: i8 = 2;
 /// IncrementalAlterConfigs operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
-
-/// Kafka's other topic settings, which applications such as Kafka Streams set on their own.
-/// Source: <https://kafka.apache.org/documentation/#topicconfigs>.
-const IGNORED_CONFIGS: &str = "
-    compression.type compression.gzip.level compression.lz4.level compression.zstd.level
-    delete.retention.ms file.delete.delay.ms flush.messages flush.ms
-    follower.replication.throttled.replicas index.interval.bytes
-    leader.replication.throttled.replicas local.retention.bytes local.retention.ms
-    max.compaction.lag.ms max.message.bytes message.downconversion.enable message.format.version
-    message.timestamp.after.max.ms message.timestamp.before.max.ms
-    message.timestamp.difference.max.ms message.timestamp.type min.cleanable.dirty.ratio
-    min.compaction.lag.ms min.insync.replicas preallocate remote.log.copy.disable
-    remote.log.delete.on.disable remote.storage.enable segment.bytes segment.index.bytes
-    segment.jitter.ms segment.ms unclean.leader.election.enable";
 
 /// Cleanup as Kafka models it: the limits exist independently of whether they apply.
 struct Cleanup {
@@ -93,7 +79,7 @@ impl Cleanup {
     }
 }
 
-fn to_configs(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
+fn to_configs(policy: &TopicPolicy) -> Vec<(&'static str, String, bool)> {
     let unlimited =
         |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |value| value.to_string());
     let Cleanup { compacts, deletes, time_ms, bytes } = policy.into();
@@ -102,13 +88,13 @@ fn to_configs(policy: &TopicPolicy) -> [(&'static str, String, bool); 5] {
         (true, false) => "compact",
         (false, _) => "delete",
     };
-    [
+    let mut configs = vec![
         ("cleanup.policy", cleanup.to_owned(), compacts),
         ("retention.ms", unlimited(time_ms), time_ms.is_some()),
         ("retention.bytes", unlimited(bytes), bytes.is_some()),
-        ("min.insync.replicas", "1".to_owned(), false),
-        ("compression.type", "producer".to_owned(), false),
-    ]
+    ];
+    configs.extend(fixed::effective().map(|(name, value)| (name, value.to_owned(), false)));
+    configs
 }
 
 /// Applies config changes to a policy. `None` resets a value.
@@ -117,7 +103,6 @@ pub(super) fn apply_configs<'a>(
     configs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Result<TopicPolicy, ApiError> {
     let mut cleanup = Cleanup::from(&policy);
-    let mut ignored = BTreeSet::new();
     for (name, value) in configs {
         let invalid = |expected: &str| {
             (
@@ -140,14 +125,8 @@ pub(super) fn apply_configs<'a>(
             }
             "retention.ms" => cleanup.time_ms = limit()?,
             "retention.bytes" => cleanup.bytes = limit()?,
-            _ if IGNORED_CONFIGS.split_whitespace().any(|known| known == name) => {
-                ignored.insert(name);
-            }
-            _ => return Err((INVALID_CONFIG, Some(format!("unknown topic setting {name:?}")))),
+            _ => fixed::check(name, value)?,
         }
-    }
-    if !ignored.is_empty() {
-        tracing::warn!(settings = ?ignored, "these Kafka topic settings have no effect");
     }
     cleanup.apply(policy).check().map_err(|error| (INVALID_CONFIG, Some(error.to_string())))
 }
