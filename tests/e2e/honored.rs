@@ -101,14 +101,34 @@ async fn sqs_requests_change_only_the_specified_settings() {
     call("CreateQueue", json!({"QueueName": "q"})).await;
     broker.run("topic alter q --retention-time unlimited").await.ok();
     broker.run("queue create q --max-attempts 3").await.ok();
-    broker.run("queue create other --on q").await.ok();
-    broker.run("produce q v --delay 1h").await.ok();
     call("SetQueueAttributes", json!({"QueueUrl": "q", "Attributes": {"VisibilityTimeout": "5"}}))
         .await;
     call("PurgeQueue", json!({"QueueUrl": "q"})).await;
     assert!(broker.admin().await.topic("q".parse().unwrap()).await.unwrap().policy.is_default());
     assert_eq!(broker.describe("q").await.settings.delivery().unwrap().max_attempts, 3);
-    assert_eq!(broker.json::<Value>("schedule ls").await["topic"], "q");
+}
+
+#[tokio::test]
+async fn a_purge_removes_all_messages_or_is_rejected() {
+    let broker = Broker::start(PROGRAM).await;
+    for (queue, reader, status, left) in [
+        ("alone", "topic describe alone", 200, "0"),
+        ("shared", "queue create other --on shared", 400, "1"),
+        ("grouped", "consume grouped --group g", 400, "1"),
+    ] {
+        assert_eq!(sqs(&broker, "CreateQueue", &json!({"QueueName": queue})).await.status, 200);
+        broker.produce(queue, &["now"]).await;
+        broker.run(reader).await.ok();
+        broker.run(&format!("produce {queue} later --delay 1h")).await.ok();
+        let purged = sqs(&broker, "PurgeQueue", &json!({"QueueUrl": queue})).await;
+        assert_eq!(purged.status, status, "{purged:?}");
+        assert_eq!(purged.body.contains("has other readers"), status == 400, "{purged:?}");
+        let all = json!({"QueueUrl": queue, "AttributeNames": ["All"]});
+        let described = sqs(&broker, "GetQueueAttributes", &all).await.json::<Value>(200);
+        for count in ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed"] {
+            assert_eq!(described[0]["Attributes"][count], left, "{count} of {queue}");
+        }
+    }
 }
 
 #[tokio::test]

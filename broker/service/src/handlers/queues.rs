@@ -1,7 +1,7 @@
 //! Workers of queues.
 
-use logmill_engine::{Polled, QueuedRecord};
-use logmill_model::{BatchBuilder, DeploymentName, Right, StartPosition};
+use logmill_engine::{Error, Polled, QueuedRecord};
+use logmill_model::{BatchBuilder, DeploymentName, Right, ShardId, StartPosition, TopicName};
 use logmill_wire::{
     DeadLettersMarked, LeaseDescription, LeasedRecords, QueuePoll, QueueReply, ResetRequest, ops,
 };
@@ -52,7 +52,17 @@ impl Handler for ops::QueuePoll {
     }
 }
 
-/// Skips all records of a queue, including leased ones.
+/// Whether another deployment or a group reads a topic. Only the owner of the first shard knows the groups.
+fn has_other_reader(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> bool {
+    let deployments = cx.engine().deployments().list();
+    deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic))
+        || cx.service().shard(ShardId::FIRST).is_some_and(|first| {
+            let groups = first.engine.groups();
+            groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
+        })
+}
+
+/// Skips all records of a queue, including leased ones, and cancels the delayed ones.
 #[derive(Debug, Clone)]
 pub struct QueuePurge {
     /// The queue.
@@ -68,10 +78,17 @@ impl Handler for QueuePurge {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         const PAGE_MAX: usize = 1000;
         let Self { name } = self;
-        // Delayed records belong to the topic, so other readers would lose them too.
-        let mut topics = cx.engine().queues().settings(&name)?.on;
-        for other in cx.engine().deployments().list().iter().filter(|other| other.name != name) {
-            topics.retain(|topic| !other.sources.contains(topic));
+        let mut topics = Vec::new();
+        for topic in cx.engine().queues().settings(&name)?.on {
+            // Delayed records belong to the topic, and once due they look like any other record.
+            let count = cx.engine().schedules().list(0, |other| *other == topic).total;
+            if !has_other_reader(cx, &name, &topic) {
+                topics.push(topic);
+            } else if count > 0 {
+                return Err(Error::QueueRejected(format!(
+                    "cannot purge {name}: its topic {topic} has other readers, which would lose the delayed records ({count}); wait until they are due, or cancel them for all readers with `logmill schedule cancel`"
+                )));
+            }
         }
         let delayed = || cx.engine().schedules().list(PAGE_MAX, |topic| topics.contains(topic));
         for _ in 0..delayed().total.div_ceil(PAGE_MAX as u64) {
