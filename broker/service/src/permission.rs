@@ -36,8 +36,11 @@ pub enum Permission<'a> {
     DeadLetters(&'a DeploymentName),
     /// The same, including the topics of its earlier versions.
     History(&'a DeploymentName),
-    /// A right on the topics of a queue.
+    /// A right on the topics of a queue. A missing queue counts as one on the topic of the same name,
+    /// so that a denial does not reveal whether it exists.
     Queue(Right, &'a DeploymentName),
+    /// The same, for clients that are not redirected: a queue of another shard counts as missing.
+    LocalQueue(Right, &'a DeploymentName),
     /// Taking part in a group, with these topics.
     Member(&'a GroupName, Vec<&'a TopicName>),
     /// Describing or deleting a group.
@@ -60,11 +63,10 @@ impl Permission<'_> {
             true => Ok(()),
             false => Err(principal.denial(right, &self.to_string())),
         };
+        let foreign = |right| principal.denial(right, &format!("a topic of {self}"));
         let topics = |right, topics: &[TopicName]| {
             require(right, principal.has(right))?;
-            principal
-                .require(right, topics)
-                .map_err(|_| principal.denial(right, &format!("a topic of {self}")))
+            principal.require(right, topics).map_err(|_| foreign(right))
         };
         let named =
             |right, kind, name: &str| require(right, principal.allows_name(right, kind, name));
@@ -93,14 +95,25 @@ impl Permission<'_> {
                 deployment(Deploy, name)?;
                 topics(Deploy, &engine.deployments().topics_of_all_versions(name))
             }
-            Self::Queue(right, name) => {
+            Self::Queue(right, name) | Self::LocalQueue(right, name) => {
                 match right {
                     // Sending to a queue is producing to its topic.
                     Produce => {}
                     Consume => deployment(Consume, name)?,
                     Deploy | Admin => deployment(Deploy, name)?,
                 }
-                topics(right, &engine.deployments().topics_of(name))
+                let used = engine.deployments().topics_of(name);
+                topics(right, &used)?;
+                if !used.is_empty()
+                    || principal.allows_name(right, ResourceKind::Topic, name.as_str())
+                {
+                    return Ok(());
+                }
+                match (self, engine.redirect(Error::UnknownDeployment(name.clone()))) {
+                    // Only the queue's shard knows its topics.
+                    (Self::Queue(..), Error::OtherShard { .. }) => Ok(()),
+                    _ => Err(foreign(right)),
+                }
             }
             Self::Member(group, ref requested) => {
                 named(Consume, ResourceKind::Group, group.as_str())?;
@@ -136,7 +149,7 @@ impl fmt::Display for Permission<'_> {
             Self::Deployment(name) | Self::DeadLetters(name) | Self::History(name) => {
                 write!(f, "deployment {name}")
             }
-            Self::Queue(_, name) => write!(f, "queue {name}"),
+            Self::Queue(_, name) | Self::LocalQueue(_, name) => write!(f, "queue {name}"),
             Self::Member(name, _) | Self::Group(name) => write!(f, "group {name}"),
             Self::Replay(id) => write!(f, "replay {id}"),
             Self::Schedule(_, id) => write!(f, "delayed record {id}"),

@@ -61,6 +61,34 @@ async fn a_deployment_grant_restricts_the_names_of_deployments_and_queues() {
 }
 
 #[tokio::test]
+async fn a_denial_does_not_reveal_whether_a_queue_exists() {
+    let broker = Broker::start(PROGRAM).await;
+    let app = broker.with_token("app", "--allow admin --topic app.*").await;
+    let responses = async || {
+        let mut all = Vec::new();
+        for (operation, body) in [
+            ("GetQueueUrl", json!({"QueueName": "ops.q"})),
+            ("CreateQueue", json!({"QueueName": "ops.q"})),
+            ("SendMessage", json!({"QueueUrl": "ops.q", "MessageBody": "m"})),
+            ("ReceiveMessage", json!({"QueueUrl": "ops.q"})),
+            ("PurgeQueue", json!({"QueueUrl": "ops.q"})),
+            ("ListMessageMoveTasks", json!({"SourceArn": "ops.q"})),
+        ] {
+            let response = sqs(&app, operation, &body).await;
+            response.rejected(403, "AccessDeniedException");
+            all.push(response.body);
+        }
+        all.push(app.run("queue receive ops.q").await.stderr);
+        all
+    };
+    let missing = responses().await;
+    broker.run("queue create ops.q --on ops.q").await.ok();
+    assert_eq!(responses().await, missing);
+    let own = json!({"QueueName": "app.q"});
+    sqs(&app, "GetQueueUrl", &own).await.rejected(400, "QueueDoesNotExist");
+}
+
+#[tokio::test]
 async fn a_producer_grant_restricts_the_names_of_producers() {
     let broker = Broker::start(PROGRAM).await;
     let app = broker.with_token("app", "--allow produce --grant produce:producer:app-*").await;

@@ -70,7 +70,6 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         row("GetQueueUrl", json!({"QueueName": "acme.jobs"}), "queue.open"),
         row("ListQueues", json!({}), "queue.ls").access(Authenticated).shows("acme.jobs"),
         row("CreateQueue", json!({"QueueName": "acme.sqs"}), "module.deploy")
-            .denied_as("topic.create")
             .audited_as(&["topic.create", "module.deploy"]),
         new(
             "SetQueueAttributes",

@@ -42,7 +42,7 @@ impl Caller {
     pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
         let cx = self.route(|engine| engine.queues().settings(&name).is_ok());
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(Right::Consume);
-        let settings = cx.look_up("queue.open", &Permission::Queue(right, &name), || {
+        let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))
         })?;
         Ok(Queue { cx, name, settings })
@@ -67,7 +67,7 @@ impl Caller {
 }
 
 fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
-    Right::ALL.into_iter().find(|right| cx.allows(Permission::Queue(*right, name)))
+    Right::ALL.into_iter().find(|right| cx.allows(Permission::LocalQueue(*right, name)))
 }
 
 impl Queue {
