@@ -125,6 +125,8 @@ impl Classic {
                 self.phase = Phase::Joining { until, is_first: true };
             }
             Phase::Joining { .. } => {}
+            // The leader assigns partitions to the previous ID of a restarted static member.
+            Phase::Syncing if is_restart => self.rebalance(now),
             // The member missed the response, or is a restarted static member.
             Phase::Syncing | Phase::Stable
                 if is_unchanged && (is_static && is_restart || self.leader != id) =>
@@ -334,7 +336,7 @@ impl Classic {
         if let Phase::Joining { until, is_first } = self.phase
             && (now >= until || !is_first && self.members.values().all(|member| member.is_joining))
         {
-            self.form_generation();
+            self.form_generation(now);
         }
     }
 
@@ -359,9 +361,14 @@ impl Classic {
         self.phase = Phase::Joining { until: now + wait, is_first: false };
     }
 
-    fn form_generation(&mut self) {
+    fn form_generation(&mut self, now: Instant) {
         // Static members remain until their session expires.
         self.members.retain(|_, member| member.is_joining || member.instance.is_some());
+        // Only a member that has joined can lead, so wait for one.
+        if !self.is_empty() && !self.members.values().any(|member| member.is_joining) {
+            self.rebalance(now);
+            return;
+        }
         self.generation = self.generation.wrapping_add(1).max(1);
         if self.members.is_empty() {
             self.phase = Phase::Empty;

@@ -127,6 +127,34 @@ fn a_static_leader_that_rejoins_reassigns_and_a_dead_one_is_replaced() {
     assert_eq!((&joined.leader[..], joined.members.len()), ("b", 2));
 }
 
+/// The join of a static member whose session outlasts several rebalance timeouts.
+fn static_request(member: &str, instance: &str) -> Join {
+    Join { instance: Some(instance.to_owned()), rebalance: SESSION / 4, ..request(member) }
+}
+
+#[test]
+fn a_rebalance_waits_until_a_static_member_has_rejoined() {
+    let (mut group, now) = stable(Instant::now(), &["a"]);
+    group.join(now, static_request("", "i"), None, |_| "b".to_owned()).unwrap();
+    join(&mut group, now, "a").unwrap();
+    group.leave(now, "a", None).unwrap();
+    let later = now + SESSION / 2;
+    assert_eq!(group.heartbeat(later, "b", 2), Err(MemberError::Rebalancing));
+    group.join(later, static_request("b", "i"), None, |_| unreachable!()).unwrap();
+    let joined = group.joined(later, "b").unwrap().unwrap();
+    assert_eq!((joined.generation, &joined.leader[..], joined.members.len()), (3, "b", 1));
+}
+
+#[test]
+fn a_static_member_that_restarts_during_the_assignment_triggers_a_rebalance() {
+    let (mut group, now) = stable(Instant::now(), &["a"]);
+    group.join(now, static_request("", "i"), None, |_| "b".to_owned()).unwrap();
+    join(&mut group, now, "a").unwrap();
+    group.join(now, static_request("", "i"), None, |_| "c".to_owned()).unwrap();
+    let stale = vec![("b".to_owned(), Bytes::from_static(b"x"))];
+    assert_eq!(group.sync(now, "a", 2, stale), Err(MemberError::Rebalancing));
+}
+
 #[test]
 fn members_need_a_common_protocol_and_an_id_if_they_require_one() {
     let (mut group, now) = stable(Instant::now(), &["a"]);
