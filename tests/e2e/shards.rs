@@ -9,8 +9,8 @@ use logmill_client::{
     World,
 };
 use logmill_tests::{
-    Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, read_all, record, require,
-    text, until, within,
+    Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, metric, read_all, record,
+    require, text, until, within,
 };
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -75,6 +75,26 @@ async fn sharding_is_transparent_to_clients() {
     broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");
     let again: Value = broker.json("topic create t2").await;
     assert_eq!((&again["shard"], count(&client, "t2").await), (&json!(0), 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_group_lag_metric_covers_all_shards() {
+    let cluster = start_three_shards().await;
+    let broker = &cluster.brokers[&0];
+    let client = broker.client().await;
+    for topic in ["t0", "t1", "t2"] {
+        produce(&client, topic, 3).await;
+        broker.run(&format!("group reset g --topic {topic} --from latest --yes")).await.ok();
+        produce(&client, topic, 10).await;
+    }
+    for topic in ["t0", "t1", "t2"] {
+        let series = format!(r#"logmill_group_lag_records{{group="g",topic="{topic}"}}"#);
+        until("the lag is reported", async || {
+            let coordinator = &cluster.brokers[&cluster.owner().await];
+            (metric(coordinator, &series).await == 10).then_some(())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

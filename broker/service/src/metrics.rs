@@ -334,7 +334,7 @@ pub fn fault(code: ErrorCode) {
 }
 
 /// Renders the lag of consumer groups in Prometheus's text format. It bypasses the registry, which would
-/// keep the series of deleted groups forever. Partitions of other shards are left out.
+/// keep the series of deleted groups forever.
 pub async fn render_group_lags(service: &Service) -> String {
     const NAME: &str = "logmill_group_lag_records";
     let mut text = format!(
@@ -345,8 +345,7 @@ pub async fn render_group_lags(service: &Service) -> String {
         // Fails if the group was deleted concurrently.
         let Ok(group) = coordinator.engine.groups().describe(&name).await else { continue };
         let mut lags = BTreeMap::<_, u64>::new();
-        for partition in group.partitions.into_iter().filter(|partition| partition.shard.is_none())
-        {
+        for partition in group.partitions {
             *lags.entry(partition.topic).or_default() += partition.lag;
         }
         let group = name.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");

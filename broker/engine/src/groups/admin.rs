@@ -140,10 +140,16 @@ impl Groups {
         let db = &self.db;
         if let Some(shard) = db.group_topic(&topic).ok()?.shard {
             // A backup served by a standalone broker has no other shards.
-            self.db.directory.cluster.as_ref()?;
-            // Only its owner knows the end.
-            let end = committed.unwrap_or_default();
-            let lag = 0;
+            let contents = db.directory.cluster.as_ref()?.contents();
+            // The offsets that its owner has published are a few seconds old.
+            let published = contents
+                .borrow()
+                .get(&shard)
+                .and_then(|owner| owner.offsets.get(&topic)?.get(&partition).cloned())
+                .unwrap_or_default();
+            let next = committed.unwrap_or_default().max(published.start);
+            let end = published.end.max(next);
+            let lag = next.distance_to(end);
             let lag_ms = None;
             let shard = Some(shard);
             return Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard });

@@ -4,12 +4,13 @@
 //! [`ShardContents`], and waits until the first shard has recorded a placement with that claim.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, TokenRecord, TopicRecord};
-use crate::{DeploymentName, Error, ShardId, TokenName, TopicId, TopicName};
+use crate::{DeploymentName, Error, Offset, ShardId, TokenName, TopicId, TopicName};
 
 pub(super) const PLACE: Kind = Kind(29, "place");
 
@@ -87,6 +88,9 @@ pub struct ShardContents {
     /// The tokens. First shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<TokenName, TokenRecord>,
+    /// The recent offsets of its partitions, from which the first shard computes the lag of groups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub offsets: BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>,
 }
 
 impl ShardContents {

@@ -72,7 +72,7 @@ pub struct GroupPartition {
     /// The age of the oldest of them, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
-    /// The topic's shard, if it is not the groups' shard: only its owner knows the end and the lag.
+    /// The topic's shard, if it is not the groups' shard: the end and the lag are then seconds old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardId>,
 }

@@ -1,13 +1,16 @@
 //! Publishes this shard's contents and follows those of the others: the first shard allocates
 //! names, and the others replicate its tokens.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::Contents;
-use logmill_model::{CommitClass, PartitionId, RecordBatch, ShardId, TopicId, TopicPolicy};
-use tokio::time::sleep;
+use logmill_model::{
+    CommitClass, Offset, PartitionId, RecordBatch, ShardId, TopicId, TopicName, TopicPolicy,
+};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Directory;
@@ -20,6 +23,11 @@ use crate::{Append, Commit, Error};
 
 /// How long to wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a shard publishes its offsets, if they have changed.
+const OFFSETS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The offsets of each partition of each topic.
+type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
 
 /// Adds the placement changes that result from the contents that `shard` has published.
 fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, known: &Contents) {
@@ -75,12 +83,15 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
     let mut requested = missing.subscribe();
     let mut catalog = db.views.watch(PartitionId::CATALOG);
     let mut tokens = db.views.watch(PartitionId::TOKENS);
+    let mut offsets = db.published_offsets();
+    let mut ticks = interval(OFFSETS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         claims.mark_unchanged();
         requested.mark_unchanged();
         catalog.mark_unchanged();
         tokens.mark_unchanged();
-        let contents = db.contents();
+        let contents = db.contents(offsets.clone());
         if published.as_ref() != Some(&contents) {
             // After a restore, the others may not exist: then their names are free.
             contents.places.values().for_each(|place| cluster.add_shard(place.shard));
@@ -107,13 +118,28 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
             Ok(()) = catalog.changed() => {}
             Ok(()) = tokens.changed() => {}
             Ok(()) = others.changed() => {}
+            _ = ticks.tick(), if *shard != ShardId::FIRST => offsets = db.published_offsets(),
             () = sleep(RETRY_DELAY), if followed.is_err() => {}
         }
     }
 }
 
 impl Database {
-    fn contents(&self) -> ShardContents {
+    /// The offsets that the first shard needs for the lag of groups.
+    fn published_offsets(&self) -> Offsets {
+        let mut offsets = Offsets::new();
+        if self.directory.shard != ShardId::FIRST {
+            let catalog = self.views.catalog();
+            for (id, range) in self.log.partitions() {
+                if let Some(topic) = catalog.topic_name(id.topic) {
+                    offsets.entry(topic.clone()).or_default().insert(id.index, range);
+                }
+            }
+        }
+        offsets
+    }
+
+    fn contents(&self, offsets: Offsets) -> ShardContents {
         let catalog = self.views.catalog();
         let copied = |(name, topic): (_, &Arc<_>)| (Clone::clone(name), Clone::clone(&**topic));
         let visible = catalog.topics().filter(|(_, topic)| !topic.is_arriving());
@@ -126,6 +152,7 @@ impl Database {
             missing: self.directory.missing.borrow().clone(),
             places: catalog.places().clone(),
             tokens: tokens.map(|(name, token)| (name.clone(), (**token).clone())).collect(),
+            offsets,
         }
     }
 
@@ -179,9 +206,7 @@ impl Database {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use logmill_model::{Offset, Timestamp};
+    use logmill_model::Timestamp;
 
     use super::*;
     use crate::internal::{NameClaim, TopicRecord};
