@@ -103,3 +103,17 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
     let new = "--on in --out out --check-last 1h";
     broker.try_deploy("new", World::Consumer, &component, new).await.ok();
 }
+
+#[tokio::test]
+async fn accepting_changed_outcomes_confirms_no_loss() {
+    let broker = two_versions().await;
+    let component = guest("scripted").await;
+    let deploy = async |flags: &str| {
+        let flags = format!("--config tag=z --dlq other {flags}");
+        broker.try_deploy("m", World::Consumer, &component, &flags).await
+    };
+    deploy("--check-last 1h").await.rejected(3, "--yes deploys it anyway");
+    deploy("--check-last 1h --yes").await.rejected(2, "leave open dead letters (1)");
+    assert_eq!(versions(&broker).await.len(), 2);
+    deploy("--yes").await.ok();
+}

@@ -105,12 +105,15 @@ pub(crate) async fn deploy_all(
     let mut names = Vec::with_capacity(ready.len());
     for (module, component) in ready {
         let request = request(&admin, &module, component, flags).await?;
-        if let Some(last_ms) = flags.check_last {
-            check_last(session, &admin, &request, last_ms, flags.yes).await?;
-        }
         let has_note = request.note.is_some();
         let inherits_hosts = module.has_project_file && request.patch.allow_http.is_none();
-        let deployed = deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?;
+        let deployed = match flags.check_last {
+            Some(last_ms) => {
+                check_last(session, &admin, &request, last_ms, flags.yes).await?;
+                deploy_unconfirmed(&admin, request).await?
+            }
+            None => deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?,
+        };
         session.output.show_lines(&deployed, summary(&deployed, "deployed"))?;
         if has_note && deployed.previous_version == Some(deployed.version) {
             terminal::note("the note was not saved, since there is no new version");
@@ -143,6 +146,20 @@ pub(crate) async fn deploy_confirmed(
     confirm
         .send(async |confirmed| admin.deploy(DeployRequest { confirmed, ..request.clone() }).await)
         .await
+}
+
+/// Deploys after `--check-last`. Its `--yes` accepts changed outcomes, so it cannot also confirm a
+/// loss that the user has not seen.
+async fn deploy_unconfirmed(admin: &Admin, request: DeployRequest) -> Result<Deployed> {
+    match admin.deploy(request).await {
+        Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, text, .. }) => {
+            let consequence = ErrorCode::consequence(&text);
+            Err(usage(format!(
+                "this would {consequence}; to confirm, deploy with --yes and without --check-last"
+            )))
+        }
+        result => Ok(result?),
+    }
 }
 
 /// Whether `--on`, which consumes all words up to the next flag, also consumed the module's path.

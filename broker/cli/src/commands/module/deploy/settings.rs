@@ -86,8 +86,8 @@ pub(crate) struct Flags {
     /// change, show it and do not deploy. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
-    /// Deploy even if --check-last finds differences, or if the change loses module state,
-    /// unprocessed records, idempotency keys or open dead letters
+    /// With --check-last, deploy even if outcomes change. Without it, deploy even if the change loses
+    /// module state, unprocessed records, idempotency keys or open dead letters
     #[arg(long)]
     pub(super) yes: bool,
     /// Policy for unrouted records: keep or refuse. Routers only
