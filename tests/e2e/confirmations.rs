@@ -180,3 +180,12 @@ async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
     broker.run("module rollback m").await.rejected(2, "forget its older keys");
     broker.deploy("m", World::Consumer, &module, "--idempotency-window 1h --dlq other --yes").await;
 }
+
+#[tokio::test]
+async fn accepting_the_clock_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let rejected = broker.admin().await.accept_clock(false).await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
+    broker.run("clock accept").await.rejected(2, "permanently delete the records");
+    broker.run("clock accept --yes").await.ok();
+}

@@ -428,8 +428,17 @@ impl Engine {
     /// claims and retry deadlines.
     ///
     /// # Errors
-    /// [`Error::DiskFull`]: nothing has changed. [`Error::Unknown`], [`Error::ShuttingDown`].
-    pub async fn accept_clock(&self) -> Result<(), Error> {
+    /// [`Error::ConfirmationRequired`], [`Error::DiskFull`]: nothing has changed. [`Error::Unknown`],
+    /// [`Error::ShuttingDown`].
+    pub async fn accept_clock(&self, confirmed: bool) -> Result<(), Error> {
+        if !confirmed {
+            let clock = &self.options().clock;
+            let wall = clock.jump().map_or_else(|| clock.now(), |jump| jump.wall).to_rfc3339();
+            let consequence = format!(
+                "accept {wall} as the current time, and permanently delete the records and idempotency keys that have expired by then"
+            );
+            return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+        }
         // The correction starts a new journal file.
         self.0.db.check_space(CommitClass::Produce)?;
         self.options().clock.accept();

@@ -87,7 +87,11 @@ operations! {
     /// Returns the broker's status.
     "status" Status -> BrokerStatus, Read;
     /// Accepts the system clock after a jump.
-    "clock.accept" ClockAccept -> (), Admin;
+    "clock.accept" ClockAccept {
+        /// Confirms that retention and expiry may act on that time. Required.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> (), Admin;
     /// Copies all durable data to a directory on the broker's machine.
     "backup" Backup {
         /// The absolute path of the directory.

@@ -61,9 +61,10 @@ impl Admin {
         self.call_all(ops::Status).await
     }
 
-    /// Accepts the system clock of the broker's machine after a jump.
-    pub async fn accept_clock(&self) -> Result<(), Error> {
-        self.call(ops::ClockAccept).await
+    /// Accepts the system clock of the broker's machine after a jump. Unless it is `confirmed`, the
+    /// broker only reports the consequence.
+    pub async fn accept_clock(&self, confirmed: bool) -> Result<(), Error> {
+        self.call(ops::ClockAccept { confirmed }).await
     }
 
     /// Copies all durable data to a directory on the broker's machine, given by its absolute path;

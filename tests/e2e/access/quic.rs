@@ -117,7 +117,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         typed(cron("acme.new", "acme.in", "new none")).audited(),
         control("cron.ls", none()).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
-        control("clock.accept", none()).access(Administrator).audited(),
+        control("clock.accept", json!({"confirmed": true})).access(Administrator).audited(),
     ]
 }
 

@@ -61,7 +61,8 @@ async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
     assert_eq!(jump.believed, START.plus_ms(5));
     assert_eq!(jump.wall, START.plus_ms(5 + CENTURY_MS));
 
-    assert_eq!(client.call(Request::ClockAccept(ops::ClockAccept)).await, Ok(Response::Done));
+    let accept = ops::ClockAccept { confirmed: true };
+    assert_eq!(client.call(Request::ClockAccept(accept)).await, Ok(Response::Done));
     assert_eq!(appended_at(&client).await, START.plus_ms(5 + CENTURY_MS));
     let Ok(Response::Status(status)) = client.call(Request::Status(ops::Status)).await else {
         panic!()

@@ -59,7 +59,7 @@ impl Handler for ops::ClockAccept {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().accept_clock().await
+        cx.engine().accept_clock(self.confirmed).await
     }
 }
 

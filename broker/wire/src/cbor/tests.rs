@@ -189,7 +189,7 @@ fn every_request_round_trips() {
         Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
         Request::TopicDelete(ops::TopicDelete { topic: name("t") }),
         Request::Status(ops::Status),
-        Request::ClockAccept(ops::ClockAccept),
+        Request::ClockAccept(ops::ClockAccept { confirmed: false }),
         Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
         Request::ModuleLs(ops::ModuleLs),
