@@ -189,3 +189,11 @@ async fn accepting_the_clock_needs_confirmation() {
     broker.run("clock accept").await.rejected(2, "permanently delete the records");
     broker.run("clock accept --yes").await.ok();
 }
+
+#[tokio::test]
+async fn changing_a_queue_reports_the_setting_by_name() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on t").await.ok();
+    let changed = broker.run("queue create q --lease 1m").await.ok();
+    assert_eq!(changed.stdout, "updated queue q\n  lease_ms: 30000 -> 60000\n");
+}

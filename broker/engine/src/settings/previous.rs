@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentSpec, DesiredState, HttpGrants, ModuleDigest, ModuleLimits, WebhookSettings,
+    DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest, ModuleLimits,
+    WebhookSettings,
 };
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
 use logmill_wire::SettingChange;
@@ -65,7 +66,12 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     let (digest, settings, limits) = content;
     let mut named = BTreeMap::new();
     named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
-    for part in [serde_json::to_value(settings), serde_json::to_value(limits)] {
+    let built_in = match &settings.kind {
+        DeploymentKind::Queue { lease_ms, .. } => Ok(serde_json::json!({"lease_ms": lease_ms})),
+        DeploymentKind::Binding { conditions, .. } => serde_json::to_value(conditions),
+        _ => Ok(Value::Null),
+    };
+    for part in [serde_json::to_value(settings), serde_json::to_value(limits), built_in] {
         let Value::Object(part) = part.expect("map keys are strings") else { continue };
         named.extend(part.into_iter().map(|(name, value)| match value {
             Value::String(text) => (name, text),
@@ -81,9 +87,9 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
         named.insert("secrets".to_owned(), secrets.collect::<Vec<_>>().join(", "));
     }
     if let Some(webhook) = settings.webhook() {
-        named.remove("built_in");
         named.extend(webhook_by_name(webhook));
     }
+    named.remove("built_in");
     named.remove("config");
     let config = settings.config.iter();
     named.extend(config.map(|(name, value)| (format!("config.{name}"), value.clone())));
