@@ -139,7 +139,8 @@ async fn binding_cycles_terminate_and_unroutable_records_are_never_dropped_silen
     for (topic, values) in [("t", "a b"), ("u", "a"), ("v", "a b"), ("rest", "b")] {
         assert_eq!(broker.values(topic).await.join(" "), values, "{topic}");
     }
-    bind(&broker, "there", &["--to", "u", "--pattern", "loop", "--unrouted", "refuse"]).await;
+    let refusing = ["--to", "u", "--pattern", "loop", "--unrouted", "refuse", "--yes"];
+    bind(&broker, "there", &refusing).await;
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let batch = [record("loop", "c"), record("other", "d")];

@@ -197,3 +197,16 @@ async fn changing_a_queue_reports_the_setting_by_name() {
     let changed = broker.run("queue create q --lease 1m").await.ok();
     assert_eq!(changed.stdout, "updated queue q\n  lease_ms: 30000 -> 60000\n");
 }
+
+#[tokio::test]
+async fn replacing_a_binding_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    for _ in 0..2 {
+        broker.run("binding create b --on t --to a").await.ok();
+    }
+    let other = "binding create b --on t --to c --pattern eu.#";
+    broker.run(other).await.rejected(2, "binding b and change its settings (out, pattern)");
+    assert_eq!(broker.describe("b").await.active_version, 1);
+    broker.run(&format!("{other} --yes")).await.ok();
+    assert_eq!(broker.describe("b").await.active_version, 2);
+}

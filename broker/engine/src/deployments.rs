@@ -130,6 +130,7 @@ impl Deployments {
         if plan.keeps_version() {
             return self.keep_version(name, plan).await;
         }
+        cleanup::confirm_replacement(request, &plan)?;
         if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }

@@ -8,7 +8,7 @@ use logmill_model::{
 };
 use logmill_wire::DeployRequest;
 
-use crate::commands::module::deploy::{format_changes, parse_unrouted};
+use crate::commands::module::deploy::{deploy_confirmed, format_changes, parse_unrouted};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::parse_assignment;
@@ -22,9 +22,10 @@ use crate::{Result, Session, usage};
 #[command(after_help = "Example:\n  \
     logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'")]
 pub(crate) enum Commands {
-    /// Create or update a binding
+    /// Create or replace a binding
     ///
-    /// Without conditions, every record is copied. With several, all must match.
+    /// Without conditions, every record is copied. With several, all must match. Replacing a binding
+    /// with a different one needs confirmation.
     #[command(after_help = "Example:\n  \
         logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'\n  \
         logmill binding create large --on orders --to audit --where 'value.amount > 1000'")]
@@ -74,6 +75,8 @@ pub(crate) struct Create {
     /// Topic for records that match no binding of their topic; created if missing
     #[arg(long, value_name = "TOPIC", conflicts_with = "unrouted")]
     alternate: Option<TopicName>,
+    #[command(flatten)]
+    confirm: ConfirmFlag,
 }
 
 impl Create {
@@ -95,7 +98,9 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
             Self::Create(create) => {
-                let created = session.admin().await?.deploy(create.request()).await?;
+                let admin = session.admin().await?;
+                let confirm = create.confirm;
+                let created = deploy_confirmed(&admin, create.request(), confirm).await?;
                 let mut text = format!("binding {}, version {}", created.name, created.version);
                 text.push_str(&format_changes(&created.changed));
                 for topic in &created.created {

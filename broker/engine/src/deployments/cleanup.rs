@@ -5,15 +5,34 @@ use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, Record,
-    TopicName,
+    TopicName, World,
 };
 use logmill_state::views::batches::batches;
 use logmill_state::views::keyed_state::SharedKeyedState;
 use logmill_state::{Append, Commit};
+use logmill_wire::DeployRequest;
 
 use crate::Error;
 use crate::deployments::Deployments;
 use crate::lanes::deployment_store::DeploymentStore;
+use crate::settings::ResolvedSettings;
+
+/// Requires confirmation to change a binding: the request replaces all of its settings, and records
+/// that it misses meanwhile are never copied.
+pub(super) fn confirm_replacement(
+    request: &DeployRequest,
+    plan: &ResolvedSettings,
+) -> Result<(), Error> {
+    let is_guarded = plan.settings.world() == World::Binding && !request.confirmed;
+    let Some(previous) = plan.previous.as_ref().filter(|_| is_guarded) else { return Ok(()) };
+    let changed: Vec<_> = previous.changed.iter().map(|change| change.setting.as_str()).collect();
+    let consequence = format!(
+        "replace the existing binding {} and change its settings ({})",
+        request.name,
+        changed.join(", ")
+    );
+    Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+}
 
 impl Deployments {
     /// Prepares a stopped deployment for a version with these settings. Unless it is `confirmed`,
