@@ -210,3 +210,14 @@ async fn replacing_a_binding_needs_confirmation() {
     broker.run(&format!("{other} --yes")).await.ok();
     assert_eq!(broker.describe("b").await.active_version, 2);
 }
+
+#[tokio::test]
+async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    broker.run("produce t v --delay 1h").await.ok();
+    broker.logmill(&["cron", "create", "leap", "--on", "t", "0 0 29 2 *"]).await.ok();
+    let effects = "cancel 1 delayed record, and make cron entry leap fail";
+    broker.run("topic delete t").await.rejected(2, effects);
+    assert!(broker.has_topic("t").await);
+}

@@ -158,15 +158,19 @@ impl Commands {
                 describe(&mut session.output, &topic)
             }
             Self::Delete { topic, confirm } => {
-                confirm.check(&format!("delete topic {topic} and its records"))?;
                 let admin = session.admin().await?;
                 let records = admin.topic(topic.clone()).await?.records();
-                let delayed = match admin.schedules(Some(topic.clone()), 0).await?.total {
-                    0 => String::new(),
-                    count => format!(", and cancel {}", counted(count, "delayed record")),
-                };
-                confirm
-                    .require(&format!("delete topic {topic} and its {records} records{delayed}"))?;
+                let mut effects =
+                    vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
+                if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
+                    effects.push(format!("cancel {}", counted(count, "delayed record")));
+                }
+                let crons = admin.crons().await?;
+                let crons = crons.iter().filter(|cron| cron.entry.topic == topic);
+                effects.extend(crons.map(|cron| {
+                    format!("make cron entry {} fail until the topic exists again", cron.entry.name)
+                }));
+                confirm.require(&effects.join(", and "))?;
                 admin.delete_topic(topic.clone()).await?;
                 let deleted = serde_json::json!({"deleted": topic, "records": records});
                 session.output.show(&deleted, format_args!("deleted topic {topic}"))
