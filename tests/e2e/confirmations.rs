@@ -221,3 +221,20 @@ async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
     broker.run("topic delete t").await.rejected(2, effects);
     assert!(broker.has_topic("t").await);
 }
+
+#[tokio::test]
+async fn lowering_the_state_limit_below_the_state_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    let module = guest("stateful").await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out").await;
+    broker.produce("in", &["1 large 100000"]).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &module, "--max-state 1MiB").await;
+
+    let warning = "lower the state limit of m to 1024 bytes and halt a lane";
+    broker.try_deploy("m", World::Consumer, &module, "--max-state 1KiB").await.rejected(2, warning);
+    broker.run("module limits m --max-state 1KiB").await.rejected(2, warning);
+    assert_eq!(broker.describe("m").await.limits.max_state_bytes, 1 << 20);
+    broker.run("module limits m --max-state 1KiB --yes").await.ok();
+    broker.deploy("m", World::Consumer, &module, "--max-attempts 2").await;
+}

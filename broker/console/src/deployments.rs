@@ -211,8 +211,13 @@ async fn change(
             let memory = form::parse::<u64>("memory", &change.memory)?;
             let memory_bytes = memory.map(|mib| mib.saturating_mul(1 << 20));
             let deadline_ms = form::parse("time limit", &change.deadline)?;
-            let limits =
-                ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes: None };
+            let limits = ops::ModuleLimits {
+                name,
+                memory_bytes,
+                deadline_ms,
+                max_state_bytes: None,
+                confirmed,
+            };
             broker.call(limits).await?;
             format!("The limits of {target} were updated.")
         }

@@ -134,7 +134,9 @@ impl Deployments {
         if let Some(running) = self.supervisor.get(name) {
             running.stop_lanes().await;
         }
-        let deployed = match self.prepare_version(name, &plan.settings, request.confirmed).await {
+        let max_state = Some(plan.limits.max_state_bytes);
+        let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
+        let deployed = match prepared.await {
             Ok(()) => self.commit_deploy(request, &plan).await,
             Err(error) => Err(error),
         };

@@ -153,6 +153,9 @@ operations! {
         pub deadline_ms: Option<u64>,
         /// Limit on the module state of a lane, in bytes; absent keeps it.
         pub max_state_bytes: Option<u64>,
+        /// Whether the state limit may fall below the state of a lane.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
     } -> logmill_model::ModuleLimits, Admin,
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.

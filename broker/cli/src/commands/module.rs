@@ -103,6 +103,8 @@ pub(crate) enum Commands {
         /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only
         #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
         max_state: Option<u64>,
+        #[command(flatten)]
+        confirm: ConfirmFlag,
     },
     State(state::Args),
     /// Delete a deployment with its cursors and state, but not its topics
@@ -147,9 +149,15 @@ impl Commands {
                 let deployed = confirm.send(rollback).await?;
                 session.output.show_lines(&deployed, deploy::summary(&deployed, "activated"))
             }
-            Self::Limits { name, memory: memory_bytes, deadline: deadline_ms, max_state } => {
+            Self::Limits {
+                name,
+                memory: memory_bytes,
+                deadline: deadline_ms,
+                max_state,
+                confirm,
+            } => {
                 let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes: max_state };
-                versions::limits(session, name, change).await
+                versions::limits(session, name, change, confirm).await
             }
             Self::State(args) => args.run(session).await,
             Self::Delete { name, confirm } => {

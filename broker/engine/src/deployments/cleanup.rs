@@ -35,12 +35,14 @@ pub(super) fn confirm_replacement(
 }
 
 impl Deployments {
-    /// Prepares a stopped deployment for a version with these settings. Unless it is `confirmed`,
-    /// fails if the change would lose state, records, claims or dead letters.
+    /// Prepares a stopped deployment for a version with these settings, and perhaps another state limit.
+    /// Unless it is `confirmed`, fails if the change would lose state, records, claims or dead letters,
+    /// or halt a lane.
     pub(super) async fn prepare_version(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
+        max_state_bytes: Option<u64>,
         confirmed: bool,
     ) -> Result<(), Error> {
         self.clear_state(name).await?;
@@ -48,6 +50,7 @@ impl Deployments {
         let active = catalog.deployment(name).zip(catalog.active_version(name));
         let Some((record, active)) = active.filter(|_| !confirmed) else { return Ok(()) };
         let mut losses = Vec::from_iter(self.source_loss(name, record.id, &settings.on).await?);
+        losses.extend(self.state_excess(name, max_state_bytes).await?);
         let window = |settings: &DeploymentSpec| Some(settings.consumer()?.idempotency_window_ms);
         let claims = PartitionId::claims_of(record.id);
         if window(settings) < window(&active.settings)
@@ -68,6 +71,25 @@ impl Deployments {
             return Ok(());
         }
         Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
+    }
+
+    /// Describes the effect of lowering the state limit below the state of a lane.
+    pub(super) async fn state_excess(
+        &self,
+        name: &DeploymentName,
+        max_state_bytes: Option<u64>,
+    ) -> Result<Option<String>, Error> {
+        let catalog = self.db.views.catalog();
+        let record = catalog.existing(name)?;
+        let lowered = max_state_bytes.filter(|max| *max < record.limits.max_state_bytes);
+        let Some(max) = lowered else { return Ok(None) };
+        let lanes = self.deployment_store(name, record.id).await?.all();
+        let largest = lanes.iter().map(|(_, state)| state.read().bytes() as u64).max();
+        Ok(largest.filter(|bytes| *bytes > max).map(|bytes| {
+            format!(
+                "lower the state limit of {name} to {max} bytes and halt a lane that has {bytes} bytes as soon as its state grows"
+            )
+        }))
     }
 
     /// Describes the module state and unprocessed records of the lanes that do not read `sources`.

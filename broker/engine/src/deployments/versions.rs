@@ -115,7 +115,7 @@ impl Deployments {
             running.stop_lanes().await;
         }
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
-        let deployed = match self.prepare_version(name, target, confirmed).await {
+        let deployed = match self.prepare_version(name, target, None, confirmed).await {
             Ok(()) => self.db.change_catalog(change).await,
             Err(error) => Err(error),
         };
@@ -229,12 +229,14 @@ impl Deployments {
     /// Changes the limits of a deployment's instances immediately; None keeps a limit. Returns all of them.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`]; [`Error::ConfirmationRequired`] if
+    /// a lane has more state than the new limit.
     pub async fn set_limits(
         &self,
         principal: &Principal,
         name: &DeploymentName,
         requested: LimitsChange,
+        confirmed: bool,
     ) -> Result<ModuleLimits, Error> {
         let this = self.clone();
         let name = name.clone();
@@ -243,6 +245,10 @@ impl Deployments {
             let _quota = this.lock_quota(&principal).await;
             this.try_limits(&name, requested).await?;
             let _control = this.supervisor.control.lock(&name).await;
+            let unconfirmed = requested.max_state_bytes.filter(|_| !confirmed);
+            if let Some(consequence) = this.state_excess(&name, unconfirmed).await? {
+                return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+            }
             let plan = |catalog: &CatalogCopy| {
                 let record = catalog.existing(&name)?;
                 let mut change = CatalogChange::default();

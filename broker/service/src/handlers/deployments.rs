@@ -157,9 +157,9 @@ impl Handler for ops::ModuleLimits {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, memory_bytes, deadline_ms, max_state_bytes } = self;
+        let Self { name, memory_bytes, deadline_ms, max_state_bytes, confirmed } = self;
         let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
-        cx.engine().deployments().set_limits(cx.principal(), &name, change).await
+        cx.engine().deployments().set_limits(cx.principal(), &name, change, confirmed).await
     }
 }
 

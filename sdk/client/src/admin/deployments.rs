@@ -134,7 +134,8 @@ impl Admin {
     }
 
     /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;
-    /// None keeps a limit. Returns all limits.
+    /// None keeps a limit. A state limit below the state of a lane must be `confirmed`. Returns all
+    /// limits.
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, deployment refused.
@@ -142,9 +143,11 @@ impl Admin {
         &self,
         name: DeploymentName,
         change: LimitsChange,
+        confirmed: bool,
     ) -> Result<ModuleLimits, Error> {
         let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
-        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes }).await
+        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes, confirmed })
+            .await
     }
 
     /// Settles this client's leases and leases more records. Applications normally use a

@@ -5,6 +5,7 @@ use logmill_model::{DeploymentName, LimitsChange, format_duration, optional_dige
 use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::format_value;
+use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_time};
 use crate::{Result, Session};
@@ -45,8 +46,11 @@ pub(super) async fn limits(
     session: &mut Session,
     name: DeploymentName,
     change: LimitsChange,
+    confirm: ConfirmFlag,
 ) -> Result<()> {
-    let limits = session.admin().await?.set_limits(name.clone(), change).await?;
+    let admin = session.admin().await?;
+    let set = async |confirmed| admin.set_limits(name.clone(), change, confirmed).await;
+    let limits = confirm.send(set).await?;
     let memory = format_bytes(limits.memory_bytes);
     let deadline = format_duration(limits.deadline_ms);
     let state = format_bytes(limits.max_state_bytes);

@@ -87,7 +87,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
     /// With --check-last, deploy even if outcomes change. Without it, deploy even if the change loses
-    /// module state, unprocessed records, idempotency keys or open dead letters
+    /// module state, unprocessed records, idempotency keys or open dead letters, or halts a lane
     #[arg(long)]
     pub(super) yes: bool,
     /// Policy for unrouted records: keep or refuse. Routers only
