@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
-use toml::Value;
+use toml::{Spanned, Value};
 
 use super::{FILE, Input, Module, Project, Source};
 use crate::{Error, World, parse_bytes, parse_ms};
@@ -49,8 +49,7 @@ struct ModuleTable {
 struct DeployTable {
     on: Option<Vec<Parsed<TopicName>>>,
     out: Option<Vec<Parsed<OutputGrant>>>,
-    #[serde(deserialize_with = "config")]
-    config: Option<Vec<(String, String)>>,
+    config: Option<BTreeMap<String, Spanned<Value>>>,
     from: Option<Parsed<StartPosition>>,
     max_attempts: Option<u32>,
     backoff: Option<Backoff>,
@@ -62,7 +61,7 @@ struct DeployTable {
     idempotency_window: Option<u64>,
     allow_http: Option<Vec<String>>,
     allow_private: Option<bool>,
-    #[serde(deserialize_with = "config")]
+    #[serde(deserialize_with = "secrets")]
     secrets: Option<Vec<(String, String)>>,
     #[serde(deserialize_with = "unrouted")]
     unrouted: Option<Unrouted>,
@@ -101,7 +100,7 @@ pub(super) fn parse(text: &str, dir: &Path) -> Result<Project, Error> {
         if modules.iter().any(|module| module.name == *name) {
             return Err(invalid(dir, format!("two modules have the name {name:?}; rename one")));
         }
-        modules.push(table.into_module(dir)?);
+        modules.push(table.into_module(dir, text)?);
     }
     Ok(Project { dir: dir.to_owned(), setup, modules, input })
 }
@@ -152,7 +151,7 @@ impl ProjectFile {
 }
 
 impl ModuleTable {
-    fn into_module(self, dir: &Path) -> Result<Module, Error> {
+    fn into_module(mut self, dir: &Path, text: &str) -> Result<Module, Error> {
         let name = self.name;
         let source = match (self.build, self.component.map(|file| dir.join(file))) {
             (None, None) => Source::Cargo,
@@ -173,13 +172,14 @@ impl ModuleTable {
                 format!("the module {name:?} has `unrouted` and `alternate`; choose one"),
             ));
         }
+        let config = self.deploy.config.take().map(|table| config(table, text, dir)).transpose()?;
         Ok(Module {
             has_project_file: true,
             name,
             world: self.world.map(|world| world.0),
             source,
             paused: self.deploy.paused,
-            deploy: self.deploy.into(),
+            deploy: DeploymentPatch { config, ..DeploymentPatch::from(self.deploy) },
             expect: self.expect.map(|expect| dir.join(expect.file)),
             // Joining an empty path would add a slash.
             dir: if self.path.as_os_str().is_empty() {
@@ -197,7 +197,7 @@ impl From<DeployTable> for DeploymentPatch {
         Self {
             on: table.on.map(|on| on.into_iter().map(|topic| topic.0).collect()),
             out: table.out.map(|out| out.into_iter().map(|grant| grant.0).collect()),
-            config: table.config,
+            config: None,
             from: table.from.map(|from| from.0),
             max_attempts: table.max_attempts,
             backoff: table.backoff,
@@ -222,9 +222,8 @@ fn to_text<E: serde::de::Error>(value: Value) -> Result<String, E> {
     match value {
         Value::String(text) => Ok(text),
         Value::Integer(number) => Ok(number.to_string()),
-        Value::Float(number) => Ok(number.to_string()),
         Value::Boolean(yes) => Ok(yes.to_string()),
-        _ => Err(E::custom("expected text, a number or a boolean")),
+        _ => Err(E::custom("expected text, an integer or a boolean; put the value in quotes")),
     }
 }
 
@@ -235,7 +234,25 @@ impl<'de, T: FromStr<Err: Display>> Deserialize<'de> for Parsed<T> {
     }
 }
 
-fn config<'de, D: Deserializer<'de>>(table: D) -> Result<Option<Vec<(String, String)>>, D::Error> {
+/// Converts config values to text. Floats keep their digits in `file`: `1.10` may be a version.
+fn config(
+    table: BTreeMap<String, Spanned<Value>>,
+    file: &str,
+    dir: &Path,
+) -> Result<Vec<(String, String)>, Error> {
+    let entry = |(name, value): (String, Spanned<Value>)| match value.get_ref() {
+        Value::String(text) => Ok((name, text.clone())),
+        Value::Integer(number) => Ok((name, number.to_string())),
+        Value::Array(_) | Value::Table(_) => Err(invalid(
+            dir,
+            format!("config.{name} must be text, a number or a boolean; put it in quotes"),
+        )),
+        _ => Ok((name, file[value.span()].replace('_', ""))),
+    };
+    table.into_iter().map(entry).collect()
+}
+
+fn secrets<'de, D: Deserializer<'de>>(table: D) -> Result<Option<Vec<(String, String)>>, D::Error> {
     let table = BTreeMap::<String, Value>::deserialize(table)?;
     table
         .into_iter()

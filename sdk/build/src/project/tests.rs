@@ -160,6 +160,7 @@ fn errors_name_the_key_or_line() {
         ("name = \"a\"\n[deploy]\nbackoff = \"1s\"", "backoff = \"1s\""),
         ("name = \"a\"\n[deploy]\nout = [\"=b\"]", "invalid output \"=b\""),
         ("name = \"a\"\n[deploy]\nunrouted = \"keep\"\nalternate = \"t\"", "choose one"),
+        ("name = \"a\"\n[deploy]\non = [1.10]", "put the value in quotes"),
         ("name = \"a\"\n[deploy.config]\nteam = [1]", "text, a number or a boolean"),
         ("name = \"a\"\ninput = { topic = \"t\" }", "missing field `file`"),
         ("name = \"a\"\n[expect]\nverdict = 1", "unknown field `verdict`"),
@@ -189,4 +190,19 @@ fn errors_name_the_missing_or_bad_file() {
 fn a_project_may_have_a_setup_and_no_modules() {
     let project = parse("setup = [\"topic create t\"]");
     assert_eq!((project.setup, project.modules), (vec!["topic create t".to_owned()], Vec::new()));
+}
+
+#[test]
+fn config_values_keep_their_digits() {
+    let unchanged = ["1.10", "1e3", "2026-01-02T03:04:05.60Z"].map(|value| (value, value));
+    for (value, text) in unchanged.into_iter().chain([("1_000", "1000"), ("1_000.50", "1000.50")]) {
+        for table in [
+            format!("[deploy.config] # é\nv = {value} # a comment"),
+            format!("[deploy]\nconfig = {{ v = {value} }}"),
+        ] {
+            let project = parse(&format!("name = 'm'\n{table}"));
+            let expected = vec![("v".to_owned(), text.to_owned())];
+            assert_eq!(project.modules[0].deploy.config, Some(expected), "{table}");
+        }
+    }
 }
