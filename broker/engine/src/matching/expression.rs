@@ -108,7 +108,7 @@ impl Expression {
                 format!("{}:{}: {why}", error.pos.0, error.pos.1)
             }))
         })?;
-        let uses_value = check::check(&mut expression).map_err(|invalid| {
+        let uses_value = check::check(&mut expression, &positions).map_err(|invalid| {
             let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
             let line = before.iter().filter(|c| **c == '\n').count() + 1;

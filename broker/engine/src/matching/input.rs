@@ -10,7 +10,7 @@ use cel::common::types::{
 };
 use cel::common::value::Val;
 use logmill_model::RecordRef;
-use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::number::Number;
@@ -36,8 +36,8 @@ impl<'r> MatchInput<'r> {
 
     /// The value as JSON; null if it isn't JSON.
     pub(super) fn value(&self) -> &(dyn Val + 'r) {
-        let parse = || match self.record.value.map(serde_json::from_slice) {
-            Some(Ok(Json(value))) => value,
+        let parse = || match self.record.value.map(Json::parse) {
+            Some(Ok(value)) => value,
             _ => Box::new(CelNull),
         };
         &**self.value.get_or_init(parse)
@@ -64,71 +64,108 @@ fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
-/// A JSON value. Strings without escapes are borrowed.
+/// Converts a JSON document. Strings without escapes are borrowed.
 ///
-/// Converted without an intermediate `serde_json::Value`, which would use several times as much
-/// memory. Recursion is bounded: the parser rejects more than 128 levels.
-struct Json<'r>(Box<dyn Val + 'r>);
+/// There is no intermediate `serde_json::Value`, which would use several times as much memory.
+/// Recursion is bounded: the parser rejects more than 128 levels.
+struct Json<'r> {
+    /// The document after the last number whose text was needed.
+    rest: &'r [u8],
+    /// How many numbers of `rest` the parser has read.
+    numbers: usize,
+}
 
 #[derive(Deserialize)]
 struct Text<'r>(#[serde(borrow)] Cow<'r, str>);
 
-impl<'r> Deserialize<'r> for Json<'r> {
-    fn deserialize<D: Deserializer<'r>>(value: D) -> Result<Self, D::Error> {
-        value.deserialize_any(JsonVisitor)
+impl<'r> Json<'r> {
+    fn parse(document: &'r [u8]) -> serde_json::Result<Box<dyn Val + 'r>> {
+        let mut parser = serde_json::Deserializer::from_slice(document);
+        let mut json = Self { rest: document, numbers: 0 };
+        let value = parser.deserialize_any(&mut json)?;
+        parser.end()?;
+        Ok(value)
+    }
+
+    /// Finds the unsigned text of the number that was read last, which the parser does not provide.
+    fn last_number(&mut self) -> Option<&'r str> {
+        let mut number: &'r [u8] = &[];
+        for _ in 0..std::mem::take(&mut self.numbers) {
+            let mut is_quoted = false;
+            let mut is_escaped = false;
+            let start = self.rest.iter().position(|byte| {
+                is_quoted ^= *byte == b'"' && !is_escaped;
+                is_escaped = *byte == b'\\' && !is_escaped;
+                !is_quoted && byte.is_ascii_digit()
+            })?;
+            let rest: &'r [u8] = &self.rest[start..];
+            let length = rest.iter().take_while(|byte| b"0123456789.eE+-".contains(byte)).count();
+            (number, self.rest) = rest.split_at(length);
+        }
+        str::from_utf8(number).ok()
     }
 }
 
-struct JsonVisitor;
+impl<'r> DeserializeSeed<'r> for &mut Json<'r> {
+    type Value = Box<dyn Val + 'r>;
 
-impl<'r> Visitor<'r> for JsonVisitor {
-    type Value = Json<'r>;
+    fn deserialize<D: Deserializer<'r>>(self, value: D) -> Result<Self::Value, D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+impl<'r> Visitor<'r> for &mut Json<'r> {
+    type Value = Box<dyn Val + 'r>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JSON")
     }
 
-    fn visit_unit<E>(self) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelNull)))
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(Box::new(CelNull))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelBool::from(value))))
+    fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(Box::new(CelBool::from(value)))
     }
 
-    fn visit_i64<E>(self, number: i64) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelInt::from(number))))
+    fn visit_i64<E>(self, number: i64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Box::new(CelInt::from(number)))
     }
 
-    fn visit_u64<E>(self, number: u64) -> Result<Json<'r>, E> {
-        Ok(Json(Number::from(i128::from(number)).into_value()))
+    fn visit_u64<E>(self, number: u64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Number::from(i128::from(number)).into_value())
     }
 
-    fn visit_f64<E>(self, number: f64) -> Result<Json<'r>, E> {
-        Ok(Json(Number::from(number).into_value()))
+    fn visit_f64<E>(self, number: f64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Number::from_parsed(number, || self.last_number()).into_value())
     }
 
-    fn visit_borrowed_str<E>(self, text: &'r str) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelString::from(text))))
+    fn visit_borrowed_str<E>(self, text: &'r str) -> Result<Self::Value, E> {
+        Ok(Box::new(CelString::from(text)))
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Json<'r>, E> {
-        Ok(Json(Box::new(CelString::from(text.to_owned()))))
+    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(Box::new(CelString::from(text.to_owned())))
     }
 
-    fn visit_seq<A: SeqAccess<'r>>(self, mut items: A) -> Result<Json<'r>, A::Error> {
+    fn visit_seq<A: SeqAccess<'r>>(self, mut items: A) -> Result<Self::Value, A::Error> {
         let mut list = Vec::new();
-        while let Some(Json(item)) = items.next_element()? {
+        while let Some(item) = items.next_element_seed(&mut *self)? {
             list.push(item);
         }
-        Ok(Json(Box::new(CelList::from(list))))
+        Ok(Box::new(CelList::from(list)))
     }
 
-    fn visit_map<A: MapAccess<'r>>(self, mut fields: A) -> Result<Json<'r>, A::Error> {
+    fn visit_map<A: MapAccess<'r>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut map = HashMap::new();
-        while let Some((Text(name), Json(value))) = fields.next_entry()? {
+        while let Some(Text(name)) = fields.next_key()? {
+            let value = fields.next_value_seed(&mut *self)?;
             map.insert(CelMapKey::String(CelString::from(name)), value);
         }
-        Ok(Json(Box::new(CelMap::from(map))))
+        Ok(Box::new(CelMap::from(map)))
     }
 }

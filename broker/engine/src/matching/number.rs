@@ -18,7 +18,12 @@ pub(super) enum Number {
 
 impl From<i128> for Number {
     fn from(whole: i128) -> Self {
-        let unsigned = |_| u64::try_from(whole).map_or(Self::Double(whole as f64), Self::UInt);
+        // CEL compares an integer with a double by rounding it, so stay clear of the rounded limits.
+        let beyond = match whole < 0 {
+            true => (whole as f64).min((i64::MIN as f64).next_down()),
+            false => (whole as f64).max((u64::MAX as f64).next_up()),
+        };
+        let unsigned = |_| u64::try_from(whole).map_or(Self::Double(beyond), Self::UInt);
         i64::try_from(whole).map_or_else(unsigned, Self::Int)
     }
 }
@@ -31,6 +36,17 @@ impl From<f64> for Number {
 }
 
 impl Number {
+    /// Converts a parsed double. From 2^53 on, parsing rounds whole numbers, so it reads the digits
+    /// from `text`, which is the number without its sign.
+    pub(super) fn from_parsed<'t>(double: f64, text: impl FnOnce() -> Option<&'t str>) -> Self {
+        let is_rounded = double.abs() >= (1_u64 << f64::MANTISSA_DIGITS) as f64;
+        match is_rounded.then(text).flatten().and_then(parse_magnitude) {
+            Some(magnitude) if double < 0.0 => Self::from(-magnitude),
+            Some(magnitude) => Self::from(magnitude),
+            None => Self::from(double),
+        }
+    }
+
     fn from_value(value: &dyn Val) -> Option<Self> {
         let int = || Some(Self::Int(*value.downcast_ref::<CelInt>()?.inner()));
         let uint = || Some(i128::from(*value.downcast_ref::<CelUInt>()?.inner()).into());
@@ -63,10 +79,21 @@ impl Number {
     }
 }
 
-/// Gives a numeric literal its canonical type.
-pub(super) fn canonicalize(literal: &mut LiteralValue) {
+/// Parses an unsigned decimal such as `1.5e3` exactly; None if it is not whole, or too large.
+fn parse_magnitude(text: &str) -> Option<i128> {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let digits = digits.trim_end_matches('0');
+    let point = whole.len().checked_add_signed(exponent.parse().ok()?)?;
+    let zeros = u32::try_from(point.checked_sub(digits.len())?).ok()?;
+    digits.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros)?)
+}
+
+/// Gives a numeric literal, which is spelled as `text`, its canonical type.
+pub(super) fn canonicalize(literal: &mut LiteralValue, text: Option<&str>) {
     let number = match literal {
-        LiteralValue::Double(double) => Number::from(*double.inner()),
+        LiteralValue::Double(double) => Number::from_parsed(*double.inner(), || text),
         LiteralValue::UInt(unsigned) => Number::from(i128::from(*unsigned.inner())),
         _ => return,
     };
@@ -79,12 +106,16 @@ pub(super) fn canonicalize(literal: &mut LiteralValue) {
 
 type Function = for<'b, 'v> fn(Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError>;
 
+/// The division in `int(a / b)`, whose quotient must not be rounded before it is truncated.
+pub(super) const QUOTIENT: &str = "//";
+
 /// CEL's operators, each with the name and the function that replace it. No expression can contain these names.
-const OPERATORS: [(&str, &str, Function); 5] = [
+const OPERATORS: [(&str, &str, Function); 6] = [
     (operators::ADD, "+", |operands| calculate(&operands, i128::checked_add, |a, b| a + b)),
     (operators::SUBSTRACT, "-", |operands| calculate(&operands, i128::checked_sub, |a, b| a - b)),
     (operators::MULTIPLY, "*", |operands| calculate(&operands, i128::checked_mul, |a, b| a * b)),
     (operators::DIVIDE, "/", |operands| calculate(&operands, divide_evenly, |a, b| a / b)),
+    (QUOTIENT, QUOTIENT, |operands| calculate(&operands, i128::checked_div, |a, b| a / b)),
     (operators::MODULO, "%", |operands| calculate(&operands, i128::checked_rem, |a, b| a % b)),
 ];
 

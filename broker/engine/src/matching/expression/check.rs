@@ -5,7 +5,7 @@
 //! large values is still expensive, so each variable access and loop iteration checks the deadline.
 
 use cel::IdedExpr;
-use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
+use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
 
 use super::HAS_TIME;
 use crate::limits::EXPRESSION_DEPTH_MAX;
@@ -47,7 +47,7 @@ pub(super) struct Invalid {
 }
 
 /// Validates an expression and adds deadline checks. Returns whether it uses the record's value.
-pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Invalid> {
+pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result<bool, Invalid> {
     let is_boolean = match &expression.expr {
         Expr::Literal(literal) => matches!(literal, LiteralValue::Boolean(_)),
         Expr::Call(call) => !NEVER_BOOLEAN.contains(&call.func_name.as_str()),
@@ -59,19 +59,19 @@ pub(super) fn check(expression: &mut IdedExpr) -> Result<bool, Invalid> {
         let why = "the result must be true or false; use a comparison".to_owned();
         return Err(Invalid { id: expression.id, why });
     }
-    let mut check = Check::default();
+    let mut check = Check { positions, uses_value: false, variables: Vec::new() };
     check.visit(expression, 0)?;
     Ok(check.uses_value)
 }
 
-#[derive(Default)]
-struct Check {
+struct Check<'a> {
+    positions: &'a SourceInfo,
     uses_value: bool,
     /// The variables of the enclosing loops.
     variables: Vec<String>,
 }
 
-impl Check {
+impl Check<'_> {
     fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Invalid> {
         let id = node.id;
         let depth = depth + 1;
@@ -81,7 +81,10 @@ impl Check {
         }
         match &mut node.expr {
             Expr::Literal(literal) => {
-                number::canonicalize(literal);
+                let text = self.positions.offset_for(id).and_then(|(first, last)| {
+                    self.positions.source.get(first as usize..=last as usize)
+                });
+                number::canonicalize(literal, text);
                 Ok(())
             }
             Expr::Ident(name) => {
@@ -124,7 +127,20 @@ impl Check {
             let why = format!("unknown function {name}; expected one of {}", FUNCTIONS.join(", "));
             return Err(Invalid { id, why });
         }
-        if let Some(function) = number::replacement(name) {
+        if name == "int"
+            && let [IdedExpr { expr: Expr::Call(argument), .. }] = &mut call.args[..]
+            && argument.func_name == operators::DIVIDE
+        {
+            number::QUOTIENT.clone_into(&mut argument.func_name);
+        }
+        // CEL cannot negate an unsigned integer, so `-x` becomes `0 - x`.
+        let is_negation = name == operators::NEGATE;
+        if is_negation {
+            let expr = Expr::Literal(LiteralValue::Int(0_i64.into()));
+            call.args.insert(0, IdedExpr { id, expr });
+        }
+        let operator = if is_negation { operators::SUBSTRACT } else { name };
+        if let Some(function) = number::replacement(operator) {
             call.func_name = function.to_owned();
         }
         let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);

@@ -74,6 +74,30 @@ fn results_do_not_depend_on_how_a_number_is_spelled() {
 }
 
 #[test]
+fn large_whole_numbers_are_exact_in_every_spelling() {
+    for id in
+        ["9007199254740993", "9007199254740993.0", "9.007199254740993e15", "90071992547409930E-1"]
+    {
+        let value = format!(
+            r#"{{"a\"1": ["2\\", true, -3, 4.5e-1, 1e19], "id": {id}, "minus": -{id},
+                "max": 18446744073709551615.0, "above": 18446744073709551616,
+                "min": -9223372036854775808, "below": -9223372036854775809}}"#
+        );
+        let order = batch(None, &value, &[]);
+        for source in [
+            "value.id == 9007199254740993 && value.id != 9007199254740992",
+            "topic != 'é' && value.id == 9007199254740993.0 && value.id in [9.007199254740993e15]",
+            "value.minus == -9007199254740993 && value.minus == -9007199254740993.0",
+            "value.max == 18446744073709551615u && value.max < value.above",
+            "value.below < value.min && -value.min == 9223372036854775808u && -value.max < 0",
+            "int(value.max / 10) == 1844674407370955161",
+        ] {
+            assert_eq!(result(source, &order), Ok(true), "{id}: {source}");
+        }
+    }
+}
+
+#[test]
 fn a_missing_field_or_a_wrong_type_gives_no_result() {
     let order = batch(Some("k"), r#"{"amount": 12, "name": "desk"}"#, &[]);
     for (source, expected) in [
