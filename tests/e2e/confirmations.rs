@@ -50,7 +50,7 @@ async fn changing_a_queue_neither_abandons_records_nor_resumes_it() {
 async fn replacing_a_token_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     let worker = broker.with_token("worker", "--allow consume").await;
-    broker.run("token create worker --allow consume").await.rejected(1, "--replace");
+    broker.run("token create worker --allow consume").await.rejected(2, "--replace");
     worker.run("topic ls").await.ok();
     broker.run("token create worker --allow consume --replace").await.ok();
     worker.run("topic ls").await.rejected(1, "unknown token");

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use logmill_client::ErrorCode;
+
 use crate::terminal::escaped;
 
 /// A failure with a dedicated exit code. Any other error exits with 1.
@@ -26,10 +28,12 @@ pub(crate) fn usage(what: impl Display) -> anyhow::Error {
     Failure::Usage(what.to_string()).into()
 }
 
-/// Returns the exit code: 1 failure, 2 usage error, 3 negative result. A closed stdout is a
-/// success.
+/// Returns the exit code: 1 failure, 2 usage error or missing confirmation, 3 negative result. A
+/// closed stdout is a success.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
+    let code = error.downcast_ref::<logmill_client::Error>().and_then(logmill_client::Error::code);
     match error.downcast_ref() {
+        None if code == Some(ErrorCode::ConfirmationRequired) => 2,
         None => 1,
         Some(Failure::Usage(_)) => 2,
         Some(Failure::Negative(_)) => 3,
@@ -83,8 +87,6 @@ fn without_index(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use logmill_client::ErrorCode;
-
     use super::*;
 
     #[test]
