@@ -132,3 +132,17 @@ async fn a_record_is_traced_back_to_its_source_and_through_the_modules_after_it(
         broker.run("trace --of first --reason rejected --version 1 -o json").await.ok().json();
     assert_eq!((rejected.len(), &rejected[0]["offset"]), (1, &json!(3)));
 }
+
+#[tokio::test]
+async fn a_reason_that_repeats_the_verdict_is_omitted() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on in").await.ok();
+    broker.produce("in", &["a"]).await;
+    let leased: Value = broker.json("queue receive q --wait 30s").await;
+    let lease = leased["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue retry q {lease}")).await.ok();
+    for line in ["trace in/0@0", "trace --of q"] {
+        let shown = broker.run(line).await.ok();
+        assert!(shown.stdout.contains("attempt 1: retry\n"), "{shown}");
+    }
+}

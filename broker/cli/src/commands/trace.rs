@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use logmill_model::{DeploymentName, FailureReason, Offset, StartPosition, TopicName};
 use logmill_wire::{
     DecisionQuery, DeploymentDescription, Trace, TracedAttempt, TracedDecision, TracedOutput,
-    TracedSource, Waiting,
+    TracedSource, TracedVerdict, Waiting,
 };
 use serde_json::json;
 
@@ -95,10 +95,10 @@ async fn list(session: &mut Session, mut query: DecisionQuery) -> Result<()> {
         for decision in &page.decisions {
             let TracedDecision { topic, partition, offset, version, attempt, verdict, reason, ts } =
                 decision;
-            let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+            let outcome = format_outcome(*verdict, *reason);
             let ts = format_time(*ts);
             let text = format!(
-                "{ts}  {topic}/{partition}@{offset}  v{version} attempt {attempt}: {verdict}{reason}"
+                "{ts}  {topic}/{partition}@{offset}  v{version} attempt {attempt}: {outcome}"
             );
             session.output.show(decision, text)?;
         }
@@ -139,13 +139,19 @@ async fn follow(session: &mut Session, trace: &Trace) -> Result<()> {
     session.output.text("there are more outputs; trace them by their positions")
 }
 
+/// Formats a verdict, with its reason unless that only repeats it.
+fn format_outcome(verdict: TracedVerdict, reason: Option<FailureReason>) -> String {
+    match (verdict, reason) {
+        (_, None) | (TracedVerdict::Retry, Some(FailureReason::Retry)) => verdict.to_string(),
+        (_, Some(reason)) => format!("{verdict} ({reason})"),
+    }
+}
+
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
     let TracedAttempt { deployment, version, attempt, verdict, reason, ts, outputs } = traced;
-    let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let outcome = format_outcome(*verdict, *reason);
     let ts = format_time(*ts);
-    output.text(format!(
-        "{ts}  {record}{deployment} v{version} attempt {attempt}: {verdict}{reason}"
-    ))?;
+    output.text(format!("{ts}  {record}{deployment} v{version} attempt {attempt}: {outcome}"))?;
     for TracedOutput { delayed, http, request, topic, partition, offset } in outputs {
         let topic = topic.as_ref().map_or("a deleted topic", |topic| topic.as_str());
         output.text(match (request, offset) {
