@@ -68,6 +68,20 @@ async fn control_headers_take_effect_in_the_native_apis() {
 }
 
 #[tokio::test]
+async fn a_control_header_in_another_case_is_data_with_a_warning() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let warning = "the header Deliver-At is treated as plain data";
+    let posted = post(&broker, "header=Deliver-At=1", &[]).await;
+    assert!(posted.head.contains(&format!("logmill-warning: {warning}")), "{posted:?}");
+    let produced = broker.run("produce t v --header Deliver-At=1").await.ok();
+    assert!(produced.stderr.contains(warning), "{produced}");
+    let posted = post(&broker, "header=ttl=1h&header=Idempotency-Key=k", &[]).await;
+    assert!(!posted.head.contains("logmill-warning"), "{posted:?}");
+    assert_eq!(broker.values("t").await.len(), 3);
+}
+
+#[tokio::test]
 async fn input_that_cannot_be_honored_changes_nothing() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;

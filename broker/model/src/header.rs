@@ -82,6 +82,16 @@ impl Header {
         if name.eq_ignore_ascii_case(Idempotency::HEADER) { Idempotency::HEADER } else { name }
     }
 
+    /// Returns a warning if a user-entered name stays data only because of its letter case.
+    pub fn case_warning(name: &str) -> Option<String> {
+        let name = Self::typed_name(name);
+        let control =
+            Self::CONTROLS.into_iter().find(|control| control.eq_ignore_ascii_case(name))?;
+        (control != name).then(|| {
+            format!("the header {name} is treated as plain data; the control header is spelled {control}")
+        })
+    }
+
     /// Whether it has this name, and the broker may interpret it.
     pub fn is_control(&self, name: &str) -> bool {
         self.role == HeaderRole::Native && self.name == name

@@ -84,19 +84,18 @@ pub(crate) struct Args {
     delay: DelayFlags,
 }
 
-/// Parses `NAME=VALUE`, and warns if the name differs from a control header only in case.
+/// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String)> {
     let (name, value) = parse_assignment(text)?;
-    let name = Header::typed_name(&name);
-    if let Some(control) = Header::CONTROLS
-        .iter()
-        .find(|control| **control != name && control.eq_ignore_ascii_case(name))
-    {
-        terminal::note(&format!(
-            "warning: the header {name} is treated as plain data; the control header is spelled {control}"
-        ));
+    Ok((header_name(&name), value))
+}
+
+/// Normalizes a user-entered header name, and warns if it differs from a control only in case.
+fn header_name(name: &str) -> String {
+    if let Some(warning) = Header::case_warning(name) {
+        terminal::note(&format!("warning: {warning}"));
     }
-    Ok((name.to_owned(), value))
+    Header::typed_name(name).to_owned()
 }
 
 fn parse_header_from(text: &str) -> Result<(String, Pointer)> {

@@ -148,6 +148,13 @@ impl Parameters {
     }
 }
 
+/// Returns the warning for the first header in a query that is a control except for its case. An
+/// invalid query has none: [`read`] rejects it.
+pub(super) fn warning(query: Option<&str>) -> Option<String> {
+    let headers = Parameters::read(query).ok()?.headers;
+    headers.iter().find_map(|header| Header::case_warning(&header.name))
+}
+
 /// Parses a request.
 pub(super) fn read(
     headers: &HeaderMap,

@@ -3,7 +3,7 @@
 use axum::extract::{Path, Request};
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use logmill_model::{DeliverAt, Header, Offset, Record, Right, Timestamp};
@@ -56,6 +56,8 @@ pub(super) async fn produce(
     let writer = caller.writer(&topic)?;
     let partitions = writer.partitions(None).await?;
     let is_small = body.len() <= INLINE_BYTES_MAX;
+    let warning = posted::warning(head.uri.query());
+    let warning = AppendHeaders(warning.map(|text| ("logmill-warning", text)));
     let decode = move || Decoded::new(&head, &body, signed, partitions, now);
     let decoded = if is_small {
         decode()?
@@ -67,9 +69,8 @@ pub(super) async fn produce(
         Decoded::Records { batches, is_list } => (batches, is_list),
         Decoded::Delayed { partition, record, deliver } => {
             let request = ScheduleRequest { topic, partition, record, deliver };
-            return Ok(
-                Json(caller.call(ops::ScheduleCreate(request.into())).await?).into_response()
-            );
+            let schedule = caller.call(ops::ScheduleCreate(request.into())).await?;
+            return Ok((warning, Json(schedule)).into_response());
         }
     };
     // The records were copied.
@@ -79,13 +80,14 @@ pub(super) async fn produce(
     let published = writer.publish(batches).await?;
     let topic = topic.as_str();
     let duplicates = published.iter().filter(|record| record.append_ts.is_none()).count();
-    Ok(match published[..] {
+    let response = match published[..] {
         [Published { partition, offset, .. }] if !is_list => {
             Json(ProducedRecord { topic, partition, offset, duplicate: duplicates > 0 })
                 .into_response()
         }
         _ => Json(Produced { topic, records: published.len(), duplicates }).into_response(),
-    })
+    };
+    Ok((warning, response).into_response())
 }
 
 /// The response for a single record.
