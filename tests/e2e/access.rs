@@ -80,7 +80,7 @@ enum Access {
     Authenticated,
     /// Every client.
     Public,
-    /// Every client, and the response names the resources of all tenants.
+    /// Administrators. A client without a token gets a response without names.
     Monitor,
 }
 
@@ -156,9 +156,11 @@ impl Row {
     /// The status of a role, and its operation and result in the metrics.
     fn expected(&self, role: Role) -> (&str, Option<&str>, &str) {
         let Statuses { allowed, foreign, revoked, anonymous } = self.statuses;
-        let is_public = matches!(self.access, Access::Public | Access::Monitor);
+        let is_public = self.access == Access::Public;
         match role {
-            Role::Anonymous if !is_public => (anonymous, Some("authenticate"), "unauthenticated"),
+            Role::Anonymous if !is_public && self.access != Access::Monitor => {
+                (anonymous, Some("authenticate"), "unauthenticated")
+            }
             Role::Revoked if !is_public => (revoked, Some("authenticate"), "unauthenticated"),
             Role::Foreign if self.denies_foreign() => {
                 (foreign, self.denied.as_deref(), "forbidden")
@@ -168,7 +170,7 @@ impl Row {
     }
 
     fn denies_foreign(&self) -> bool {
-        matches!(self.access, Access::Administrator | Access::Owner)
+        matches!(self.access, Access::Administrator | Access::Monitor | Access::Owner)
     }
 }
 
@@ -232,7 +234,7 @@ impl<'a> Table<'a> {
         // A token for each row, so that the rate limit omits none of its denials.
         let foreign = fixture.principal(&format!("foreign-{}", self.rows), FOREIGN).await;
         let allowed = match row.access {
-            Access::Administrator => &fixture.administrator,
+            Access::Administrator | Access::Monitor => &fixture.administrator,
             _ => &fixture.owner,
         };
         let mut problems = Vec::new();
@@ -303,15 +305,14 @@ fn check_response(row: &Row, role: Role, outcome: &Outcome) -> Vec<String> {
         problems.push(format!("the response lacks {}: {excerpt:?}", row.shows));
     }
     let hidden: &[&str] = match role {
-        Role::Allowed if row.access == Access::Administrator => &[],
+        Role::Allowed if matches!(row.access, Access::Administrator | Access::Monitor) => &[],
         Role::Allowed => &[FOREIGN],
         Role::Foreign => &[OWN],
         Role::Anonymous | Role::Revoked => &[OWN, FOREIGN],
     };
     let request = row.request.text();
     for tenant in hidden {
-        let mut leaked = &words(&outcome.text, tenant) - &words(&request, tenant);
-        leaked.retain(|word| row.access != Access::Monitor || word.ends_with("-payload"));
+        let leaked = &words(&outcome.text, tenant) - &words(&request, tenant);
         problems.extend(leaked.iter().map(|word| format!("the response reveals {word}")));
     }
     problems

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use logmill_client::World;
-use logmill_tests::{Broker, get, guest, repository, require, until};
+use logmill_tests::{Broker, guest, repository, require, scrape, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -110,7 +110,7 @@ async fn metrics() -> String {
     broker.run("consume in --group g").await.ok();
     broker.run("topic describe nowhere").await.rejected(1, "nowhere");
     until("a failed attempt is counted", async || {
-        let (_, found) = get(&broker, "/metrics").await;
+        let found = scrape(&broker).await;
         found.contains("logmill_lane_failed_attempts_total{").then_some(found)
     })
     .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use logmill_client::{
     Client, Error, ErrorCode, Header, ProducerOptions, Record, SubscribeOptions, World,
 };
-use logmill_tests::{Broker, get, guest, record};
+use logmill_tests::{Broker, guest, record, scrape};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
@@ -238,7 +238,7 @@ async fn a_binding_mixes_number_types_and_shows_its_failures() {
     assert_eq!(broker.values("out").await.len(), 2);
     let listed = broker.run("binding ls").await.ok().stdout;
     assert!(listed.contains("1 (last: No such key: price)"), "{listed}");
-    let (_, metrics) = get(&broker, "/metrics").await;
+    let metrics = scrape(&broker).await;
     assert!(metrics.contains(r#"logmill_expression_failures_total{deployment="big"} 1"#));
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use logmill_client::{Error, ErrorCode, World};
-use logmill_tests::{Broker, get, guest, read_all, record, soaks};
+use logmill_tests::{Broker, guest, read_all, record, scrape, soaks};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -146,7 +146,7 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
     assert_eq!((&trace["verdict"], &trace["reason"]), (&json!("drop"), &json!("hops")));
     let logs = broker.run("module logs mb --level warn").await.ok().stdout;
     assert_eq!(logs.matches("b/0@8: dropped: hops: ").count(), 1, "{logs}");
-    let (_, metrics) = get(&broker, "/metrics").await;
+    let metrics = scrape(&broker).await;
     let line = r#"{deployment="mb",outcome="dropped",reason="hops"} 1"#;
     assert!(metrics.contains(line), "{metrics}");
 }

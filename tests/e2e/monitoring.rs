@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logmill_client::{ProducerOptions, SubscribeOptions, World};
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest, metric, sqs, until};
+use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest, metric, scrape, sqs, until};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -28,6 +28,32 @@ async fn health_readiness_and_metrics_are_served_over_http() {
 }
 
 #[tokio::test]
+async fn series_with_names_need_the_right_to_consume_all_topics() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create hidden.q --on hidden.in").await.ok();
+    broker.produce("hidden.in", &["v"]).await;
+    broker.run("consume hidden.in --group hidden.g").await.ok();
+    let (status, public) = get(&broker, "/metrics").await;
+    assert!(status == 200 && !public.contains("hidden."), "{public}");
+    for series in
+        ["logmill_ready 1", "logmill_ack_seconds_bucket{", "logmill_deployment_lag_seconds "]
+    {
+        assert!(public.lines().any(|line| line.starts_with(series)), "no {series} in {public}");
+    }
+
+    let all = scrape(&broker.with_token("all", "--allow consume").await).await;
+    assert!(all.contains("hidden.q") && all.contains("hidden.g"), "{all}");
+    let flags = "--allow consume --grant consume:group:own.*";
+    let some = scrape(&broker.with_token("some", flags).await).await;
+    assert!(some.contains("hidden.q") && !some.contains("hidden.g"), "{some}");
+
+    broker.run("token create anonymous --allow consume --topic public").await.ok();
+    assert!(!get(&broker, "/metrics").await.1.contains("hidden."));
+    broker.run("token alter anonymous --allow consume --yes").await.ok();
+    assert!(get(&broker, "/metrics").await.1.contains("hidden.q"));
+}
+
+#[tokio::test]
 async fn metrics_count_each_consumers_calls_outcomes_and_lag() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
@@ -38,7 +64,7 @@ async fn metrics_count_each_consumers_calls_outcomes_and_lag() {
         broker.logmill(&["produce", "in", value]).await.ok();
     }
     broker.described("m", |status| status.lanes[0].parked == 1).await;
-    let (_, metrics) = get(&broker, "/metrics").await;
+    let metrics = scrape(&broker).await;
     for line in [
         "logmill_lane_records_total{deployment=\"m\",outcome=\"done\"} 1",
         "logmill_lane_records_total{deployment=\"m\",outcome=\"dropped\"} 1",

@@ -41,9 +41,17 @@ pub async fn get(broker: &Connector, path: &str) -> (u16, String) {
     (response.status, response.body)
 }
 
+/// Returns all metrics, with the connector's token.
+pub async fn scrape(broker: &Connector) -> String {
+    let bearer = format!("Bearer {}", broker.token());
+    let response = http(broker, "GET /metrics", &[("authorization", &bearer)], b"").await;
+    assert_eq!(response.status, 200, "{response:?}");
+    response.body
+}
+
 /// The value of a series such as `name{label="value"}`; 0 if it does not exist.
 pub async fn metric(broker: &Connector, series: &str) -> u64 {
-    let (_, text) = get(broker, "/metrics").await;
+    let text = scrape(broker).await;
     text.lines()
         .find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
         .unwrap_or(0)

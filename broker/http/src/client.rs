@@ -38,11 +38,17 @@ impl Visitor {
 
     /// Authenticates with the bearer token, or anonymously without one.
     pub(crate) async fn sign_in(&self, headers: &HeaderMap) -> Result<Caller, Failure> {
-        let Some(value) = headers.get(AUTHORIZATION) else { return self.sign_in_as("").await };
+        self.sign_in_as(self.bearer_token(headers).await?).await
+    }
+
+    /// Returns the bearer token, which is empty if there is none.
+    pub(super) async fn bearer_token<'a>(
+        &self,
+        headers: &'a HeaderMap,
+    ) -> Result<&'a str, Failure> {
+        let Some(value) = headers.get(AUTHORIZATION) else { return Ok("") };
         match value.to_str().unwrap_or_default().split_once(' ') {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.sign_in_as(token.trim()).await
-            }
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token.trim()),
             _ => {
                 self.peer.authentication_failed(&self.locate(None).await?);
                 let text = "unsupported authorization scheme; send `Authorization: Bearer TOKEN`";

@@ -14,7 +14,7 @@ use logmill_wire::{ErrorCode, Fault};
 
 use super::client::Visitor;
 use super::connections::Connection;
-use super::{Endpoint, Failure};
+use super::{Endpoint, Failure, Started};
 
 pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
@@ -44,14 +44,20 @@ pub(super) async fn check(
         let text = "the log is being recovered; try again";
         return Failure::from(Fault::new(ErrorCode::NotOwner, text)).into_response();
     };
-    let peer = request.extensions().get::<Arc<Connection>>();
-    let peer = Arc::clone(peer.expect("each connection adds it"));
-    if let Err(fault) = check_access(peer.arrival, started.exposure, request.headers()) {
-        return Failure::from(fault).into_response();
-    }
-    let visitor = Visitor::new(started, peer, request.uri().clone());
+    let visitor = match visitor(started, &request) {
+        Ok(visitor) => visitor,
+        Err(failure) => return failure.into_response(),
+    };
     request.extensions_mut().insert(visitor);
     next.run(request).await
+}
+
+/// Returns the sender of a request that may authenticate.
+pub(super) fn visitor(started: &Started, request: &Request) -> Result<Visitor, Failure> {
+    let peer = request.extensions().get::<Arc<Connection>>();
+    let peer = Arc::clone(peer.expect("each connection adds it"));
+    check_access(peer.arrival, started.exposure, request.headers())?;
+    Ok(Visitor::new(started, peer, request.uri().clone()))
 }
 
 /// Checks the transport, host and origin of a request.

@@ -1,5 +1,5 @@
-//! The HTTP endpoint. `/healthz`, `/readyz` and `/metrics` are public, even without TLS: **they
-//! must expose no records or secrets**. All other paths are guarded.
+//! The HTTP endpoint. `/healthz`, `/readyz` and `/metrics` are public, even without TLS: **without
+//! a token, they must expose no names, records or secrets**. All other paths are guarded.
 //!
 //! | Concern | File |
 //! |---|---|

@@ -1,16 +1,17 @@
-//! Liveness, readiness and metrics. **These expose no records or secrets**, so remote health checks
-//! and Prometheus may use them without TLS.
+//! Liveness, readiness and metrics. **Without a token, these expose no names, records or secrets**, so
+//! remote health checks and Prometheus may use them without TLS.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::http::header::AUTHORIZATION;
 use axum::routing::get;
-use logmill_model::DiskLevel;
+use logmill_model::{DiskLevel, Right};
+use logmill_service::{Caller, NotReady, Permission, Phase, Unavailable, metrics};
 
-use super::Endpoint;
-use logmill_service::{NotReady, Phase, Unavailable, metrics};
+use super::{Endpoint, Failure, guard};
 
 /// Returns the monitoring routes.
 pub(super) fn routes(endpoint: Arc<Endpoint>) -> Router {
@@ -39,15 +40,40 @@ async fn readyz(State(endpoint): State<Arc<Endpoint>>) -> (StatusCode, String) {
     }
 }
 
-async fn render(State(endpoint): State<Arc<Endpoint>>) -> String {
+async fn render(
+    State(endpoint): State<Arc<Endpoint>>,
+    request: Request,
+) -> Result<String, Failure> {
+    let caller = authorize(&endpoint, request).await?;
     metrics::ready(ready(&endpoint).is_ok());
-    let refresh = move || {
-        let Some(started) = endpoint.started.get() else { return String::new() };
-        metrics::poll(&started.service);
-        metrics::poll_lags(&started.service);
-        tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&started.service))
+    let render = move || {
+        if let Some(started) = endpoint.started.get() {
+            metrics::poll(&started.service);
+            metrics::poll_lags(&started.service);
+        }
+        let text = metrics::registry().render();
+        let Some(caller) = caller else { return metrics::without_names(&text) };
+        text + &tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&caller))
     };
     // May read from disk. Fails only during shutdown.
-    let groups = tokio::task::spawn_blocking(refresh).await.unwrap_or_default();
-    metrics::registry().render() + &groups
+    Ok(tokio::task::spawn_blocking(render).await.unwrap_or_default())
+}
+
+/// Returns the caller if it may read the series with names. It takes no connection slot, so that a
+/// broker at its connection limit can be monitored.
+async fn authorize(endpoint: &Endpoint, request: Request) -> Result<Option<Caller>, Failure> {
+    // A broker without a shard has neither tokens to check nor deployments to report.
+    let Some(started) = endpoint.started.get() else { return Ok(None) };
+    let Some(shard) = started.service.local_shards().into_iter().next() else { return Ok(None) };
+    let visitor = guard::visitor(started, &request);
+    let headers = request.into_parts().0.headers;
+    if !headers.contains_key(AUTHORIZATION) {
+        let anonymous = visitor.ok().and_then(|visitor| visitor.peer.anonymous(&shard));
+        return Ok(anonymous.filter(|caller| caller.principal().allows_everywhere(Right::Consume)));
+    }
+    let visitor = visitor?;
+    let token = visitor.bearer_token(&headers).await?;
+    let caller = visitor.peer.authenticate(&shard, None, token).await?;
+    caller.authorize("metrics", &Permission::Monitor)?;
+    Ok(Some(caller))
 }

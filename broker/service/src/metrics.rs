@@ -7,7 +7,7 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use logmill_engine::Engine;
-use logmill_model::{DeploymentName, ShardId};
+use logmill_model::{DeploymentName, ResourceKind, Right, ShardId};
 use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{
     Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
@@ -17,6 +17,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use crate::caller::Caller;
 use crate::limits;
 use crate::service::Service;
 
@@ -55,6 +56,9 @@ const LAG_RECORDS: &str = "logmill_deployment_lag_records";
 const LAG_SECONDS: &str = "logmill_deployment_lag_seconds";
 const PARKED: &str = "logmill_deployment_parked_records";
 const OPEN_DEAD_LETTERS: &str = "logmill_open_dead_letters";
+
+/// The labels whose values the broker chooses. A series with any other label needs a token.
+const PUBLIC_LABELS: [&str; 7] = ["code", "kind", "le", "op", "protocol", "reason", "result"];
 
 /// From 10 µs to 10 s: from a module's call to a slow disk.
 const SECONDS_BUCKETS: [f64; 18] = [
@@ -333,15 +337,36 @@ pub fn fault(code: ErrorCode) {
     counter!(FAULTS, "code" => code.name()).increment(1);
 }
 
-/// Renders the lag of consumer groups in Prometheus's text format. It bypasses the registry, which would
-/// keep the series of deleted groups forever.
-pub async fn render_group_lags(service: &Service) -> String {
+/// Removes the series that name a resource from rendered metrics. The time lags of the deployments
+/// become one series with their maximum, so that alerts on them still fire.
+pub fn without_names(text: &str) -> String {
+    let lags = text.lines().filter(|line| line.starts_with(LAG_SECONDS));
+    let lags = lags.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    let lag_max = lags.fold(0.0, f64::max);
+    let is_public =
+        |label: &str| label.split_once('=').is_some_and(|(name, _)| PUBLIC_LABELS.contains(&name));
+    let is_kept =
+        |line: &&str| line.starts_with('#') || line.split(['{', ',']).skip(1).all(is_public);
+    let mut public =
+        "# Series with names are omitted: they need a token that may consume all topics.\n"
+            .to_owned();
+    public.extend(text.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
+    let header = format!("# TYPE {LAG_SECONDS} gauge\n");
+    public.replace(&header, &format!("{header}{LAG_SECONDS} {lag_max}\n"))
+}
+
+/// Renders the lag of a caller's consumer groups in Prometheus's text format. It bypasses the registry,
+/// which would keep the series of deleted groups forever.
+pub async fn render_group_lags(caller: &Caller) -> String {
     const NAME: &str = "logmill_group_lag_records";
     let mut text = format!(
         "# HELP {NAME} Records after a group's committed offsets, by topic.\n# TYPE {NAME} gauge\n"
     );
-    let Some(coordinator) = service.shard(ShardId::FIRST) else { return text };
+    let Some(coordinator) = caller.peer().service.shard(ShardId::FIRST) else { return text };
     for name in coordinator.engine.groups().names() {
+        if !caller.principal().allows_name(Right::Consume, ResourceKind::Group, name.as_str()) {
+            continue;
+        }
         // Fails if the group was deleted concurrently.
         let Ok(group) = coordinator.engine.groups().describe(&name).await else { continue };
         let mut lags = BTreeMap::<_, u64>::new();

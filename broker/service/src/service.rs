@@ -244,7 +244,7 @@ impl Service {
     }
 
     /// The shards that are served here.
-    pub(crate) fn local_shards(&self) -> Vec<Arc<Shard>> {
+    pub fn local_shards(&self) -> Vec<Arc<Shard>> {
         self.shards.borrow().values().cloned().collect()
     }
 

@@ -17,7 +17,7 @@ pub(super) fn rows() -> Vec<Row> {
         row(&delayed, "new none", "schedule.create").denied_as("produce"),
         row("GET /healthz", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),
-        row("GET /metrics", "", "").access(Monitor),
+        row("GET /metrics", "", "").access(Monitor).denied_as("metrics").shows("globex.worker"),
     ]
 }
 
