@@ -217,12 +217,22 @@ impl<'a> Table<'a> {
             self.covered.extend(row.operation.iter().chain(&row.audited).cloned());
             self.covered.extend(row.covers);
         }
-        // Failed authentications share one principal, so the rate limit omits most of them.
+        // Failed authentications share two principals, so the rate limit omits most of them.
         let windows = 1 + started.elapsed().as_secs() as usize / 60;
         let mut failed = audit_entries(&self.fixture.broker).await;
-        failed.retain(|entry| entry.principal == "-" && entry.protocol == protocol);
-        if !(DENIALS_MAX..=DENIALS_MAX * windows).contains(&failed.len())
-            || failed.iter().any(|entry| summary(entry) != "- authenticate unauthenticated")
+        failed.retain(|entry| {
+            ["-", "revoked"].contains(&entry.principal.as_str()) && entry.protocol == protocol
+        });
+        let count = |principal: &str| {
+            let expected = format!("{principal} authenticate unauthenticated");
+            failed.iter().filter(|entry| summary(entry) == expected).count()
+        };
+        let names_token =
+            |entry: &AuditEntry| entry.principal == "revoked" || entry.resource == "token revoked";
+        if failed.len() < DENIALS_MAX
+            || count("-") + count("revoked") != failed.len()
+            || count("-").max(count("revoked")) > DENIALS_MAX * windows
+            || !failed.iter().any(names_token)
         {
             self.mismatches.push(format!("{protocol}: failed authentications are {failed:?}"));
         }
@@ -284,7 +294,8 @@ impl<'a> Table<'a> {
             let query = AuditQuery { max: 16, ..AuditQuery::default() };
             let mut entries = self.fixture.admin.call(ops::AuditLs(query)).await.unwrap();
             entries.retain(|entry| {
-                !["operator", "-"].contains(&entry.principal.as_str()) && !self.seen.contains(entry)
+                !["operator", "-", "revoked"].contains(&entry.principal.as_str())
+                    && !self.seen.contains(entry)
             });
             if entries.len() >= count || Instant::now() > deadline {
                 self.seen.extend(entries.clone());

@@ -184,6 +184,20 @@ impl Tokens {
         Ok(grant.map(|grant| (grant, secret)))
     }
 
+    /// The name of the token with this hash, even if it has expired or was recently revoked.
+    #[must_use]
+    pub fn identify(&self, hash: &[u8; 32]) -> Option<TokenName> {
+        self.db.views.tokens().identify(|token| token.hash.as_ref() == Some(hash))
+    }
+
+    /// The same as [`identify`](Self::identify), for an access key id.
+    #[must_use]
+    pub fn identify_access_key(&self, id: &str) -> Option<TokenName> {
+        let has_key =
+            |token: &TokenRecord| token.access_key.as_ref().is_some_and(|key| key.id == id);
+        self.db.views.tokens().identify(has_key)
+    }
+
     /// Whether a token is still accepted, with the same rights.
     #[must_use]
     pub fn is_valid(&self, token: &Token) -> bool {

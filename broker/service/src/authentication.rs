@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use logmill_engine::{Error, Principal, Token};
-use logmill_model::{Right, Rights, Secret, TopicName, WebhookScheme};
+use logmill_model::{Right, Rights, Secret, TokenName, TopicName, WebhookScheme};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use sha2::{Digest as _, Sha256};
 use subtle::{Choice, ConstantTimeEq as _};
@@ -113,7 +113,10 @@ impl Peer {
             }
             if shard.engine.require_first_shard().is_ok() || Instant::now() >= deadline {
                 let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
-                return Err(self.unauthenticated(shard, text));
+                let known = shard.engine.tokens().identify(&hash);
+                let principal = known.as_ref().map_or(UNAUTHENTICATED, TokenName::as_str);
+                self.deny(shard, principal, None);
+                return Err(Fault::new(ErrorCode::Unauthenticated, text));
             }
             sleep(limits::TOKEN_WAIT / 10).await;
         }
@@ -131,11 +134,11 @@ impl Peer {
     pub fn access_key(&self, shard: &Arc<Shard>, id: &str) -> Result<AccessKey> {
         let text =
             "unknown or revoked access key; create one with `logmill token create NAME --aws`";
-        let (token, secret) = shard
-            .engine
-            .tokens()
-            .access_key(id)?
-            .ok_or_else(|| self.unauthenticated(shard, text))?;
+        let Some((token, secret)) = shard.engine.tokens().access_key(id)? else {
+            // The ID is not secret, so it does not identify the principal.
+            self.deny(shard, UNAUTHENTICATED, shard.engine.tokens().identify_access_key(id));
+            return Err(Fault::new(ErrorCode::Unauthenticated, text));
+        };
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
     }
 
@@ -150,7 +153,8 @@ impl Peer {
         verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, E>,
     ) -> Result<(Caller, T)> {
         let invalid = |reason: &dyn Display| {
-            self.unauthenticated(shard, &format!("invalid signature: {reason}"))
+            self.authentication_failed(shard);
+            Fault::new(ErrorCode::Unauthenticated, format!("invalid signature: {reason}"))
         };
         let verified = match shard.engine.topics().webhook(topic) {
             Ok(Some((scheme, key))) => verify(scheme, &key).map_err(|error| invalid(&error))?,
@@ -172,15 +176,16 @@ impl Peer {
 
     /// Counts and audits a request without valid credentials.
     pub fn authentication_failed(&self, shard: &Arc<Shard>) {
-        const OPERATION: &str = "authenticate";
-        metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
-        Audit::new(self, shard, UNAUTHENTICATED, OPERATION, "the broker".to_owned())
-            .deny(ErrorCode::Unauthenticated);
+        self.deny(shard, UNAUTHENTICATED, None);
     }
 
-    fn unauthenticated(&self, shard: &Arc<Shard>, text: &str) -> Fault {
-        self.authentication_failed(shard);
-        Fault::new(ErrorCode::Unauthenticated, text)
+    /// The same, for a client that has the secret of `principal`, or only `claims` to have a token.
+    pub(crate) fn deny(&self, shard: &Arc<Shard>, principal: &str, claims: Option<TokenName>) {
+        const OPERATION: &str = "authenticate";
+        metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
+        let resource =
+            claims.map_or_else(|| "the broker".to_owned(), |name| format!("token {name}"));
+        Audit::new(self, shard, principal, OPERATION, resource).deny(ErrorCode::Unauthenticated);
     }
 }
 

@@ -116,9 +116,14 @@ impl Caller {
         self.identity.throttle.as_deref()
     }
 
-    /// Waits until its token is revoked or altered, or expires.
+    /// Waits until its token is revoked or altered, or expires. Unless it was only altered, that is audited
+    /// as a denial, since it ends a connection or request.
     pub async fn revoked(&self) -> Fault {
-        self.identity.credential.revoked(&self.peer().service, self.home()).await
+        let fault = self.identity.credential.revoked(&self.peer().service, self.home()).await;
+        if fault.code == ErrorCode::Unauthenticated {
+            self.peer().deny(self.home(), self.principal().name(), None);
+        }
+        fault
     }
 
     /// Runs an operation on the local shard that has its resource.

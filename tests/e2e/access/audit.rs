@@ -135,6 +135,21 @@ async fn denials_are_rate_limited_in_the_audit_log_but_not_in_the_metrics() {
 }
 
 #[tokio::test]
+async fn a_revoked_token_is_named_on_open_and_new_connections() {
+    let broker = Broker::start(PROGRAM).await;
+    let open = broker.with_token("open", "--allow produce").await;
+    let _connection = Connection::authenticated(&open, "open").await;
+    broker.run("token revoke open --yes").await.ok();
+    let closed = logged(&broker, "open authenticate unauthenticated").await;
+    assert_eq!(closed.protocol, Protocol::Kafka);
+
+    let later = broker.with_token("later", "--allow produce").await;
+    broker.run("token revoke later --yes").await.ok();
+    assert_eq!(status(&later, json!({"op": "topic.ls"})).await, "unauthenticated");
+    logged(&broker, "later authenticate unauthenticated").await;
+}
+
+#[tokio::test]
 async fn malformed_credentials_are_audited() {
     let broker = Broker::start(PROGRAM).await;
     http(&broker, "GET /topics/t/records", &[("authorization", "Basic eA==")], b"").await;

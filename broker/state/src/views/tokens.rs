@@ -1,6 +1,6 @@
 //! The view of `_tokens`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{Error, RecordRef, TokenName};
@@ -8,16 +8,29 @@ use logmill_model::{Error, RecordRef, TokenName};
 use super::view::{AppendPoint, LogChange, View};
 use crate::internal::{TokenRecord, TokensRecord};
 
+/// The number of revoked tokens that are remembered.
+const REVOKED_MAX: usize = 256;
+
 /// The tokens by name.
 #[derive(Debug, Clone, Default)]
 pub struct Tokens {
     pub by_name: BTreeMap<TokenName, Arc<TokenRecord>>,
+    /// The latest revoked or replaced tokens, oldest first. They only serve the audit log, so a
+    /// restart may forget them.
+    revoked: VecDeque<(TokenName, Arc<TokenRecord>)>,
 }
 
 impl Tokens {
     /// Finds the token with this hash. `None` finds the token for anonymous clients.
     pub fn find(&self, hash: Option<&[u8; 32]>) -> Option<(&TokenName, &Arc<TokenRecord>)> {
         self.by_name.iter().find(|(_, token)| token.hash.as_ref() == hash)
+    }
+
+    /// The name of a matching token, even if it has expired or was recently revoked.
+    pub fn identify(&self, matches: impl Fn(&TokenRecord) -> bool) -> Option<TokenName> {
+        let revoked = self.revoked.iter().map(|(name, token)| (name, token));
+        let found = self.by_name.iter().chain(revoked).find(|(_, token)| matches(token));
+        found.map(|(name, _)| name.clone())
     }
 }
 
@@ -33,10 +46,17 @@ impl View for Tokens {
         _: AppendPoint,
         TokensRecord(name, token): TokensRecord,
     ) -> Option<LogChange> {
-        match token {
-            Some(token) => self.by_name.insert(name, Arc::new(token)),
+        let hash = token.as_ref().and_then(|token| token.hash);
+        let previous = match token {
+            Some(token) => self.by_name.insert(name.clone(), Arc::new(token)),
             None => self.by_name.remove(&name),
         };
+        if let Some(previous) = previous.filter(|previous| previous.hash != hash) {
+            if self.revoked.len() == REVOKED_MAX {
+                self.revoked.pop_front();
+            }
+            self.revoked.push_back((name, previous));
+        }
         None
     }
 }

@@ -25,7 +25,7 @@ named_enum! {
 pub struct AuditEntry {
     /// When the request started.
     pub ts: Timestamp,
-    /// The token's name, `operator`, or `-` if authentication failed.
+    /// The token's name, `operator`, or `-` if the credentials are unknown.
     pub principal: String,
     /// The client's protocol.
     pub protocol: Protocol,
