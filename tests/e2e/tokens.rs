@@ -34,7 +34,7 @@ async fn a_token_allows_only_its_rights_on_its_topics() {
     assert!(is_forbidden(client.subscribe(read).await, "consume"));
     let admin = client.admin();
     assert!(is_forbidden(admin.delete_topic("orders.eu".parse().unwrap()).await, "admin"));
-    assert!(is_forbidden(admin.tokens().await, "admin"));
+    assert!(is_forbidden(admin.revoke_token("shop".parse().unwrap()).await, "admin"));
     assert!(is_forbidden(admin.pause("m".parse().unwrap()).await, "deploy"));
     let topics = admin.topics().await.unwrap();
     assert_eq!(topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["orders.eu"]);
@@ -86,4 +86,16 @@ async fn clients_without_a_token_have_the_rights_of_anonymous() {
     client.producer("public".parse().unwrap()).await.unwrap();
     broker.run("token create anonymous --allow produce --expires 1ms --replace").await.ok();
     assert_eq!(connect(&broker, "").await.unwrap_err().code(), Some(ErrorCode::Unauthenticated));
+}
+
+#[tokio::test]
+async fn a_restricted_token_lists_only_itself() {
+    let broker = Broker::start(PROGRAM).await;
+    let root = broker.with_token("root", "--allow admin").await;
+    let shop = broker.with_token("shop", "--allow admin --max-deployments 1").await;
+    for (client, expected) in [(&root, vec!["root", "shop"]), (&shop, vec!["shop"])] {
+        let tokens: Vec<Value> = client.run("token ls -o json").await.ok().json();
+        let names: Vec<_> = tokens.iter().map(|token| token["name"].as_str().unwrap()).collect();
+        assert_eq!(names, expected);
+    }
 }

@@ -99,7 +99,7 @@ async fn add_restricted_token(broker: &Broker) {
         --max-bytes-per-second 1MiB --max-deployments 2 --max-module-memory 128MiB";
     broker.run(alter).await.ok();
     tenant.create_topic("tenant.in", 1).await;
-    assert_eq!(tenant.run("token ls").await.code, Some(1));
+    assert_eq!(tenant.run("audit").await.code, Some(1));
     let is_logged = async || {
         let entries = broker.run("audit --principal tenant -o json").await.ok().stdout;
         entries.contains("forbidden").then_some(())

@@ -126,8 +126,8 @@ async fn denials_are_rate_limited_in_the_audit_log_but_not_in_the_metrics() {
     for _ in 0..20 {
         assert_eq!(status(&noisy, json!({"op": "status"})).await, "forbidden");
     }
-    assert_eq!(status(&noisy, json!({"op": "token.ls"})).await, "forbidden");
-    logged(&broker, "noisy token.ls forbidden").await;
+    assert_eq!(status(&noisy, json!({"op": "clock.accept"})).await, "forbidden");
+    logged(&broker, "noisy clock.accept forbidden").await;
     let entries = audit_entries(&broker).await;
     assert_eq!(entries.iter().filter(|entry| entry.operation == "status").count(), DENIALS_MAX);
     let series = r#"logmill_requests_total{op="status",protocol="quic",result="forbidden"}"#;

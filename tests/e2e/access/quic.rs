@@ -70,7 +70,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("audit.ls", json!({"max": 100})).access(Administrator).shows("topic.delete"),
         control("token.create", rights("produce")).access(Administrator).audited(),
         control("token.alter", rights("consume")).access(Administrator).audited(),
-        control("token.ls", none()).access(Administrator).shows("globex.*"),
+        control("token.ls", none()).access(Authenticated).shows("acme.*"),
         control("token.revoke", json!({"name": "new"})).access(Administrator).audited(),
         control("trace", json!({"topic": "acme.in", "partition": 0, "offset": 0}))
             .shows("acme.out"),

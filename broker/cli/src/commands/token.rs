@@ -57,6 +57,8 @@ pub(crate) enum Commands {
         confirm: ConfirmFlag,
     },
     /// List tokens, without their secrets
+    ///
+    /// A token that is not an administrator sees only itself.
     #[command(after_help = "Example:\n  logmill token ls")]
     Ls,
     /// Revoke a token, and disconnect its clients

@@ -131,11 +131,16 @@ impl Handler for ops::TokenLs {
     const SCOPE: Scope = Scope::FirstShard;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Administrator
+        Permission::Authenticated
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Ok(cx.engine().tokens().list())
+        let principal = cx.principal();
+        let mut tokens = cx.engine().tokens().list();
+        tokens.retain(|token| {
+            principal.is_administrator() || token.name.as_str() == principal.name()
+        });
+        Ok(tokens)
     }
 }
 

@@ -58,7 +58,8 @@ impl Admin {
         })
     }
 
-    /// Lists all tokens, by name, without their secrets.
+    /// Lists the tokens, by name, without their secrets. A token that is not an administrator gets
+    /// only itself.
     pub async fn tokens(&self) -> Result<Vec<TokenDescription>, Error> {
         self.call(ops::TokenLs).await
     }
