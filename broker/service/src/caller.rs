@@ -35,6 +35,11 @@ pub trait Handler: Operation {
         String::new()
     }
 
+    /// The bytes of records that it stores without producing them. They count toward the token's quota.
+    fn stored_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// Runs it once it is authorized. Returns when its changes are durable.
     fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
 }
@@ -131,6 +136,12 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden, other shard, or those of the operation.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
+        // This waits before an audited operation starts, since a disconnect does not cancel that.
+        if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
+            let ready = self.route(|_| true).ready_to_write().await;
+            ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
+            throttle.produce.charge(bytes);
+        }
         let mut result = Err(Fault::shutting_down());
         for cx in self.contexts() {
             result = cx.start(operation.clone()).await;

@@ -19,6 +19,8 @@ pub(crate) struct Throttles(Mutex<LruCache<(String, NonZeroU64), Arc<Throttle>>>
 pub(crate) struct Throttle {
     pub(crate) produce: RateLimit,
     pub(crate) consume: RateLimit,
+    /// Held while a cron entry is checked against the quota and created.
+    pub(crate) crons: tokio::sync::Mutex<()>,
 }
 
 impl Default for Throttles {
@@ -30,8 +32,13 @@ impl Default for Throttles {
 impl Throttles {
     pub(crate) fn get(&self, principal: &Principal) -> Option<Arc<Throttle>> {
         let rate = principal.quotas.bytes_per_second?;
-        let new =
-            || Arc::new(Throttle { produce: RateLimit::new(rate), consume: RateLimit::new(rate) });
+        let new = || {
+            Arc::new(Throttle {
+                produce: RateLimit::new(rate),
+                consume: RateLimit::new(rate),
+                crons: tokio::sync::Mutex::new(()),
+            })
+        };
         Some(Arc::clone(self.0.lock().get_or_insert((principal.name().to_owned(), rate), new)))
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use logmill_client::World;
 use logmill_tests::kafka::{Connection, record};
-use logmill_tests::{Broker, guest, http, sqs, until};
+use logmill_tests::{Broker, Connector, guest, http, sqs, until};
 use serde_json::json;
 
 use super::Outcome;
@@ -43,6 +43,40 @@ async fn the_byte_rate_of_a_token_is_shared_by_all_protocols() {
     assert!(started.elapsed() >= minimum, "consumed in {:?}", started.elapsed());
     assert_eq!(Request::subscribe("t").send(&app, app.token()).await.status, "ok");
     assert!(started.elapsed() >= 2 * minimum, "consumed in {:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn editing_a_dead_letter_counts_toward_the_byte_rate() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("m", World::Consumer, &guest("scripted").await, "--on in").await;
+    broker.produce("in", &["0 reject"]).await;
+    broker.described("m", |module| module.counts.dead_lettered == 1).await;
+    let app = broker.with_token("app", "--allow deploy --max-bytes-per-second 1000").await;
+    let file = broker.data().path().join("value");
+    std::fs::write(&file, "x".repeat(4000)).unwrap();
+    let started = Instant::now();
+    for offset in 0..2 {
+        app.run(&format!("dlq edit m {offset} --value-file {}", file.display())).await.ok();
+    }
+    assert!(started.elapsed() >= Duration::from_secs(3), "edited in {:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn the_cron_entries_of_a_token_must_fit_its_byte_rate() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("a.in", 1).await;
+    broker.create_topic("b.in", 1).await;
+    let app =
+        broker.with_token("app", "--allow deploy --topic a.* --max-bytes-per-second 1000").await;
+    let value = "x".repeat(600);
+    let create = async |client: &Connector, name: &str, topic: &str, expression: &str| {
+        client.logmill(&["cron", "create", name, "--on", topic, expression, &value]).await
+    };
+    let every_second = "* * * 1 1 *";
+    create(&broker, "foreign", "b.in", every_second).await.ok();
+    create(&app, "first", "a.in", every_second).await.ok();
+    create(&app, "second", "a.in", every_second).await.rejected(1, "a quota of 1000 bytes");
+    create(&app, "second", "a.in", "* * 1 1 *").await.ok();
 }
 
 #[tokio::test]

@@ -72,6 +72,10 @@ impl Handler for DlqEdit {
         parameters([json!(self.edit)])
     }
 
+    fn stored_bytes(&self) -> Option<usize> {
+        Some(self.value.len())
+    }
+
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().dead_letters().edit(&self.edit, self.value).await
     }

@@ -1,7 +1,8 @@
 //! Delayed records and cron schedules.
 
+use logmill_engine::Error;
 use logmill_model::{BatchBuilder, Right};
-use logmill_wire::ops;
+use logmill_wire::{CronEntry, ops};
 
 use super::Result;
 use crate::caller::{Context, Handler};
@@ -60,8 +61,34 @@ impl Handler for ops::CronCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let _lock = match cx.caller.throttle() {
+            Some(throttle) => Some(throttle.crons.lock().await),
+            None => None,
+        };
+        check_cron_quota(cx, &self.0)?;
         cx.engine().schedules().create_cron(*self.0).await
     }
+}
+
+/// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token
+/// may manage must be within its quota.
+fn check_cron_quota(cx: &Context, new: &CronEntry) -> Result<()> {
+    let principal = cx.principal();
+    let Some(max) = principal.quotas.bytes_per_second else { return Ok(()) };
+    let bytes_per_minute = |entry: &CronEntry| {
+        let has_seconds = entry.expression.split_whitespace().count() > 5;
+        BatchBuilder::encoded_bytes(&entry.record) as u64 * if has_seconds { 60 } else { 1 }
+    };
+    let crons = cx.engine().schedules().crons();
+    let entries = crons.iter().map(|cron| &cron.entry);
+    let managed = entries.filter(|entry| principal.allows(Right::Deploy, &entry.topic));
+    let needed = managed.chain([new]).map(bytes_per_minute).sum::<u64>().div_ceil(60);
+    if needed <= max.get() {
+        return Ok(());
+    }
+    let token = principal.name().to_owned();
+    let quota = "bytes per second for cron entries";
+    Err(Error::QuotaExceeded { token, quota, max: max.get(), needed })
 }
 
 impl Handler for ops::CronLs {

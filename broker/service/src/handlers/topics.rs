@@ -162,6 +162,10 @@ impl Handler for TopicCopy {
         Permission::Topic(Right::Admin, &self.to.topic)
     }
 
+    fn stored_bytes(&self) -> Option<usize> {
+        Some(self.batches.iter().map(|(_, batch)| batch.bytes().len()).sum())
+    }
+
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().topics().receive_copied(&self.to, self.batches).await
     }
