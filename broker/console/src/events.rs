@@ -7,6 +7,7 @@ use logmill_wire::AuditEntry;
 
 const EVENTS_MAX: usize = 500;
 const TEXT_BYTES_MAX: usize = 500;
+const DETAIL_BYTES_MAX: usize = 100;
 
 /// An audit entry or a broker warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +49,8 @@ impl Events {
 }
 
 impl From<AuditEntry> for Event {
-    fn from(entry: AuditEntry) -> Self {
+    fn from(mut entry: AuditEntry) -> Self {
+        entry.detail = summarize(&entry.detail);
         Self {
             at: entry.ts,
             text: format!("{} ({})", entry.summary(), entry.result),
@@ -58,9 +60,39 @@ impl From<AuditEntry> for Event {
     }
 }
 
+/// Shortens the `key=value` parameters of an audit entry, and omits those that are off or empty.
+fn summarize(detail: &str) -> String {
+    let detail = detail.replace('"', "");
+    let words = detail.split(' ').filter_map(|word| match word.split_once('=') {
+        Some((_, "false" | "[]" | "{}")) => None,
+        Some(("digest", digest)) => Some(format!("digest={digest:.12}")),
+        _ => Some(word.to_owned()),
+    });
+    let mut text = words.collect::<Vec<_>>().join(" ");
+    if text.len() > DETAIL_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(DETAIL_BYTES_MAX));
+        text.push('…');
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn audit_details_are_summarized() {
+        let text = |detail: &str| {
+            let entry = serde_json::json!({"ts": 1, "principal": "ci", "protocol": "quic",
+                "address": "", "operation": "op", "resource": "m", "detail": detail, "result": "ok"});
+            Event::from(serde_json::from_value::<AuditEntry>(entry).unwrap()).text
+        };
+        let deploy = format!(r#"digest="{}" aws=false on=["in"] out=[]"#, "ab".repeat(32));
+        assert_eq!(text(&deploy), "op on m: digest=abababababab on=[in] (ok)");
+        assert_eq!(text("nightly at 0 3 * * *"), "op on m: nightly at 0 3 * * * (ok)");
+        assert_eq!(text(""), "op on m (ok)");
+        assert_eq!(text(&"é".repeat(500)), format!("op on m: {}… (ok)", "é".repeat(50)));
+    }
 
     #[test]
     fn repeats_are_coalesced_and_oldest_is_evicted() {
