@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use logmill_client::{LaneDescription, LaneState, World};
+use logmill_client::{LaneDescription, LaneState, QueuePoll, World};
 use logmill_tests::{Broker, DataDir, Setup, guest, until};
 use serde_json::Value;
 
@@ -136,6 +136,38 @@ async fn halted(broker: &Broker, deployment: &str, topic: &str) -> LaneDescripti
         (lane.state == LaneState::Corrupt).then_some(lane)
     })
     .await
+}
+
+#[tokio::test]
+async fn a_queue_halts_at_a_corrupt_batch_until_the_loss_is_accepted() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    broker.run("queue create q --on in").await.ok();
+    for value in ["this one rots", "last"] {
+        broker.logmill(&["produce", "in", value]).await.ok();
+    }
+    let (_, _, data) = broker.terminate().await;
+    damage(data.path(), b"this one rots");
+    let poll = async |broker: &Broker| {
+        let poll = QueuePoll::new("q".parse().unwrap());
+        broker.admin().await.poll_queue(poll).await.unwrap();
+        lane(broker, "q", "in").await
+    };
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let halted = until("the lane is halted", async || {
+        Some(poll(&broker).await).filter(|lane| lane.state == LaneState::Corrupt)
+    })
+    .await;
+    assert_eq!((halted.cursor.0, halted.lost.unwrap().to.0), (0, 1));
+    let shown = broker.run("status").await.ok().stdout;
+    assert!(shown.contains("corrupt: q: in/0: ") && !shown.contains("waiting: q"), "{shown}");
+    let (_, _, data) = broker.terminate().await;
+
+    PROGRAM.run(&["inspect", "repair", data.path().to_str().unwrap(), "--accept-loss"]).await.ok();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let is_leased = async || Some(poll(&broker).await).filter(|lane| lane.in_flight > 0);
+    assert_eq!(until("the next record is leased", is_leased).await.state, LaneState::Running);
 }
 
 #[tokio::test]

@@ -5,11 +5,10 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use logmill_log::StoredBatch;
 use logmill_model::Offset;
-use logmill_state::corrupt::ADVICE;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
-use super::source::covers;
+use super::source::{corruption, covers};
 use super::{Flow, Interrupt, Lane};
 use crate::Error;
 use crate::limits::READ_BYTES_MAX;
@@ -96,13 +95,7 @@ impl Lane {
     ) -> Flow<Option<StoredBatch>> {
         match self.driver.source.batch_at(position).await {
             Ok(batch) => Continue(batch),
-            Err(error) => Break(match error.corrupt() {
-                Some(what) => {
-                    let why = format!("corrupt: the dead letter of offset {source}: {what}");
-                    Interrupt::Corrupt(why, LostOffsets { from: source, to: source.next() })
-                }
-                None => Interrupt::Wait(error.to_string()),
-            }),
+            Err(error) => Break(interrupt(&error, source, true)),
         }
     }
 
@@ -113,13 +106,9 @@ impl Lane {
     ) -> Flow<Vec<StoredBatch>> {
         match self.driver.source.read(from, bytes_max).await {
             Ok(batches) => Continue(batches),
-            Err(Error::CorruptRange(range)) => {
-                let why = format!("corrupt: {range}; {ADVICE}: the lane continues after it");
-                Break(Interrupt::Corrupt(why, LostOffsets { from, to: range.to }))
-            }
             // The next step finds the lane lost.
             Err(Error::OffsetOutOfRange { .. }) => Break(Interrupt::Restart),
-            Err(error) => Break(Interrupt::Wait(error.to_string())),
+            Err(error) => Break(interrupt(&error, from, false)),
         }
     }
 
@@ -129,5 +118,12 @@ impl Lane {
         let due = due.iter().copied().filter(|offset| driver.dead_letter_of(*offset).is_none());
         let mut offsets = [driver.delivery.cursor().next].into_iter().chain(due);
         offsets.find_map(|from| driver.source.accepted_loss(from))
+    }
+}
+
+fn interrupt(error: &Error, from: Offset, is_redriven: bool) -> Interrupt {
+    match corruption(error, from, is_redriven) {
+        Some((why, lost)) => Interrupt::Corrupt(why, lost),
+        None => Interrupt::Wait(error.to_string()),
     }
 }

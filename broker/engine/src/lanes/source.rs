@@ -6,6 +6,7 @@ use std::sync::Arc;
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch};
+use logmill_state::corrupt::ADVICE;
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
@@ -61,6 +62,22 @@ impl SourceReader {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Why a lane is halted and which offsets are unreadable, if reading the record at `from` failed
+/// because of corruption.
+pub(crate) fn corruption(
+    error: &Error,
+    from: Offset,
+    is_redriven: bool,
+) -> Option<(String, LostOffsets)> {
+    if is_redriven {
+        let why = format!("corrupt: the dead letter of offset {from}: {}", error.corrupt()?);
+        return Some((why, LostOffsets { from, to: from.next() }));
+    }
+    let Error::CorruptRange(range) = error else { return None };
+    let why = format!("corrupt: {range}; {ADVICE}: the lane continues after it");
+    Some((why, LostOffsets { from, to: range.to }))
 }
 
 /// Whether a position is within the offsets of a batch.

@@ -21,6 +21,7 @@ use super::{LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, S
 use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
 use crate::lanes::run::record_info;
+use crate::lanes::source::corruption;
 use crate::lanes::traced::TracedAttempt;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
@@ -44,6 +45,8 @@ pub(crate) struct QueueLane {
     pub(super) undeliverable: Option<(Instant, String)>,
     /// No record is leased before this time, after a broker-side error.
     paused_until: Option<Instant>,
+    /// Whether that error was corruption. It stays in the status until a poll succeeds.
+    is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
     /// Whether a worker polled and got no record.
     is_awaited: bool,
@@ -71,6 +74,7 @@ impl QueueLane {
             writes: BatchAccumulator::default(),
             undeliverable: None,
             paused_until: None,
+            is_corrupt: false,
             requests,
             is_awaited: true,
             start: Offset::ZERO,
@@ -184,40 +188,58 @@ impl QueueLane {
         let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms));
         let Some(id) = self.driver.delivery.new_lease(now) else { return Leased::default() };
         let mut leased = Leased { id, until, records: Vec::new() };
-        if let Err(error) = self.fill(wanted, &mut leased, now).await {
-            self.pause_for(error.to_string());
+        self.fill(wanted, &mut leased, now).await;
+        if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
+            self.driver.status.report(None);
         }
         leased
     }
 
-    /// Adds records to a lease. Those added before a read fails stay leased.
-    async fn fill(
-        &mut self,
-        wanted: &Receive,
-        leased: &mut Leased,
-        now: Timestamp,
-    ) -> Result<(), Error> {
+    /// Adds records to a lease. If a read fails, the lane pauses, and those added before stay leased.
+    async fn fill(&mut self, wanted: &Receive, leased: &mut Leased, now: Timestamp) {
         let mut bytes = 0;
         for offset in self.driver.delivery.due_records(now, wanted.records_max) {
-            if self.driver.delivery.is_due(offset, now)
-                && let Some(record) = self.parked_record(offset).await?
-                && !self.add(wanted, leased, &mut bytes, record)
-            {
-                return Ok(());
+            if !self.driver.delivery.is_due(offset, now) {
+                continue;
+            }
+            let record = match self.parked_record(offset).await {
+                Ok(Some(record)) => record,
+                Ok(None) => continue,
+                Err(error) => return self.read_failed(offset, &error),
+            };
+            if !self.add(wanted, leased, &mut bytes, record) {
+                return;
             }
         }
         let order = self.driver.spec.policy.order;
         let mut scanned = 0;
         while leased.records.len() < wanted.records_max && scanned < QUEUE_SCAN_MAX {
             scanned += 1;
-            let Some(record) = self.new_record().await? else { break };
+            let record = match self.new_record().await {
+                Ok(Some(record)) => record,
+                Ok(None) => break,
+                Err(error) => {
+                    let next = self.driver.delivery.cursor().next;
+                    return self.read_failed(next, &error);
+                }
+            };
             match self.driver.delivery.admit(record.offset, || record.info(order)) {
                 Admission::Now if self.add(wanted, leased, &mut bytes, record) => {}
                 Admission::Later => {}
                 Admission::Now | Admission::Full => break,
             }
         }
-        Ok(())
+    }
+
+    /// Pauses the lane, and reports it as halted if the record is corrupt.
+    fn read_failed(&mut self, offset: Offset, error: &Error) {
+        let is_redriven = self.driver.dead_letter_of(offset).is_some();
+        let Some((why, lost)) = corruption(error, offset, is_redriven) else {
+            return self.pause_for(error.to_string());
+        };
+        self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
+        self.is_corrupt = true;
+        self.driver.status.report_corrupt(why, Some(lost));
     }
 
     /// Leases a record. Returns `false` if it would exceed the worker's byte limit.
@@ -273,7 +295,9 @@ impl QueueLane {
         let paused = self.paused_until.as_ref().map(elapsed);
         if paused == Some(Duration::ZERO) {
             self.paused_until = None;
-            self.driver.status.report(None);
+            if !self.is_corrupt {
+                self.driver.status.report(None);
+            }
             return Some(Duration::ZERO);
         }
         let now = self.driver.db.clock.now();
@@ -310,6 +334,7 @@ impl QueueLane {
     /// Briefly stops leasing records after a broker-side error.
     pub(super) fn pause_for(&mut self, why: String) {
         self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
+        self.is_corrupt = false;
         self.driver.status.report(Some(why));
     }
 }
