@@ -117,3 +117,10 @@ async fn accepting_changed_outcomes_confirms_no_loss() {
     assert_eq!(versions(&broker).await.len(), 2);
     deploy("--yes").await.ok();
 }
+
+#[tokio::test]
+async fn a_diff_states_that_limits_are_not_versioned() {
+    let broker = two_versions().await;
+    let shown = broker.run("module diff m 1 2").await.ok().stdout;
+    assert!(shown.contains("limits are not versioned; `logmill module limits m`"), "{shown}");
+}

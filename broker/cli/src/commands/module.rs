@@ -60,6 +60,8 @@ pub(crate) enum Commands {
         name: DeploymentName,
     },
     /// Show the settings that differ between two versions
+    ///
+    /// Limits are not versioned, so they are not compared.
     #[command(after_help = "Example:\n  logmill module diff triage 2 3")]
     Diff {
         /// The deployment

@@ -39,7 +39,9 @@ pub(super) async fn diff(
     if changes.is_empty() {
         session.output.text(format_args!("versions {from} and {to} of {name} are the same"))?;
     }
-    Ok(())
+    session.output.text(format_args!(
+        "limits are not versioned; `logmill module limits {name}` shows the current ones"
+    ))
 }
 
 pub(super) async fn limits(
