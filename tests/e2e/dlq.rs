@@ -188,6 +188,17 @@ async fn an_offset_needs_a_partition_and_other_deployments_keep_their_dead_lette
 }
 
 #[tokio::test]
+async fn status_reports_a_shared_dead_letter_topic_once() {
+    let broker = with_dead_letters(&["reject"], 2, "--dlq dead").await;
+    let shown = broker.run("status").await.ok().stdout;
+    assert!(shown.contains("dead letters: c: 2 open in dead;"), "{shown}");
+    broker.deploy("d", World::Consumer, &guest("scripted").await, "--on other --dlq dead").await;
+    let shown = broker.run("status").await.ok().stdout;
+    assert!(shown.contains("dead letters: 2 open in dead, which 2 deployments share"), "{shown}");
+    assert_eq!(shown.matches("open in dead").count(), 1, "{shown}");
+}
+
+#[tokio::test]
 async fn an_edited_dead_letter_replaces_the_original() {
     let broker = with_dead_letters(&["reject"], 2, "").await;
     let mut file = tempfile::NamedTempFile::new().unwrap();

@@ -98,8 +98,10 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     let history = broker.history();
     let mut problems = dedup_problems(status.problems());
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
-        // A button links to the dead letters, so omit the suggested command.
-        problem.text.truncate(problem.text.find(';').unwrap_or(problem.text.len()));
+        // A button links to a deployment's dead letters, so omit the suggested command.
+        if problem.deployment.is_some() {
+            problem.text.truncate(problem.text.find(';').unwrap_or(problem.text.len()));
+        }
     }
     let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
     let more = problems.len().saturating_sub(PROBLEMS_MAX);

@@ -1,5 +1,7 @@
 //! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
+use std::collections::BTreeMap;
+
 use logmill_model::{
     CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel,
     named_enum,
@@ -91,8 +93,29 @@ impl BrokerStatus {
             problems.push(Problem::for_broker(ProblemKind::Corrupt, corruption(&self.corrupt)));
         }
         problems.extend(self.deployments.iter().flat_map(DeploymentDescription::problems));
+        problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
         problems
+    }
+
+    /// One problem per dead-letter topic. The count is the topic's, so that of a shared topic is not
+    /// attributed to a deployment.
+    fn dead_letter_problems(&self) -> impl Iterator<Item = Problem> {
+        let mut by_topic = BTreeMap::<_, Vec<&DeploymentDescription>>::new();
+        for deployment in self.deployments.iter().filter(|found| found.open_dead_letters > 0) {
+            by_topic.entry(deployment.dlq()).or_default().push(deployment);
+        }
+        by_topic.into_iter().map(|(topic, users)| {
+            let DeploymentDescription { name, open_dead_letters: open, .. } = users[0];
+            let text = match users.len() {
+                1 => format!("{open} open in {topic}; `logmill dlq show {name}` shows why"),
+                count => format!(
+                    "{open} open in {topic}, which {count} deployments share; `logmill dlq ls` counts them by deployment"
+                ),
+            };
+            let deployment = (users.len() == 1).then(|| name.clone());
+            Problem { kind: ProblemKind::DeadLetters, deployment, text }
+        })
     }
 }
 
@@ -127,15 +150,6 @@ impl DeploymentDescription {
                 self.name
             );
             problems.push(new(ProblemKind::NoWorker, text));
-        }
-        if self.open_dead_letters > 0 {
-            let text = format!(
-                "{} open in {}; `logmill dlq show {}` shows why",
-                self.open_dead_letters,
-                self.dlq(),
-                self.name
-            );
-            problems.push(new(ProblemKind::DeadLetters, text));
         }
         problems
     }
