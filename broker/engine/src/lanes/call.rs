@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
-use super::store::{CallStore, ClaimCheck};
+use super::store::{CallClaims, CallStore, ClaimCheck};
 use crate::egress::key_of;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::HOPS_MAX;
@@ -197,7 +197,7 @@ impl Consumer {
     pub(crate) fn call(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
-        store: &dyn CallStore,
+        store: &CallStore<impl CallClaims>,
         call: &Call<'_>,
         failure: Option<Failure>,
     ) -> Result<CallOutcome, Blocker> {
@@ -248,7 +248,7 @@ impl Consumer {
     fn call_module(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
-        store: &dyn CallStore,
+        store: &CallStore<impl CallClaims>,
         call: &Call<'_>,
     ) -> Result<Result<Verdict, Failure>, Blocker> {
         let now = call.now;

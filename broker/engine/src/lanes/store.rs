@@ -7,7 +7,6 @@
 mod claims;
 mod state;
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,21 +25,19 @@ use claims::ClaimBuffer;
 pub(crate) use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub(crate) use state::{StateAhead, StateBuffer};
 
-/// The store interface that a module call needs.
-pub(crate) trait CallStore {
-    /// Starts a record, discarding any changes of the previous one that were not kept.
-    fn begin(&self, offset: Offset, now: Timestamp);
+/// The claims that a module call sees.
+pub(crate) trait CallClaims: Send + 'static {
+    /// Starts a record, releasing the keys of the previous one that were not kept.
+    fn begin(&mut self, offset: Offset, now: Timestamp);
 
     /// Claims the idempotency key of the record.
-    fn claim(&self, key: Bytes) -> ClaimCheck;
+    fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
+
+    /// Claims a key for the module.
+    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded>;
 
     /// Returns the wait condition after a call was aborted at a claim.
-    fn take_wait(&self) -> ClaimWait;
-
-    /// Whether the record has grown the lane's state beyond a limit.
-    fn exceeds(&self, state_bytes_max: u64) -> bool;
-    /// The state and the claims, for the module.
-    fn shared(&self) -> SharedStateBackend;
+    fn take_wait(&mut self) -> ClaimWait;
 }
 
 /// The state of a lane, and the claims of its deployment.
@@ -55,9 +52,11 @@ pub(crate) struct LaneStore {
     read_claims: Arc<ReadClaims>,
 }
 
-/// The store of a run, which its module uses during a call.
-#[derive(Clone)]
-pub(crate) struct RunStore(Arc<Mutex<Buffered>>);
+/// The state and the claims that a module uses during a call.
+pub(crate) struct CallStore<C>(Arc<Mutex<Buffered<C>>>);
+
+/// The store of a run.
+pub(crate) type RunStore = CallStore<ClaimBuffer>;
 
 /// The changes of a run.
 #[derive(Debug, Default)]
@@ -69,10 +68,9 @@ pub(crate) struct WriteSet {
     pub(crate) claims: Option<HeldKeys>,
 }
 
-struct Buffered {
-    db: Arc<Database>,
-    state: StateBuffer,
-    claims: ClaimBuffer,
+pub(crate) struct Buffered<C> {
+    pub(crate) state: StateBuffer,
+    pub(crate) claims: C,
 }
 
 /// Which changes of a record are kept.
@@ -106,7 +104,7 @@ impl LaneStore {
         let source = self.id.source;
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, topic, source);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone());
-        RunStore(Arc::new(Mutex::new(Buffered { db: Arc::clone(&self.db), state, claims })))
+        RunStore::from_parts(state, claims)
     }
 
     /// Reads a claim that the call of a record needs.
@@ -120,29 +118,41 @@ impl LaneStore {
     }
 }
 
-impl CallStore for RunStore {
-    fn begin(&self, offset: Offset, now: Timestamp) {
+impl<C: CallClaims> CallStore<C> {
+    pub(crate) fn from_parts(state: StateBuffer, claims: C) -> Self {
+        Self(Arc::new(Mutex::new(Buffered { state, claims })))
+    }
+
+    /// Starts a record, discarding any changes of the previous one that were not kept.
+    pub(crate) fn begin(&self, offset: Offset, now: Timestamp) {
         let mut buffered = self.lock();
-        let now = now.max(buffered.db.views.time());
         buffered.state.begin();
         buffered.claims.begin(offset, now);
     }
 
-    fn claim(&self, key: Bytes) -> ClaimCheck {
+    /// Claims the idempotency key of the record.
+    pub(crate) fn claim(&self, key: Bytes) -> ClaimCheck {
         self.lock().claims.claim_declared(key)
     }
 
-    fn take_wait(&self) -> ClaimWait {
+    /// Returns the wait condition after a call was aborted at a claim.
+    pub(crate) fn take_wait(&self) -> ClaimWait {
         self.lock().claims.take_wait()
     }
 
-    fn exceeds(&self, state_bytes_max: u64) -> bool {
+    /// Whether the record has grown the lane's state beyond a limit.
+    pub(crate) fn exceeds(&self, state_bytes_max: u64) -> bool {
         self.lock().state.exceeds(state_bytes_max)
     }
 
-    fn shared(&self) -> SharedStateBackend {
+    /// The state and the claims, for the module.
+    pub(crate) fn shared(&self) -> SharedStateBackend {
         // Not `Arc::clone`, which would need the type of the result.
         self.0.clone()
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Buffered<C>> {
+        self.0.lock()
     }
 }
 
@@ -184,16 +194,6 @@ impl RunStore {
         let (state, state_bytes) = buffered.state.take();
         WriteSet { state: Arc::new(state), state_bytes, claims: buffered.claims.take() }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Buffered> {
-        self.0.lock()
-    }
-}
-
-impl fmt::Debug for RunStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RunStore").finish_non_exhaustive()
-    }
 }
 
 pub(crate) fn kept(decision: Decision) -> Kept {
@@ -208,7 +208,7 @@ pub(crate) fn kept(decision: Decision) -> Kept {
     }
 }
 
-impl StateBackend for Buffered {
+impl<C: CallClaims> StateBackend for Buffered<C> {
     fn get(&mut self, key: &str) -> Option<Bytes> {
         self.state.get(key)
     }

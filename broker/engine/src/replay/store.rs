@@ -10,16 +10,16 @@ use bytes::Bytes;
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
 use logmill_state::internal::ClaimRecord;
 use logmill_state::views::keyed_state::{KeyedState, SharedKeyedState};
-use logmill_wasm::{Claim, SharedStateBackend, StateBackend, StateLimitExceeded};
+use logmill_wasm::{Claim, StateLimitExceeded};
 use logmill_wire::Decision;
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::Error;
 use crate::lanes::claims::{
     ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table,
 };
 use crate::lanes::store::{
-    CALL_FULL, CallStore, ClaimCheck, ClaimWait, Kept, StateAhead, StateBuffer, kept,
+    Buffered, CALL_FULL, CallClaims, CallStore, ClaimCheck, ClaimWait, Kept, StateAhead,
+    StateBuffer, kept,
 };
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX};
 
@@ -29,8 +29,7 @@ pub(crate) type FindClaim =
     Box<dyn FnMut(Offset) -> Result<Option<(ClaimRecord, Timestamp)>, Error> + Send>;
 
 /// The store of a replay on one partition.
-#[derive(Clone)]
-pub(crate) struct ReplayStore(Arc<Mutex<Buffered>>);
+pub(crate) type ReplayStore = CallStore<ReplayClaims>;
 
 /// The partition that is replayed.
 #[derive(Debug, Clone)]
@@ -39,20 +38,8 @@ pub(crate) struct Source {
     pub(crate) partition: PartitionId,
 }
 
-struct Buffered {
-    lane: Arc<SharedKeyedState>,
-    state: StateBuffer,
-    claims: ReplayClaims,
-    /// The recorded claim result for the next record's idempotency key, if any.
-    recorded: Option<ClaimCheck>,
-    /// Whether the next record has no side effects. A live replay then claims no keys for it.
-    is_silent: bool,
-    /// Whether any change was kept, which makes the replay depend on earlier records.
-    has_changed: bool,
-}
-
 /// The claims visible to a replay.
-struct ReplayClaims {
+pub(crate) struct ReplayClaims {
     source: Source,
     /// The claims of the deployment, and their records; None for a module without one.
     deployment: Option<(Arc<Claims>, FindClaim)>,
@@ -64,6 +51,12 @@ struct ReplayClaims {
     wait: Option<ClaimWait>,
     /// A failed read of a claim, which invalidates the outcome of the current record.
     error: Option<Error>,
+    /// The recorded claim result for the next record's idempotency key, if any.
+    recorded: Option<ClaimCheck>,
+    /// Whether the next record has no side effects. A live replay then claims no keys for it.
+    is_silent: bool,
+    /// Whether a claim or a change of the state was kept: later records depend on it.
+    has_changed: bool,
 }
 
 enum OwnClaims {
@@ -124,45 +117,46 @@ impl ReplayStore {
     ) -> Self {
         let lane = Arc::new(SharedKeyedState::default());
         lane.restore(state);
-        let state = StateBuffer::new(Arc::clone(&lane), StateAhead::default());
-        let offset = Offset::ZERO;
-        let now = Timestamp::ZERO;
-        let wait = None;
-        let claims = ReplayClaims { source, deployment, own, offset, now, wait, error: None };
-        let recorded = None;
-        let is_silent = false;
-        let has_changed = false;
-        let buffered = Buffered { lane, state, claims, recorded, is_silent, has_changed };
-        Self(Arc::new(Mutex::new(buffered)))
+        let claims = ReplayClaims {
+            source,
+            deployment,
+            own,
+            offset: Offset::ZERO,
+            now: Timestamp::ZERO,
+            wait: None,
+            error: None,
+            recorded: None,
+            is_silent: false,
+            has_changed: false,
+        };
+        Self::from_parts(StateBuffer::new(lane, StateAhead::default()), claims)
     }
 
     /// Sets the claim result that the next record's declared key had when it was first handled.
     pub(crate) fn expect(&self, recorded: Option<ClaimCheck>) {
-        self.lock().recorded = recorded;
+        self.lock().claims.recorded = recorded;
     }
 
     /// Sets whether the next record only changes the copy of the state.
     pub(super) fn set_silent(&self, is_silent: bool) {
-        self.lock().is_silent = is_silent;
+        self.lock().claims.is_silent = is_silent;
     }
 
     /// Keeps the changes of a record, as far as its outcome allows.
     pub(crate) fn settle(&self, decision: Decision) {
         let mut buffered = self.lock();
+        let Buffered { state, claims } = &mut *buffered;
         let kept = kept(decision);
-        if kept == Kept::All && buffered.state.is_changed() {
-            buffered.has_changed = true;
-            buffered.state.keep();
-            let (changes, _) = buffered.state.take();
-            buffered.lane.apply(changes, 0);
-            buffered.state = StateBuffer::new(Arc::clone(&buffered.lane), StateAhead::default());
+        if kept == Kept::All && state.is_changed() {
+            claims.has_changed = true;
+            state.apply();
         }
-        let keeps_claims = !(buffered.is_silent && buffered.claims.is_live());
+        let keeps_claims = !(claims.is_silent && claims.is_live());
         if kept != Kept::Nothing && keeps_claims {
-            buffered.has_changed |= buffered.claims.keep();
+            claims.has_changed |= claims.keep();
         }
         // Release the keys that were not kept.
-        buffered.claims.release();
+        claims.release();
     }
 
     /// Fails if a claim could not be read since the last check.
@@ -172,7 +166,7 @@ impl ReplayStore {
 
     /// Whether any record has set state or claimed a key.
     pub(crate) fn has_changed(&self) -> bool {
-        self.lock().has_changed
+        self.lock().claims.has_changed
     }
 
     /// Whether a live replay holds uncommitted keys, which block lanes that need them.
@@ -191,72 +185,38 @@ impl ReplayStore {
         let held = std::mem::replace(held, none);
         (!held.is_empty()).then_some(held)
     }
-
-    fn lock(&self) -> MutexGuard<'_, Buffered> {
-        self.0.lock()
-    }
 }
 
-impl CallStore for ReplayStore {
-    fn begin(&self, offset: Offset, now: Timestamp) {
-        let mut buffered = self.lock();
-        buffered.state.begin();
-        buffered.claims.begin(offset, now);
-    }
-
-    fn claim(&self, key: Bytes) -> ClaimCheck {
-        let mut buffered = self.lock();
-        if let Some(recorded) = buffered.recorded.take() {
-            return recorded;
-        }
-        match buffered.claims.claim(key) {
-            Claim::First => ClaimCheck::First,
-            Claim::Seen(_) => ClaimCheck::Duplicate,
-            Claim::Busy => ClaimCheck::Waits(buffered.claims.take_wait()),
-        }
-    }
-
-    fn take_wait(&self) -> ClaimWait {
-        self.lock().claims.take_wait()
-    }
-
-    fn exceeds(&self, state_bytes_max: u64) -> bool {
-        self.lock().state.exceeds(state_bytes_max)
-    }
-
-    fn shared(&self) -> SharedStateBackend {
-        // Not `Arc::clone`, which would need the type of the result.
-        self.0.clone()
-    }
-}
-
-impl StateBackend for Buffered {
-    fn get(&mut self, key: &str) -> Option<Bytes> {
-        self.state.get(key)
-    }
-
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateLimitExceeded> {
-        self.state.change(key, Some(value))
-    }
-
-    fn delete(&mut self, key: &str) -> Result<(), StateLimitExceeded> {
-        self.state.change(key, None)
-    }
-
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        match self.claims.claim(Bytes::copy_from_slice(key.as_bytes())) {
-            Claim::First if self.claims.call_bytes() > CLAIMS_CALL_BYTES_MAX => Err(CALL_FULL),
-            claim => Ok(claim),
-        }
-    }
-}
-
-impl ReplayClaims {
+impl CallClaims for ReplayClaims {
     fn begin(&mut self, offset: Offset, now: Timestamp) {
         self.release();
         (self.offset, self.now, self.wait) = (offset, now, None);
     }
 
+    fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
+        if let Some(recorded) = self.recorded.take() {
+            return recorded;
+        }
+        match self.try_claim(key) {
+            Claim::First => ClaimCheck::First,
+            Claim::Seen(_) => ClaimCheck::Duplicate,
+            Claim::Busy => ClaimCheck::Waits(self.take_wait()),
+        }
+    }
+
+    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
+        match self.try_claim(Bytes::copy_from_slice(key.as_bytes())) {
+            Claim::First if self.call_bytes() > CLAIMS_CALL_BYTES_MAX => Err(CALL_FULL),
+            claim => Ok(claim),
+        }
+    }
+
+    fn take_wait(&mut self) -> ClaimWait {
+        self.wait.take().unwrap_or(ClaimWait::Room)
+    }
+}
+
+impl ReplayClaims {
     /// Releases the keys of the call.
     fn release(&mut self) {
         match &mut self.own {
@@ -280,11 +240,7 @@ impl ReplayClaims {
         matches!(self.own, OwnClaims::Live(_))
     }
 
-    fn take_wait(&mut self) -> ClaimWait {
-        self.wait.take().unwrap_or(ClaimWait::Room)
-    }
-
-    fn claim(&mut self, key: Bytes) -> Claim {
+    fn try_claim(&mut self, key: Bytes) -> Claim {
         let fingerprint = Fingerprint::from_key(&key);
         match &mut self.own {
             OwnClaims::Private(own) => {

@@ -51,7 +51,7 @@ impl View for Table {
 /// **A module never waits for the disk.** If a claim is not in memory, the call is aborted; the
 /// lane [reads](ReadClaims::read) the claim and repeats the call.
 pub(crate) struct Claimants {
-    db: Arc<Database>,
+    pub(crate) db: Arc<Database>,
     partition: Option<PartitionId>,
     read: Arc<ReadClaims>,
 }

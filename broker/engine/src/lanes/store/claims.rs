@@ -6,6 +6,7 @@ use bytes::Bytes;
 use logmill_model::{Offset, PartitionId, RecordSource, Timestamp, TopicName};
 use logmill_wasm::{Claim, StateLimitExceeded};
 
+use super::CallClaims;
 use crate::lanes::claims::{ClaimLookup, Claimants, Claims, Fingerprint, HeldKeys};
 use crate::limits::CLAIMS_CALL_BYTES_MAX;
 
@@ -34,7 +35,7 @@ pub(crate) enum ClaimWait {
     Read { record: Offset, position: Offset },
 }
 
-pub(super) struct ClaimBuffer {
+pub(crate) struct ClaimBuffer {
     claims: Arc<Claims>,
     claimants: Claimants,
     topic: TopicName,
@@ -64,17 +65,43 @@ impl ClaimBuffer {
         &self.claims
     }
 
-    pub(super) fn begin(&mut self, offset: Offset, now: Timestamp) {
-        self.release();
-        (self.offset, self.now, self.wait) = (offset, now, None);
-    }
-
     /// Releases the keys of the call.
     pub(super) fn release(&mut self) {
         self.held.release_call();
     }
 
-    pub(super) fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
+    fn try_claim(&mut self, key: Bytes) -> ClaimLookup {
+        let (fingerprint, lookup) = self.held.try_claim(key, self.offset, self.now);
+        match lookup {
+            ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
+            ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
+            _ => {}
+        }
+        lookup
+    }
+
+    /// Moves the call's keys to the run and returns their size in bytes.
+    pub(super) fn keep(&mut self) -> usize {
+        self.held.keep()
+    }
+
+    /// Takes the keys of the run; None if there are none.
+    pub(super) fn take(&mut self) -> Option<HeldKeys> {
+        self.held.release_call();
+        let none = HeldKeys::none(Arc::clone(&self.claims), self.source);
+        let held = std::mem::replace(&mut self.held, none);
+        (!held.is_empty()).then_some(held)
+    }
+}
+
+impl CallClaims for ClaimBuffer {
+    fn begin(&mut self, offset: Offset, now: Timestamp) {
+        let now = now.max(self.claimants.db.views.time());
+        self.release();
+        (self.offset, self.now, self.wait) = (offset, now, None);
+    }
+
+    fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
         match self.try_claim(key) {
             ClaimLookup::First | ClaimLookup::Own => ClaimCheck::First,
             ClaimLookup::Earlier(_) | ClaimLookup::Seen(_) => ClaimCheck::Duplicate,
@@ -82,7 +109,7 @@ impl ClaimBuffer {
         }
     }
 
-    pub(super) fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
+    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
         Ok(match self.try_claim(Bytes::copy_from_slice(key.as_bytes())) {
             ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);
@@ -105,31 +132,7 @@ impl ClaimBuffer {
         })
     }
 
-    fn try_claim(&mut self, key: Bytes) -> ClaimLookup {
-        let (fingerprint, lookup) = self.held.try_claim(key, self.offset, self.now);
-        match lookup {
-            ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
-            ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
-            _ => {}
-        }
-        lookup
-    }
-
-    /// Returns the condition that the last claim is blocked on.
-    pub(super) fn take_wait(&mut self) -> ClaimWait {
+    fn take_wait(&mut self) -> ClaimWait {
         self.wait.take().expect("only a claim makes a call wait")
-    }
-
-    /// Moves the call's keys to the run and returns their size in bytes.
-    pub(super) fn keep(&mut self) -> usize {
-        self.held.keep()
-    }
-
-    /// Takes the keys of the run; None if there are none.
-    pub(super) fn take(&mut self) -> Option<HeldKeys> {
-        self.held.release_call();
-        let none = HeldKeys::none(Arc::clone(&self.claims), self.source);
-        let held = std::mem::replace(&mut self.held, none);
-        (!held.is_empty()).then_some(held)
     }
 }

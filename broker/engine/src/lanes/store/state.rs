@@ -126,6 +126,14 @@ impl StateBuffer {
         call.bytes
     }
 
+    /// Applies the changes of the call directly to the lane's state, which must be a private copy.
+    pub(crate) fn apply(&mut self) {
+        self.keep();
+        let (changes, _) = self.take();
+        self.lane.apply(changes, 0);
+        *self = Self::new(Arc::clone(&self.lane), StateAhead::default());
+    }
+
     /// Takes the run's changes and the resulting state size.
     pub(crate) fn take(&mut self) -> (StateChanges, usize) {
         (std::mem::take(&mut self.run.changes), self.run.state_bytes)
