@@ -39,6 +39,8 @@
 mod builder;
 mod plain;
 
+use std::borrow::Borrow;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{Compression, Error, Offset, Record, limits};
@@ -242,6 +244,28 @@ impl RecordBatch {
         let mut builder = BatchBuilder::default();
         records.into_iter().try_for_each(|record| builder.push(record))?;
         Ok(builder.seal())
+    }
+
+    /// Packs records into as few batches as possible, in order.
+    ///
+    /// # Errors
+    /// If a record does not fit in a batch of its own.
+    pub fn pack(
+        records: impl IntoIterator<Item = impl Borrow<Record>>,
+    ) -> Result<Vec<Self>, Error> {
+        let mut batches = Vec::new();
+        let mut builder = BatchBuilder::default();
+        for record in records {
+            let record = record.borrow();
+            if builder.push(record).is_err() {
+                batches.push(std::mem::take(&mut builder).seal());
+                builder.push(record)?;
+            }
+        }
+        if !builder.is_empty() {
+            batches.push(builder.seal());
+        }
+        Ok(batches)
     }
 
     /// The offset of the record with this delta in a batch at `base`.

@@ -5,7 +5,6 @@
 //! that its validator needs. The views apply them once the commit is durable: on the log's writer
 //! thread, in commit order, and before the proposer gets the outcome.
 
-pub mod batches;
 pub mod catalog;
 pub mod cursors;
 pub mod dead_letters;

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, Record,
-    TopicName, World,
+    RecordBatch, TopicName, World,
 };
-use logmill_state::views::batches::batches;
 use logmill_state::views::keyed_state::SharedKeyedState;
 use logmill_state::{Append, Commit};
 use logmill_wire::DeployRequest;
@@ -166,7 +165,7 @@ impl Deployments {
         state: &SharedKeyedState,
     ) -> Result<(), Error> {
         let deletions: Vec<Record> = state.read().deletions(source).collect();
-        for batch in batches(deletions)? {
+        for batch in RecordBatch::pack(deletions)? {
             let appends = vec![Append::new(partition, batch)];
             let class = CommitClass::Housekeeping;
             self.db.commit(Commit { appends, class, ..Commit::default() }).await?;

@@ -13,9 +13,10 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use logmill_model::{CommitClass, FailureReason, LaneId, PartitionId, Record, TopicId};
+use logmill_model::{
+    CommitClass, FailureReason, LaneId, PartitionId, Record, RecordBatch, TopicId,
+};
 use logmill_state::internal::StateRecord;
-use logmill_state::views::batches::batches;
 use logmill_state::{Append, Commit, Committed, Rejection};
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
@@ -190,6 +191,6 @@ impl Lane {
 
 fn appends(partition: Option<PartitionId>, records: impl Iterator<Item = Record>) -> Vec<Append> {
     let Some(partition) = partition else { return Vec::new() };
-    let batches = batches(records).expect("a key and its value fit a batch");
+    let batches = RecordBatch::pack(records).expect("a key and its value fit a batch");
     batches.into_iter().map(|batch| Append::new(partition, batch)).collect()
 }

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use logmill_model::{
     BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HttpOutput,
-    Output, OutputGrant, OutputSources, PartitionId, Record, Timestamp, TopicName, limits,
-    partition_of_key,
+    Output, OutputGrant, OutputSources, PartitionId, Record, RecordBatch, Timestamp, TopicName,
+    limits, partition_of_key,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::ScheduleRecord;
 use logmill_state::schedule_ids::ScheduleIds;
-use logmill_state::views::batches::batches;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::Failure;
 
@@ -323,7 +322,7 @@ impl BatchAccumulator {
     pub(crate) fn into_appends(self, ids: &ScheduleIds) -> impl Iterator<Item = Append> {
         let delayed =
             self.delayed.iter().map(|(schedule, record)| schedule.encode(ids.next(), record));
-        let delayed = batches(delayed).expect("a checked record fits a batch");
+        let delayed = RecordBatch::pack(delayed).expect("a checked record fits a batch");
         let delayed = delayed.into_iter().map(|batch| Append::new(PartitionId::SCHEDULES, batch));
         let appends = self.batches.into_iter().map(|output| {
             let batch = output.records.seal();

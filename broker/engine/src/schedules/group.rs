@@ -12,7 +12,6 @@ use logmill_model::{
 use logmill_state::database::Database;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::schedule_ids::{Lock, Locks};
-use logmill_state::views::batches::batches;
 use logmill_state::{Append, Commit};
 
 use crate::Error;
@@ -94,7 +93,7 @@ impl Group {
         let mut produced = Vec::new();
         let mut others = Vec::new();
         for ((hops, partition), records) in parts {
-            let batches = batches(records)?.into_iter();
+            let batches = RecordBatch::pack(records)?.into_iter();
             match hops {
                 0 => produced.extend(batches.map(|batch| Produce::new(partition, batch))),
                 // Module outputs bypass routers.

@@ -142,3 +142,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn records_too_large_for_one_batch_go_to_several_in_order() {
+    let record = |byte| Record { value: Some(vec![byte; 900_000].into()), ..Record::default() };
+    let batches = RecordBatch::pack((0..5).map(record)).unwrap();
+    let counts: Vec<u32> = batches.iter().map(RecordBatch::record_count).collect();
+    assert_eq!(counts, [2, 2, 1]);
+    let mut first = Vec::new();
+    for batch in &batches {
+        let records = batch.plain().unwrap();
+        first.extend(records.iter().map(|record| record.value.unwrap()[0]));
+    }
+    assert_eq!(first, [0, 1, 2, 3, 4]);
+}

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{Offset, PartitionId, Record, RecordRef};
+use logmill_model::{Offset, PartitionId, Record, RecordBatch, RecordRef};
 use logmill_wire::DeadLetterStatus;
 
-use super::batches::batches;
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
 use crate::limits::{DEAD_LETTER_BLOCKS_MAX, EXPIRED_MAX};
@@ -92,7 +91,7 @@ impl ViewCopy<DeadLetterIndex> {
             DeadLettersRecord { partition, block, marks: Some(marks) }.encode()
         };
         let records: Vec<Record> = changed.into_iter().map(record).collect();
-        let batches = batches(records)?.into_iter();
+        let batches = RecordBatch::pack(records)?.into_iter();
         let appends = batches.map(|batch| Append::new(PartitionId::DEAD_LETTERS, batch)).collect();
         let precondition =
             Precondition::EndOffset { partition: PartitionId::DEAD_LETTERS, end: self.end() };

@@ -20,7 +20,6 @@ use logmill_model::{ClusterId, Offset, PartitionId, Record, RecordBatch, RecordR
 use crate::Error;
 use crate::internal::CatalogRecord;
 use crate::views::Views;
-use crate::views::batches::batches;
 
 pub use layout::{PartitionSnapshot, Snapshot};
 
@@ -118,7 +117,7 @@ async fn capture_partition(
         },
         None => None,
     };
-    Ok(Some(PartitionSnapshot { partition, newest, next, batches: batches(records)? }))
+    Ok(Some(PartitionSnapshot { partition, newest, next, batches: RecordBatch::pack(records)? }))
 }
 
 /// Replaces the previous snapshot.

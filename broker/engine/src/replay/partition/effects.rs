@@ -8,7 +8,6 @@ use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, ReplayProgressRecord, ReplaysRecord,
 };
-use logmill_state::views::batches::batches;
 use logmill_state::views::replays::revision_precondition;
 use logmill_state::{Append, Commit, Rejection};
 use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
@@ -126,7 +125,7 @@ impl PartitionReplay<'_> {
             false => CommitClass::Produce,
         };
         let append = |partition: PartitionId| move |batch| Append::new(partition, batch);
-        appends.extend(batches(records)?.into_iter().map(append(PartitionId::REPLAYS)));
+        appends.extend(RecordBatch::pack(records)?.into_iter().map(append(PartitionId::REPLAYS)));
         let mut preconditions =
             vec![revision_precondition(job.id, source, self.durable.as_deref())];
         let deployment = job.record.deployment;
@@ -153,7 +152,8 @@ impl PartitionReplay<'_> {
         let claims = self.runner.store.take_claims().zip(PartitionId::claims_of(deployment));
         let claims_at = appends.len();
         if let Some((claims, partition)) = &claims {
-            appends.extend(batches(claims.records())?.into_iter().map(append(*partition)));
+            appends
+                .extend(RecordBatch::pack(claims.records())?.into_iter().map(append(*partition)));
         }
         let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {

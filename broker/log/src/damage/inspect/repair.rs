@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use logmill_model::internal::SegmentsRecord;
-use logmill_model::{BatchBuilder, Compression, Csn, Envelope, Offset, PartitionId, RecordBatch};
+use logmill_model::{Compression, Csn, Envelope, Offset, PartitionId, RecordBatch};
 
 use super::dump::read_header;
 use super::expect::expect_all;
@@ -64,8 +63,11 @@ fn record(opened: Opened, corruptions: &[Corruption]) -> Result<(), Error> {
     let Opened { log, mut journal, recovered, .. } = opened;
     let mut csn = recovered.last_csn;
     let mut end = log.end_offset(PartitionId::SEGMENTS);
-    for batch in batches(corruptions.iter().map(|corruption| log.accepted().record_of(corruption)))
-    {
+    let records =
+        corruptions.iter().map(|corruption| log.accepted().record_of(corruption).encode());
+    let batches =
+        RecordBatch::pack(records).expect("the lost ranges of one corruption fit into a batch");
+    for batch in batches {
         csn = csn.next();
         let stored = stored(batch, end, csn, &recovered);
         end = stored.envelope.end_offset();
@@ -74,22 +76,6 @@ fn record(opened: Opened, corruptions: &[Corruption]) -> Result<(), Error> {
         let _ = journal.append(entry, Box::new(|_| {}));
     }
     journal.close()
-}
-
-/// The records, in as few batches as possible.
-fn batches(records: impl Iterator<Item = SegmentsRecord>) -> Vec<RecordBatch> {
-    let mut batches = Vec::new();
-    let mut builder = BatchBuilder::default();
-    for record in records.map(|record| record.encode()) {
-        if builder.push(&record).is_err() {
-            batches.push(std::mem::take(&mut builder).seal());
-            builder.push(&record).expect("the lost ranges of one corruption fit into a batch");
-        }
-    }
-    if !builder.is_empty() {
-        batches.push(builder.seal());
-    }
-    batches
 }
 
 fn stored(batch: RecordBatch, base: Offset, csn: Csn, recovered: &crate::Recovered) -> StoredBatch {
