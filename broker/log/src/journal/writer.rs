@@ -63,31 +63,20 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(start: Start) -> Self {
-        let Start {
-            storage,
-            settings,
-            visible,
-            identity,
-            current,
-            newest,
-            proven,
-            preallocator,
-            lock,
-        } = start;
         Self {
             queue: Arc::new(Queue::new()),
-            tail: TailRing::new(settings.tail_bytes),
-            storage,
-            settings,
-            visible,
-            identity,
-            current,
-            newest,
-            proven,
+            tail: TailRing::new(start.settings.tail_bytes),
+            storage: start.storage,
+            settings: start.settings,
+            visible: start.visible,
+            identity: start.identity,
+            current: start.current,
+            newest: start.newest,
+            proven: start.proven,
             in_flight: VecDeque::new(),
             group: Group::default(),
-            preallocator,
-            _lock: lock,
+            preallocator: start.preallocator,
+            _lock: start.lock,
         }
     }
 
@@ -231,7 +220,7 @@ impl Writer {
             let bytes = u32::try_from(entry.table.entry_bytes().0);
             let location = EntryLocation::new(*position, bytes.expect("at most COMMIT_BYTES_MAX"));
             for append in std::mem::take(&mut entry.appends) {
-                self.current.add(append.partition, location, &append.envelope);
+                self.current.index.add(append.partition, location, &append.envelope);
                 let partition = self.visible.partition_or_new(append.partition);
                 self.tail.push(partition, &self.current.log_file, location, append);
             }

@@ -170,7 +170,7 @@ fn publish_copy(
             let what = format!("{partition} ends at offset {end}, but a batch begins at {base}");
             return Err(Error::corrupt(&current.log_file.path, u64::from(location.position), what));
         }
-        current.add(*partition, location, envelope);
+        current.index.add(*partition, location, envelope);
         state.push_uncached(&current.log_file, location, envelope);
     }
     Ok(())

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{Envelope, PartitionId};
-
-use crate::files::{EntryLocation, IndexBuilder, LogFile, Seal, index_file};
+use crate::files::{IndexBuilder, LogFile, Seal, index_file};
 use crate::format::{FileHeader, Newest, SealReason};
 use crate::journal::active_file::ActiveFile;
 use crate::read::VisibleLog;
@@ -15,7 +13,8 @@ pub(crate) struct Current {
     pub(crate) file: ActiveFile,
     /// The read-side handle to the same file.
     pub(crate) log_file: Arc<LogFile>,
-    index: IndexBuilder,
+    /// The batches of its durable entries.
+    pub(crate) index: IndexBuilder,
     /// The commit before its first.
     before: Newest,
 }
@@ -26,16 +25,6 @@ impl Current {
         let log_file = visible.files.add(file.path(), *file.header());
         visible.sealed.set_active(&log_file);
         Self { file, log_file, index: IndexBuilder::default(), before }
-    }
-
-    /// Adds a batch of a durable entry.
-    pub(crate) fn add(
-        &mut self,
-        partition: PartitionId,
-        entry: EntryLocation,
-        envelope: &Envelope,
-    ) {
-        self.index.add(partition, entry, envelope);
     }
 
     /// Writes the index and switches readers to it. The seal must be durable.
