@@ -8,6 +8,7 @@ mod stored;
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
@@ -112,15 +113,18 @@ impl ModuleLimits {
 }
 
 /// The policy for a record that a router returns no output for, or that no binding matches.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unrouted {
     /// Keep the record in the topic that it was produced to.
     #[default]
+    #[display("keep")]
     Keep,
     /// Reject the whole batch, reporting the record's index.
+    #[display("refuse")]
     Refuse,
     /// Copy the record to this topic.
+    #[display("copy to {_0}")]
     Alternate(TopicName),
 }
 
@@ -130,16 +134,6 @@ impl Unrouted {
         match self {
             Self::Alternate(topic) => Some(topic),
             Self::Keep | Self::Refuse => None,
-        }
-    }
-}
-
-impl fmt::Display for Unrouted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Keep => f.write_str("keep"),
-            Self::Refuse => f.write_str("refuse"),
-            Self::Alternate(topic) => write!(f, "copy to {topic}"),
         }
     }
 }

@@ -57,7 +57,7 @@ struct Shared {
 }
 
 /// The memory accounts of all clients.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Ledger {
     total: usize,
     used: usize,
@@ -86,16 +86,7 @@ struct Incoming {
 impl Memory {
     /// Creates a pool of `total` bytes, with at most `client_max` per client.
     pub(crate) fn new(total: usize, client_max: usize) -> Self {
-        let ledger = Ledger {
-            total,
-            used: 0,
-            client_max,
-            held: HashMap::new(),
-            by_address: HashMap::new(),
-            frames: BTreeMap::new(),
-            is_reserve_taken: false,
-            last: 0,
-        };
+        let ledger = Ledger { total, client_max, ..Ledger::default() };
         Self(Arc::new(Shared { ledger: Mutex::new(ledger), freed: Notify::new() }))
     }
 

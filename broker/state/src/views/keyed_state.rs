@@ -89,18 +89,12 @@ impl View for KeyedStates {
 }
 
 /// The state of a lane, shared between the lane and its readers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SharedKeyedState {
     /// Locked only for a lookup, a page, or the changes of a run.
     state: RwLock<KeyedState>,
     /// The revision of the lane's cursor that the state belongs to.
     revision: watch::Sender<u64>,
-}
-
-impl Default for SharedKeyedState {
-    fn default() -> Self {
-        Self { state: RwLock::default(), revision: watch::Sender::new(0) }
-    }
 }
 
 impl SharedKeyedState {

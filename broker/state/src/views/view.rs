@@ -1,7 +1,7 @@
 //! The interface of views, and their durable copies.
 
 use std::collections::BTreeSet;
-use std::ops::{Deref, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use logmill_log::Log;
@@ -96,8 +96,9 @@ pub enum Halted {
 }
 
 /// A view as of an end of its topic.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, derive_more::Deref)]
 pub struct ViewCopy<V> {
+    #[deref]
     view: V,
     end: Offset,
 }
@@ -113,14 +114,6 @@ impl<V> ViewCopy<V> {
 impl<V> ViewCopy<V> {
     pub(crate) fn view_mut(&mut self) -> &mut V {
         &mut self.view
-    }
-}
-
-impl<V> Deref for ViewCopy<V> {
-    type Target = V;
-
-    fn deref(&self) -> &V {
-        &self.view
     }
 }
 
