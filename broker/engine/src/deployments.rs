@@ -131,9 +131,7 @@ impl Deployments {
             return self.keep_version(name, plan).await;
         }
         cleanup::confirm_replacement(request, &plan)?;
-        if let Some(running) = self.supervisor.get(name) {
-            running.stop_lanes().await;
-        }
+        self.supervisor.stop_lanes(name).await;
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
         let deployed = match prepared.await {
@@ -299,9 +297,7 @@ impl Deployments {
 
     async fn apply_delete(&self, name: &DeploymentName) -> Result<(), Error> {
         let _control = self.supervisor.control.lock(name).await;
-        if let Some(running) = self.supervisor.get(name) {
-            running.stop_lanes().await;
-        }
+        self.supervisor.stop_lanes(name).await;
         let deleted = self
             .db
             .change_catalog(|catalog| {
@@ -333,6 +329,18 @@ impl Deployments {
             Err(_) => self.supervisor.activate(name).await,
         }
         deleted.map(drop)
+    }
+
+    /// Locks a deployment and runs `change` while its lanes are stopped.
+    async fn while_stopped<T>(&self, name: &DeploymentName, change: impl Future<Output = T>) -> T {
+        let _control = self.supervisor.control.lock(name).await;
+        self.supervisor.stop_lanes(name).await;
+        let result = change.await;
+        // Restart the stopped lanes even after an error.
+        if self.db.views.catalog().deployment(name).is_some() {
+            self.supervisor.activate(name).await;
+        }
+        result
     }
 
     /// Checks that a deployment belongs here: it exists, or one of its topics does.

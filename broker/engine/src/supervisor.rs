@@ -149,6 +149,13 @@ impl Supervisor {
         }
     }
 
+    /// Stops a deployment's lanes until it is activated. The caller holds its lock.
+    pub(crate) async fn stop_lanes(&self, name: &DeploymentName) {
+        if let Some(deployment) = self.get(name) {
+            deployment.stop_lanes().await;
+        }
+    }
+
     /// Restarts a deployment's lanes so that they reload their claims. The caller holds its lock.
     pub(crate) async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };

@@ -37,20 +37,8 @@ impl Deployments {
     ) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
-        run_to_completion(async move { this.apply_skip_lost(&name).await }).await
-    }
-
-    async fn apply_skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
-        let _control = self.supervisor.control.lock(name).await;
-        if let Some(running) = self.supervisor.get(name) {
-            running.stop_lanes().await;
-        }
-        let skipped = self.skip_all(name).await;
-        // Restart the stopped lanes even after an error.
-        if self.db.views.catalog().deployment(name).is_some() {
-            self.supervisor.activate(name).await;
-        }
-        skipped
+        run_to_completion(async move { this.while_stopped(&name, this.skip_all(&name)).await })
+            .await
     }
 
     /// Moves all lost lanes, as many in one commit as fit.

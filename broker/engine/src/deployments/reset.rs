@@ -32,21 +32,10 @@ impl Deployments {
     /// others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let this = self.clone();
-        run_to_completion(async move { this.apply_reset(&request).await }).await
-    }
-
-    async fn apply_reset(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
-        let name = &request.name;
-        let _control = self.supervisor.control.lock(name).await;
-        if let Some(running) = self.supervisor.get(name) {
-            running.stop_lanes().await;
-        }
-        let moved = self.move_lanes(request).await;
-        // Restart the stopped lanes even after an error.
-        if self.db.views.catalog().deployment(name).is_some() {
-            self.supervisor.activate(name).await;
-        }
-        moved
+        run_to_completion(async move {
+            this.while_stopped(&request.name, this.move_lanes(&request)).await
+        })
+        .await
     }
 
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {

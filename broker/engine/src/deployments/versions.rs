@@ -111,9 +111,7 @@ impl Deployments {
             );
             return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
         }
-        if let Some(running) = self.supervisor.get(name) {
-            running.stop_lanes().await;
-        }
+        self.supervisor.stop_lanes(name).await;
         let change = |catalog: &CatalogCopy| self.plan_rollback(name, to, catalog);
         let deployed = match self.prepare_version(name, target, None, confirmed).await {
             Ok(()) => self.db.change_catalog(change).await,
