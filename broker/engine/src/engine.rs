@@ -341,8 +341,7 @@ impl Engine {
         self.0.stop.token().cancel();
         self.0.background.wait().await;
         self.0.snapshot_task.save().await;
-        self.0.supervisor.workers.pool.close();
-        self.0.supervisor.workers.front_pool.close();
+        self.0.supervisor.workers.close();
         self.0.supervisor.lane_services().in_flight.remove();
         self.0.db.sequencer.close().await
     }

@@ -28,13 +28,18 @@ impl Workers {
             instances: Arc::new(Semaphore::new(instances_mib_max())),
         })
     }
+
+    /// Stops the threads of both pools.
+    pub(crate) fn close(&self) {
+        self.pool.close();
+        self.front_pool.close();
+    }
 }
 
 impl Drop for Workers {
     /// Stops the threads even if the engine's startup failed or its shutdown timed out.
     fn drop(&mut self) {
-        self.pool.close();
-        self.front_pool.close();
+        self.close();
     }
 }
 
