@@ -4,7 +4,7 @@ use bytes::Buf as _;
 use logmill_client::{DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, World};
 use logmill_model::OutputGrant;
 use logmill_tests::kafka::{Api, Connection, fields};
-use logmill_tests::{Broker, Connector, Setup, guest, record, sqs};
+use logmill_tests::{Broker, Connector, Setup, guest, http, record, sqs};
 use logmill_wire::{DeployRequest, ReplayRequest};
 use serde_json::json;
 
@@ -217,4 +217,66 @@ async fn listing_dead_letters_omits_foreign_topics() {
     let listed = tenant.run("dlq ls").await.ok();
     assert!(listed.stdout.contains("a.jobs.dlq") && !listed.stdout.contains("foreign"), "{listed}");
     assert!(listed.stderr.contains("foreign is omitted"), "{listed}");
+}
+
+/// Produces to `a.in` over HTTP, and expects an error with this code that names nothing of tenant `b`.
+async fn rejection(client: &Connector, value: &str, code: ErrorCode) -> String {
+    let bearer = format!("Bearer {}", client.token());
+    let headers = [("authorization", bearer.as_str())];
+    let body = http(client, "POST /topics/a.in/records", &headers, value.as_bytes()).await.body;
+    assert!(body.contains(code.name()) && !body.contains("b."), "{body}");
+    body
+}
+
+#[tokio::test]
+async fn a_producer_does_not_learn_the_foreign_topics_and_bindings_on_its_route() {
+    let broker = Broker::start(PROGRAM).await;
+    let producer = broker.with_token("ap", "--allow produce --topic a.*").await;
+    broker.run("binding create b.hidden --on a.in --to b.secret").await.ok();
+    broker.produce("a.in", &["first"]).await;
+
+    broker
+        .run("binding create b.strict --on b.secret --to b.x --pattern x --unrouted refuse")
+        .await
+        .ok();
+    assert!(rejection(&producer, "v", ErrorCode::RouterRejected).await.contains("unrouted"));
+    broker.run("produce a.in v").await.rejected(1, "b.strict");
+    broker.run("binding delete b.strict --yes").await.ok();
+
+    broker.run("topic alter b.secret --retention-bytes 1 --on-full reject --yes").await.ok();
+    assert!(!rejection(&producer, "v", ErrorCode::TopicFull).await.contains("bytes"));
+
+    broker.run("module pause b.hidden").await.ok();
+    rejection(&producer, "v", ErrorCode::RouterNotReady).await;
+}
+
+#[tokio::test]
+async fn a_producer_gets_the_message_of_a_foreign_router_but_not_its_outputs() {
+    let broker = Broker::start(PROGRAM).await;
+    let producer = broker.with_token("ap", "--allow produce --topic a.*").await;
+    let module = guest("scripted").await;
+    broker.deploy("b.rt", World::Router, &module, "--on a.in --out b.routed").await;
+    broker.running("b.rt").await;
+    let code = ErrorCode::RouterRejected;
+    assert!(rejection(&producer, "1 to x", code).await.contains("not-granted"));
+    assert!(rejection(&producer, "2 fail", code).await.contains("scripted"));
+
+    broker.deploy("b.rt", World::Router, &module, "--out a.routed").await;
+    broker.running("b.rt").await;
+    producer.logmill(&["produce", "a.in", "3 to x"]).await.rejected(1, "granted topics: a.routed");
+}
+
+#[tokio::test]
+async fn a_topic_in_use_names_only_visible_deployments() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    let module = guest("scripted").await;
+    broker.deploy("b.m", World::Consumer, &module, "--on a.in --out b.out --order key").await;
+    let denied = tenant.run("topic delete a.in --yes").await.rejected(1, "cannot access");
+    assert!(!denied.stderr.contains("b.m"), "{denied}");
+
+    tenant.deploy("a.m", World::Consumer, &module, "--on a.in --order key").await;
+    tenant.run("topic delete a.in --yes").await.rejected(1, "deployment a.m");
+    let denied = tenant.run("topic alter a.in --partitions 9").await.rejected(1, "a.m, some that");
+    assert!(!denied.stderr.contains("b.m"), "{denied}");
 }

@@ -276,9 +276,14 @@ impl Context {
         self.caller.count(operation, authorized.and_then(|()| find()))
     }
 
-    /// Converts an error. A missing name may be in another shard.
+    /// Converts an error. A missing name may be in another shard, and other tenants' names are removed.
     pub(crate) fn fault(&self, error: Error) -> Fault {
-        self.engine().redirect(error).into()
+        let redacted = self.redacted_text(&error);
+        let fault = Fault::from(self.engine().redirect(error));
+        match redacted {
+            Some(text) => Fault { text: Fault::new(fault.code, text).text, ..fault },
+            None => fault,
+        }
     }
 
     /// Returns a result once it is certain that this broker still owned the shard, so no read is stale.

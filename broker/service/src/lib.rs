@@ -20,6 +20,7 @@ mod memory;
 pub mod metrics;
 mod permission;
 mod quota;
+mod redaction;
 mod service;
 mod shard;
 

@@ -1,6 +1,6 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
-use logmill_model::{DeploymentName, HttpOutput, ResourceKind, Right, TopicName};
+use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{ReplayBaseline, ops};
 use serde_json::json;
 
@@ -20,14 +20,9 @@ impl Handler for ops::Trace {
             cx.engine().traces().trace(&self.topic, self.partition, self.offset).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
         trace.sources.retain(|source| source.topic.parse().as_ref().map_or(true, sees));
-        let is_granted = |name: &DeploymentName| {
-            let allows =
-                |right| cx.principal().allows_name(right, ResourceKind::Deployment, name.as_str());
-            Right::ALL.into_iter().any(allows)
-        };
-        trace.sources.retain(|source| is_granted(&source.deployment));
-        trace.attempts.retain(|attempt| is_granted(&attempt.deployment));
-        trace.waiting.retain(|waiting| is_granted(&waiting.deployment));
+        trace.sources.retain(|source| cx.is_granted(&source.deployment));
+        trace.attempts.retain(|attempt| cx.is_granted(&attempt.deployment));
+        trace.waiting.retain(|waiting| cx.is_granted(&waiting.deployment));
         for attempt in &mut trace.attempts {
             attempt.outputs.retain(|output| output.topic.as_ref().is_none_or(sees));
             // A URL may hold credentials.

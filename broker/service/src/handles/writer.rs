@@ -124,8 +124,9 @@ impl TopicWriter {
             .await
             .map_err(|error| cx.fault(error))?;
         Ok(async move {
-            let acks =
-                durable.await.map_err(|error| cx.engine().redirect_if_moved(&topic, error))?;
+            let acks = durable
+                .await
+                .map_err(|error| cx.fault(cx.engine().redirect_if_moved(&topic, error)))?;
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             Ok(acks)
         })

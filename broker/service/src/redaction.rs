@@ -1,0 +1,112 @@
+//! Removes the topics and deployments that a caller may not see from errors. A request reaches them
+//! without naming them: its records are routed to other topics, and other tenants use its topics.
+
+use logmill_engine::Error;
+use logmill_model::{DeploymentName, FailureReason, ResourceKind, Right, TopicName};
+
+use crate::caller::Context;
+
+impl Context {
+    /// Whether the caller has any right on a deployment's name.
+    pub(crate) fn is_granted(&self, name: &DeploymentName) -> bool {
+        let allows =
+            |right| self.principal().allows_name(right, ResourceKind::Deployment, name.as_str());
+        Right::ALL.into_iter().any(allows)
+    }
+
+    /// Whether an error must not name a deployment. The topics of a deleted one are unknown.
+    fn hides(&self, name: &DeploymentName) -> bool {
+        let topics = self.engine().deployments().topics_of(name);
+        let sees_all = topics.iter().all(|topic| self.principal().sees(topic));
+        !self.principal().is_administrator()
+            && (topics.is_empty() || !sees_all || !self.is_granted(name))
+    }
+
+    /// Describes the effect of adding partitions on the consumers of a topic, if there is any.
+    pub(crate) fn remapping(&self, topic: &TopicName, partitions: u32) -> Option<String> {
+        self.engine().topics().remapping(topic, partitions, |name| !self.hides(name))
+    }
+
+    /// The message that replaces that of an error; None if the caller may read the original.
+    pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
+        match error {
+            Error::TopicFull { topic, .. } => (!self.principal().sees(topic)).then(|| {
+                "topic full: the records are routed to a topic that is full; produce again later, or ask an administrator to raise its limit".to_owned()
+            }),
+            Error::TopicInUse { topic, deployment } => self.hides(deployment).then(|| {
+                format!("topic {topic} is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first")
+            }),
+            Error::KeysRemapped { topic, .. } => {
+                let consequence = self.remapping(topic, u32::MAX);
+                let consequence = consequence.unwrap_or_else(|| format!("remap the keys of topic {topic}"));
+                Some(Error::KeysRemapped { topic: topic.clone(), consequence }.to_string())
+            }
+            Error::RouterNotReady { deployment, .. } => self.hides(deployment).then(|| {
+                "router not ready: a router or binding that this token cannot access is not running; try again later, or ask an administrator".to_owned()
+            }),
+            Error::RouterRejected { deployment, index, reason, detail } => {
+                // Routers run only on the producer's topic, so a module's own error is meant for it.
+                let is_from_module = reason.as_str() == FailureReason::Error.as_str();
+                let detail = if is_from_module { detail.as_str() } else { "ask an administrator for details" };
+                self.hides(deployment).then(|| {
+                    format!("a router or binding rejected record {index}: {reason}: {detail}")
+                })
+            }
+            // These name only what the request names, or what it was authorized for.
+            Error::NoStore
+            | Error::NoCluster
+            | Error::OtherShard { .. }
+            | Error::NameTaken { .. }
+            | Error::ShardTimeout(_)
+            | Error::MoveRejected { .. }
+            | Error::ShardNumber { .. }
+            | Error::NoFirstShard
+            | Error::UnknownTopic(_)
+            | Error::TopicExists(_)
+            | Error::PartitionCount { .. }
+            | Error::FewerPartitions { .. }
+            | Error::UnknownPartition { .. }
+            | Error::Invalid(_)
+            | Error::OffsetOutOfRange { .. }
+            | Error::Member(_)
+            | Error::AmbiguousOffset { .. }
+            | Error::UnknownGroup(_)
+            | Error::GroupInUse(_)
+            | Error::Forbidden { .. }
+            | Error::QuotaExceeded { .. }
+            | Error::InvalidParameter(_)
+            | Error::ConfirmationRequired { .. }
+            | Error::TokenRejected(_)
+            | Error::Secret(_)
+            | Error::UnknownDeployment(_)
+            | Error::UnknownModule(_)
+            | Error::ModuleRejected(_)
+            | Error::DeploymentRejected(_)
+            | Error::ResetRejected { .. }
+            | Error::QueueRejected(_)
+            | Error::ReplayRejected(_)
+            | Error::LettersRejected(_)
+            | Error::LettersFull
+            | Error::ScheduleRejected(_)
+            | Error::Backup(_)
+            | Error::FilterNotReady { .. }
+            | Error::FilterUnusable { .. }
+            | Error::BadExpression(_)
+            | Error::TooSlow { .. }
+            | Error::FilterFailed { .. }
+            | Error::Unreadable { .. }
+            | Error::Rejected(_)
+            | Error::DiskFull
+            | Error::CorruptRange(_)
+            | Error::Corrupt(_)
+            | Error::Quarantined(_)
+            | Error::Unknown
+            | Error::Panicked(_)
+            | Error::ShuttingDown
+            | Error::UnreadableState { .. }
+            | Error::Log(_)
+            | Error::Wasm(_)
+            | Error::Io { .. } => None,
+        }
+    }
+}
