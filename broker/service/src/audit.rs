@@ -69,10 +69,15 @@ impl Audit {
         tokio::spawn(async move { self.write(Some(&self.entry), CommitClass::Produce).await });
     }
 
+    /// Adds parameters at the start of the detail, whose end may be truncated.
+    pub(crate) fn prepend_detail(&mut self, parameters: &str) {
+        let detail = format!("{parameters} {}", self.entry.detail);
+        self.entry.detail =
+            detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)].trim_end().to_owned();
+    }
+
     /// Orders the entry before the change, without waiting for the disk.
-    pub(crate) async fn begin(&mut self, mut detail: String) -> Result<()> {
-        detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        self.entry.detail = detail;
+    pub(crate) async fn begin(&self) -> Result<()> {
         let record = AuditRecord { id: self.id, entry: Some(self.entry.clone()) };
         drop(self.shard.engine.audit().append(&record, CommitClass::Housekeeping).await?);
         Ok(())

@@ -35,6 +35,11 @@ pub trait Handler: Operation {
         String::new()
     }
 
+    /// Parameters that are known only from its response, such as a version. They precede the others.
+    fn resolved_detail(_response: &Self::Response) -> Option<String> {
+        None
+    }
+
     /// The bytes of records that it stores without producing them. They count toward the token's quota.
     fn stored_bytes(&self) -> Option<usize> {
         None
@@ -357,7 +362,7 @@ impl Context {
             result
         });
         match audit {
-            Some((audit, detail)) => Box::pin(run_audited(work, audit, detail)),
+            Some((audit, detail)) => Box::pin(run_audited(work, audit, detail, O::resolved_detail)),
             None if O::COST == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
             None => work,
         }
@@ -369,10 +374,15 @@ async fn run_audited<T: Send + 'static>(
     work: Work<T>,
     mut audit: Audit,
     detail: String,
+    resolved_detail: fn(&T) -> Option<String>,
 ) -> Result<T> {
     let task = tokio::spawn(async move {
-        audit.begin(detail).await?;
+        audit.prepend_detail(&detail);
+        audit.begin().await?;
         let result = work.await;
+        if let Some(resolved) = result.as_ref().ok().and_then(resolved_detail) {
+            audit.prepend_detail(&resolved);
+        }
         audit.finish(result.as_ref().err().map(|fault| fault.code)).await;
         result
     });

@@ -210,3 +210,37 @@ async fn a_change_in_a_cluster_has_one_entry_in_the_shard_that_made_it() {
         ["operator topic.create ok", "operator topic.alter ok"]
     );
 }
+
+#[tokio::test]
+async fn entries_have_the_settings_of_built_in_deployments_but_not_the_values_of_conditions() {
+    let broker = Broker::start(PROGRAM).await;
+    for (line, expected) in [
+        (
+            "binding create b --on in --to out --pattern hunter2 --header key=hunter2 --where key=='hunter2'",
+            &["pattern=true", r#"headers=["key"]"#, "where=true", "version=1"][..],
+        ),
+        ("queue create q --on in --lease 7s", &["lease_ms=7000"][..]),
+        (
+            "webhook create w --on in --url http://127.0.0.1:9/hunter2 --allow-private --where key=='hunter2' --max-attempts 3",
+            &["allow_private=true", "where=true", "max_attempts=3"][..],
+        ),
+    ] {
+        broker.run(line).await.ok();
+        let detail = audit_entries(&broker).await.pop().unwrap().detail;
+        assert!(expected.iter().all(|parameter| detail.contains(parameter)), "{line}: {detail}");
+        assert!(!detail.contains("hunter2"), "{detail}");
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_is_logged_with_the_version_that_it_activated() {
+    let broker = Broker::start(PROGRAM).await;
+    let module = guest("scripted").await;
+    broker.deploy("m", World::Consumer, &module, "--on in").await;
+    broker.deploy("m", World::Consumer, &module, "--config tag=new").await;
+    broker.run("module rollback m").await.ok();
+    let entries = audit_entries(&broker).await;
+    let [_, deploy, rollback] = &entries[..] else { panic!("{entries:?}") };
+    assert!(deploy.detail.contains("config=true"), "{deploy:?}");
+    assert_eq!(rollback.detail, "version=1");
+}

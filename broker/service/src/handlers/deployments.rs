@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_engine::Error;
-use logmill_model::{DeploymentPatch, LimitsChange, ModuleDescription, Right};
+use logmill_model::{
+    BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, Right,
+};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
-use logmill_wire::{DeployRequest, ops};
-use serde_json::json;
+use logmill_wire::{CreateWebhook, DeployRequest, ops};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{Result, list, parameters, redact_topic};
@@ -41,6 +43,9 @@ impl Handler for ops::ModuleDeploy {
 
     fn detail(&self) -> String {
         let DeployRequest { world, digest, patch, paused, confirmed, .. } = &*self.0;
+        let built_in = patch.built_in.as_ref().map_or(Value::Null, built_in_parameters);
+        let config =
+            patch.config.is_some() || self.0.config_set.len() + self.0.config_unset.len() > 0;
         // The configuration and a webhook's URL may hold credentials.
         let mut patch = DeploymentPatch { config: None, built_in: None, ..patch.clone() };
         let secrets =
@@ -49,11 +54,31 @@ impl Handler for ops::ModuleDeploy {
         let flags =
             json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
-        parameters([json!({"world": world, "digest": digest}), flags, grants, json!(patch)])
+        let module = json!({"world": world, "digest": digest});
+        let config = json!({"config": config.then_some(true)});
+        parameters([module, flags, grants, built_in, config, json!(patch)])
+    }
+
+    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
+        Some(format!("version={}", deployed.version))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().deployments().deploy(cx.principal(), *self.0).await
+    }
+}
+
+/// Conditions are logged without their values, which are parts of the records that they select.
+fn built_in_parameters(built_in: &BuiltIn) -> Value {
+    match built_in {
+        BuiltIn::Queue { lease_ms } => json!({"lease_ms": lease_ms}),
+        BuiltIn::Binding(RecordConditions { pattern, headers, any, expression }) => {
+            let headers: Vec<_> = headers.iter().map(|(name, _)| name).collect();
+            json!({"pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some()})
+        }
+        BuiltIn::Webhook(webhook) => {
+            json!({"allow_private": webhook.allow_private, "filter": webhook.filter, "where": webhook.expression.is_some()})
+        }
     }
 }
 
@@ -138,6 +163,10 @@ impl Handler for ops::ModuleRollback {
 
     fn detail(&self) -> String {
         parameters([json!(self)])
+    }
+
+    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
+        ops::ModuleDeploy::resolved_detail(deployed)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -229,7 +258,12 @@ impl Handler for ops::WebhookCreate {
     }
 
     fn detail(&self) -> String {
-        parameters([json!({"on": self.0.on})])
+        let CreateWebhook { on, filter, expression, allow_private, .. } = &*self.0;
+        let CreateWebhook { from, max_attempts, backoff, order, .. } = &*self.0;
+        parameters([
+            json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
+            json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
+        ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

@@ -140,6 +140,10 @@ impl Handler for GroupDeleteOffsets {
         )
     }
 
+    fn detail(&self) -> String {
+        parameters([json!({"partitions": self.partitions})])
+    }
+
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().groups().delete(&self.group, Some(&self.partitions)).await
     }

@@ -52,7 +52,14 @@ impl Handler for ops::ReplayStart {
     }
 
     fn detail(&self) -> String {
-        parameters([json!({"mode": self.0.mode, "from": self.0.from})])
+        let mut request = self.0.clone();
+        // A candidate's configuration may hold credentials.
+        let candidate = request.deploy.take().map(|deploy| ops::ModuleDeploy(deploy).detail());
+        format!("{} {}", parameters([json!(request)]), candidate.unwrap_or_default())
+    }
+
+    fn resolved_detail(started: &Self::Response) -> Option<String> {
+        Some(format!("replay={}", started.replay))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

@@ -57,7 +57,7 @@ impl Handler for ops::CronCreate {
     }
 
     fn detail(&self) -> String {
-        format!("{} at {}", self.0.name, self.0.expression)
+        format!("{} at {} {}", self.0.name, self.0.expression, self.0.timezone)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {

@@ -14,7 +14,10 @@ impl Handler for ops::TopicCreate {
     }
 
     fn detail(&self) -> String {
-        parameters([json!({"partitions": self.partitions}), json!(self.policy)])
+        parameters([
+            json!({"partitions": self.partitions, "shard": self.shard}),
+            json!(self.policy),
+        ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -28,7 +31,11 @@ impl Handler for ops::TopicAlter {
     }
 
     fn detail(&self) -> String {
-        parameters([json!({"partitions": self.partitions}), json!(self.change)])
+        let confirmed = (self.confirmed || self.accepts_moved_keys).then_some(true);
+        parameters([
+            json!({"partitions": self.partitions, "confirmed": confirmed}),
+            json!(self.change),
+        ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
