@@ -28,6 +28,31 @@ async fn health_readiness_and_metrics_are_served_over_http() {
 }
 
 #[tokio::test]
+async fn the_series_of_each_protocol_start_at_zero() {
+    let broker = Broker::start(PROGRAM).await;
+    let metrics = scrape(&broker).await;
+    for protocol in ["quic", "http", "kafka", "sqs"] {
+        for name in ["received_records_total", "sent_records_total", "ack_seconds_count"] {
+            let series = format!("logmill_{name}{{protocol=\"{protocol}\"}} 0");
+            assert!(metrics.lines().any(|line| line == series), "no {series} in {metrics}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_metric_has_a_help_text() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("binding create big --on in --to out --where value.price>800").await.ok();
+    broker.produce("in", &["{}"]).await;
+    let metrics = scrape(&broker).await;
+    assert!(metrics.contains("# TYPE logmill_expression_failures_total "), "{metrics}");
+    for line in metrics.lines().filter(|line| line.starts_with("# TYPE ")) {
+        let name = line.split(' ').nth(2).unwrap();
+        assert!(metrics.contains(&format!("# HELP {name} ")), "{name} has no help text");
+    }
+}
+
+#[tokio::test]
 async fn series_with_names_need_the_right_to_consume_all_topics() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create hidden.q --on hidden.in").await.ok();

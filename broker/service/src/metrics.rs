@@ -3,7 +3,7 @@
 //! registry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use logmill_engine::Engine;
@@ -51,6 +51,10 @@ const CLEANER_BACKLOG: &str = "logmill_cleaner_backlog_bytes";
 const DISK_FREE_BYTES: &str = "logmill_disk_free_bytes";
 const DISK_LEVEL: &str = "logmill_disk_level";
 
+const DROPPED_SPANS: &str = "logmill_dropped_spans_total";
+const DUPLICATE_BATCHES: &str = "logmill_duplicate_batches_total";
+const DELAYED_DELIVERED: &str = "logmill_delayed_delivered_total";
+
 const RUNS: &str = "logmill_deployment_runs";
 const LAG_RECORDS: &str = "logmill_deployment_lag_records";
 const LAG_SECONDS: &str = "logmill_deployment_lag_seconds";
@@ -66,14 +70,20 @@ const SECONDS_BUCKETS: [f64; 18] = [
     1.0, 2.5, 10.0,
 ];
 
+static REGISTRY: LazyLock<Registry> = LazyLock::new(install);
+
+struct Registry {
+    handle: PrometheusHandle,
+    batches: [BatchMetrics; Protocol::ALL.len()],
+}
+
 /// The process's registry, installed by the first call. All servers of a process share it, since
 /// `metrics` has only one.
 pub fn registry() -> PrometheusHandle {
-    static REGISTRY: OnceLock<PrometheusHandle> = OnceLock::new();
-    REGISTRY.get_or_init(install).clone()
+    REGISTRY.handle.clone()
 }
 
-fn install() -> PrometheusHandle {
+fn install() -> Registry {
     let recorder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
         .expect("the list of buckets is not empty")
@@ -83,7 +93,11 @@ fn install() -> PrometheusHandle {
         tracing::warn!("another metrics recorder is installed; /metrics stays empty");
     }
     describe();
-    handle
+    // Series start at zero, because `rate()` misses the increase up to their first sample.
+    for name in [CONNECTIONS_TOTAL, DROPPED_SPANS, DUPLICATE_BATCHES, DELAYED_DELIVERED] {
+        counter!(name).increment(0);
+    }
+    Registry { handle, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
 
 fn describe() {
@@ -101,10 +115,13 @@ fn describe() {
     describe_counter!(SENT_RECORDS, "Records sent to subscribers.");
     describe_counter!(SENT_BYTES, Unit::Bytes, "Bytes of batches sent to subscribers.");
     describe_counter!(REQUESTS, "Requests, by operation, protocol and result.");
+    describe_counter!(DROPPED_SPANS, "Spans that the trace collector did not accept.");
     describe_counter!(
-        "logmill_dropped_spans_total",
-        "Spans that the trace collector did not accept."
+        DUPLICATE_BATCHES,
+        "Batches that a producer resent, and that were stored once."
     );
+    describe_counter!(DELAYED_DELIVERED, "Delayed records delivered to their topics.");
+    describe_counter!("logmill_expression_failures_total", "Failed expressions, by deployment.");
     describe_lanes();
     describe_counter!(FAULTS, "Errors sent to clients, by code.");
     describe_counter!(SYNCS, "Syncs of the journal; each covers all waiting commits.");
@@ -283,24 +300,24 @@ struct BatchMetrics {
     sent_bytes: Counter,
 }
 
+impl BatchMetrics {
+    fn register(protocol: Protocol) -> Self {
+        let counter = |name: &'static str| counter!(name, "protocol" => protocol.as_str());
+        Self {
+            received_frames: counter(RECEIVED_FRAMES),
+            received_bytes: counter(RECEIVED_BYTES),
+            received_records: counter(RECEIVED_RECORDS),
+            acked_frames: counter(ACKED_FRAMES),
+            ack_seconds: histogram!(ACK_SECONDS, "protocol" => protocol.as_str()),
+            sent_frames: counter(SENT_FRAMES),
+            sent_records: counter(SENT_RECORDS),
+            sent_bytes: counter(SENT_BYTES),
+        }
+    }
+}
+
 fn batch_metrics(protocol: Protocol) -> &'static BatchMetrics {
-    static ALL: LazyLock<[BatchMetrics; Protocol::ALL.len()]> = LazyLock::new(|| {
-        registry();
-        Protocol::ALL.map(|protocol| {
-            let counter = |name: &'static str| counter!(name, "protocol" => protocol.as_str());
-            BatchMetrics {
-                received_frames: counter(RECEIVED_FRAMES),
-                received_bytes: counter(RECEIVED_BYTES),
-                received_records: counter(RECEIVED_RECORDS),
-                acked_frames: counter(ACKED_FRAMES),
-                ack_seconds: histogram!(ACK_SECONDS, "protocol" => protocol.as_str()),
-                sent_frames: counter(SENT_FRAMES),
-                sent_records: counter(SENT_RECORDS),
-                sent_bytes: counter(SENT_BYTES),
-            }
-        })
-    });
-    &ALL[protocol as usize]
+    &REGISTRY.batches[protocol as usize]
 }
 
 /// Counts a valid batch.
