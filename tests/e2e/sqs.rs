@@ -1,10 +1,11 @@
-//! Unmodified Amazon SQS clients: boto3 and Celery.
+//! The SQS API, with raw requests and with unmodified clients: boto3 and Celery.
 
 use std::process::Stdio;
 
-use logmill_client::{DeploymentStatus, LaneState};
-use logmill_tests::{Broker, CommandResult, Setup, require_python, until};
-use serde_json::Value;
+use logmill_client::{DeploymentPatch, DeploymentStatus, LaneState};
+use logmill_tests::{Broker, CommandResult, Connector, Setup, require_python, sqs, until};
+use logmill_wire::{DeployRequest, ops};
+use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -15,6 +16,11 @@ async fn access(broker: &Broker, flags: &str) -> [String; 3] {
     let text = |name: &str| created[name].as_str().unwrap().to_owned();
     let url = format!("http://{}/sqs", broker.connection().http.as_ref().unwrap());
     [url, text("access_key"), text("secret_key")]
+}
+
+/// Sends a request that must succeed.
+async fn call(broker: &Connector, operation: &str, body: Value) -> Value {
+    sqs(broker, operation, &body).await.json::<Value>(200).remove(0)
 }
 
 async fn run(broker: &Broker, scenario: &str, flags: &str) {
@@ -61,12 +67,7 @@ async fn a_rejected_or_deleted_queue_leaves_nothing_for_a_new_queue_of_the_same_
 async fn receiving_does_not_resume_a_paused_queue_that_lost_messages() {
     let config = Some("retention_interval_ms = 20".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
-    assert_eq!(
-        logmill_tests::sqs(&broker, "CreateQueue", &serde_json::json!({"QueueName": "mails"}))
-            .await
-            .status,
-        200
-    );
+    call(&broker, "CreateQueue", json!({"QueueName": "mails"})).await;
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
     broker.run("topic alter mails --retention-time 1ms --yes").await.ok();
@@ -126,4 +127,58 @@ async fn celery_runs_tasks_and_retries_them() {
     .await;
     worker.kill().await.unwrap();
     assert_eq!(lines().lines().count(), 3, "{}", lines());
+}
+
+/// Creates a queue. A legacy one has a flag instead of its topic's ID, as earlier releases stored it.
+async fn create_queue(broker: &Broker, name: &str, is_legacy: bool) {
+    call(broker, "CreateQueue", json!({"QueueName": name})).await;
+    if is_legacy {
+        let config = Some(vec![("sqs.own-topic".to_owned(), "true".to_owned())]);
+        let patch = DeploymentPatch { config, ..DeploymentPatch::default() };
+        let request = DeployRequest::queue(name.parse().unwrap(), None, patch);
+        broker.admin().await.call(ops::ModuleDeploy(request.into())).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_queue_changes_and_deletes_only_the_topic_that_it_created() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("precious", 1).await;
+    broker.produce("precious", &["p1"]).await;
+    for is_legacy in [false, true] {
+        create_queue(&broker, "q", is_legacy).await;
+        broker.run("queue create q --on precious --yes").await.ok();
+        let retention = json!({"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}});
+        sqs(&broker, "SetQueueAttributes", &retention).await.rejected(400, "does not apply");
+        call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+        assert_eq!(broker.values("precious").await, ["p1"]);
+        assert!(!broker.has_topic("q").await);
+        assert!(!broker.has_topic("q.dlq").await);
+    }
+}
+
+#[tokio::test]
+async fn deleting_a_queue_keeps_a_later_topic_of_the_same_name() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("other", 1).await;
+    for (name, is_legacy) in [("new", false), ("legacy", true)] {
+        create_queue(&broker, name, is_legacy).await;
+        broker.run(&format!("queue create {name} --on other --yes")).await.ok();
+        broker.run(&format!("topic delete {name} --yes")).await.ok();
+        broker.create_topic(name, 1).await;
+        broker.produce(name, &["kept"]).await;
+        broker.run(&format!("queue create {name} --on {name} --yes")).await.ok();
+        call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
+        assert_eq!(broker.values(name).await, ["kept"]);
+    }
+}
+
+#[tokio::test]
+async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create q.dlq").await.ok();
+    create_queue(&broker, "q", false).await;
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    assert!(!broker.has_topic("q").await);
+    assert!(broker.has_topic("q.dlq").await);
 }

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, Order, TopicName, TopicPolicy,
 };
+use logmill_service::Queue as Handle;
 use serde::Deserialize;
 
 use crate::{Error, Kind};
@@ -80,6 +81,22 @@ impl Queue {
         let missing = || Error::new(Kind::Internal, format!("queue {} has no topic", self.name));
         self.settings.on.first().ok_or_else(missing)
     }
+
+    /// Returns the topic that was created with the queue, if it still exists.
+    pub(crate) fn own_topic(&self, handle: &Handle) -> Option<TopicName> {
+        let topic: TopicName = self.name.as_str().parse().ok()?;
+        let is_own = match self.attributes.text(OWN_TOPIC)?.parse::<u64>() {
+            Ok(id) => id == handle.topic_id(topic.as_str()),
+            // Earlier releases stored `true` instead of the ID.
+            Err(_) => handle.is_newer_than(&topic),
+        };
+        is_own.then_some(topic)
+    }
+
+    /// Whether the queue's only source is the topic that was created with it.
+    pub(crate) fn reads_own_topic(&self, handle: &Handle) -> bool {
+        self.own_topic(handle).is_some_and(|topic| self.settings.on == [topic])
+    }
 }
 
 pub(crate) fn is_fifo(name: &DeploymentName) -> bool {
@@ -115,13 +132,9 @@ impl Attributes {
         attributes
     }
 
-    /// Marks the topic as created with the queue, so that it is deleted with it.
-    pub(crate) fn own_topic(&mut self) {
-        self.0.insert(OWN_TOPIC.to_owned(), "true".to_owned());
-    }
-
-    pub(crate) fn has_own_topic(&self) -> bool {
-        self.0.contains_key(OWN_TOPIC)
+    /// Marks the topic with this ID as created with the queue, so that it is deleted with it.
+    pub(crate) fn set_own_topic(&mut self, id: u64) {
+        self.0.insert(OWN_TOPIC.to_owned(), id.to_string());
     }
 
     /// Converts the attributes to deployment configuration entries.

@@ -1,7 +1,7 @@
 //! Queues, for protocols that address them instead of topics.
 
 use logmill_engine::Polled;
-use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
 use logmill_wire::{
     DeadLettersMarked, DeploymentStatus, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome,
 };
@@ -169,6 +169,14 @@ impl Queue {
             .ok()
             .and_then(|topic| self.cx.engine().topics().id(&topic).ok())
             .unwrap_or_default()
+    }
+
+    /// Whether a topic exists, and already did when the oldest kept version was deployed.
+    pub fn is_newer_than(&self, topic: &TopicName) -> bool {
+        let engine = self.cx.engine();
+        let Ok(topic) = engine.topics().record(topic) else { return false };
+        let versions = engine.deployments().versions(&self.name).unwrap_or_default();
+        versions.last().is_some_and(|oldest| topic.created_ts <= oldest.created_ts)
     }
 
     /// The time up to which message IDs were derived from positions alone.

@@ -70,11 +70,11 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     deploy_request(client, &name, &attributes)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
-    match caller
-        .call(ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None })
-        .await
-    {
-        Ok(_) => attributes.own_topic(),
+    let create = ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None };
+    let created = caller.call(create).await;
+    let is_created = created.is_ok();
+    match created {
+        Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
         // The topic's records become the first messages.
         Err(fault) if fault.code == ErrorCode::TopicExists => {
             let policy = client.caller.topic(&topic)?.policy;
@@ -94,9 +94,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     request.patch.on = Some(vec![topic.clone()]);
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
-        if attributes.has_own_topic()
-            && let Err(fault) = caller.call(ops::TopicDelete { topic }).await
-        {
+        if is_created && let Err(fault) = caller.call(ops::TopicDelete { topic }).await {
             tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
         }
         return Err(error.into());
@@ -204,7 +202,7 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
 }
 
 pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
-    let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let (handle, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
             let text = "FifoQueue cannot be changed; create a new queue";
@@ -215,7 +213,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
     let topic = queue.topic()?.clone();
     let policy = queue.attributes.policy(&queue.name);
     let sets_retention = request.attributes.contains_key(RETENTION);
-    if sets_retention && !queue.attributes.has_own_topic() {
+    if sets_retention && !queue.reads_own_topic(&handle) {
         check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
     }
     // Deploy first, because it may be rejected.
@@ -238,20 +236,21 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
 
 /// Deletes a queue, and the topics that were created with it unless others use them.
 pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(), Error> {
-    let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let (handle, queue) = client.queue(&request.queue_url, Right::Admin)?;
     let caller = &client.caller;
+    let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
+    let own = queue.own_topic(&handle).filter(may_delete);
     caller.call(ops::ModuleDelete { name: queue.name.clone() }).await?;
-    if !queue.attributes.has_own_topic() {
-        return Ok(());
-    }
+    let Some(own) = own else { return Ok(()) };
+    let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;
     let dlq = queue.name.dead_letter_topic();
     let is_unused = queue.settings.dlq() == Some(&dlq)
-        && caller.principal().allows(Right::Admin, &dlq)
-        && caller
-            .call(ops::TopicDescribe { topic: dlq.clone() })
-            .await
-            .is_ok_and(|topic| topic.partitions.iter().all(|partition| partition.end.0 == 0));
-    for topic in is_unused.then_some(dlq).into_iter().chain([queue.topic()?.clone()]) {
+        && may_delete(&dlq)
+        && caller.call(ops::TopicDescribe { topic: dlq.clone() }).await.is_ok_and(|topic| {
+            topic.created_ts >= created_ts
+                && topic.partitions.iter().all(|partition| partition.end.0 == 0)
+        });
+    for topic in is_unused.then_some(dlq).into_iter().chain([own]) {
         match caller.call(ops::TopicDelete { topic }).await {
             Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
             Err(error) => return Err(error.into()),

@@ -64,7 +64,7 @@ pub(crate) async fn receive(
         }
     }
     // SQS drops messages after MessageRetentionPeriod. On other topics, an operator must accept the loss.
-    if queue.attributes.has_own_topic() {
+    if queue.reads_own_topic(&handle) {
         handle.skip_expired().await?;
     }
     let lease_ms = (visibility > 0).then_some(visibility * 1000);
