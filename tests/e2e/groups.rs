@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_client::{Client, GroupDescription, GroupState, SubscribeOptions, Subscriber};
-use logmill_tests::{Broker, pause, text, until, within};
+use logmill_tests::{Broker, metric, pause, text, until, within};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -212,4 +212,19 @@ async fn a_member_that_exits_immediately_commits_the_records_it_printed() {
         let committed = group.partitions.iter().filter_map(|partition| partition.committed);
         assert_eq!(committed.map(|offset| offset.0).sum::<u64>(), 2, "{group:?}");
     }
+}
+
+#[tokio::test]
+async fn the_lag_of_an_empty_group_includes_partitions_without_an_offset() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("orders", 2).await;
+    for value in ["a", "b", "c"] {
+        broker.run(&format!("produce orders {value} --partition 0")).await.ok();
+    }
+    broker.run("group reset mailers --topic orders --partition 1 --from latest --yes").await.ok();
+    let group = group(&broker).await;
+    let lags = group.partitions.iter().map(|entry| (entry.committed.is_some(), entry.lag));
+    assert_eq!(lags.collect::<Vec<_>>(), [(false, 3), (true, 0)]);
+    let series = r#"logmill_group_lag_records{group="mailers",topic="orders"}"#;
+    assert_eq!(metric(&broker, series).await, 3);
 }

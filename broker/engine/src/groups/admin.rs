@@ -86,6 +86,13 @@ impl Groups {
             .flat_map(|member| &member.partitions)
             .map(|owned| (owned.clone(), None))
             .collect();
+        let topics: BTreeSet<_> = committed.iter().map(|entry| &entry.partition.topic).collect();
+        for topic in topics {
+            // Fails if the topic was deleted concurrently.
+            let count = self.partitions_for_groups(topic).unwrap_or(0);
+            let unread = |partition| (TopicPartition { topic: topic.clone(), partition }, None);
+            partitions.extend((0..count).map(unread));
+        }
         partitions.extend(committed.into_iter().map(|entry| (entry.partition, entry.offset)));
         let mut described = Vec::new();
         for (partition, committed) in partitions {

@@ -33,7 +33,7 @@ pub struct GroupDescription {
     pub state: GroupState,
     /// Its members.
     pub members: Vec<GroupMember>,
-    /// The partitions with a committed offset, and those that members read.
+    /// All partitions of the topics with a committed offset, and those that members read.
     pub partitions: Vec<GroupPartition>,
 }
 
