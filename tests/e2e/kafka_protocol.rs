@@ -46,6 +46,32 @@ async fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
 }
 
 #[tokio::test]
+async fn cleanup_policies_are_appended_and_subtracted() {
+    const APPEND: u8 = 2;
+    const SUBTRACT: u8 = 3;
+    const INVALID_CONFIG: i16 = 40;
+    let (_broker, mut kafka) = start().await;
+    let topic = || fields().i32(1).raw(&[2]).string("t");
+    for (name, operation, value, error, policy) in [
+        ("cleanup.policy", APPEND, "compact", 0, "compact,delete"),
+        ("cleanup.policy", APPEND, "compact", 0, "compact,delete"),
+        ("cleanup.policy", SUBTRACT, "delete", 0, "compact"),
+        ("cleanup.policy", SUBTRACT, "compact", INVALID_CONFIG, "compact"),
+        ("cleanup.policy", APPEND, "other", INVALID_CONFIG, "compact"),
+        ("retention.ms", APPEND, "1", INVALID_CONFIG, "compact"),
+        ("cleanup.policy", APPEND, "delete", 0, "compact,delete"),
+        ("cleanup.policy", SUBTRACT, "compact", 0, "delete"),
+    ] {
+        let change = topic().i32(1).string(name).raw(&[operation]).string(value).raw(&[0]);
+        let response = kafka.call(Api::IncrementalAlterConfigs, 0, &change).await;
+        assert_eq!(response.slice(8..).get_i16(), error, "{name} {operation} {value}");
+        let described = kafka.call(Api::DescribeConfigs, 0, &topic().i32(-1)).await;
+        let entry = fields().string("cleanup.policy").string(policy).0;
+        assert!(described.windows(entry.len()).any(|bytes| bytes == entry), "{described:?}");
+    }
+}
+
+#[tokio::test]
 async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
     const INVALID_CONFIG: i16 = 40;
     let (_broker, mut kafka) = start().await;

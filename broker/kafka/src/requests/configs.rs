@@ -30,8 +30,10 @@ const FROM_DEFAULT: i8 = 5;
 const TEXT: i8 = 2;
 
 /// IncrementalAlterConfigs operations.
-const SET: i8 = 0;
+pub(super) const SET: i8 = 0;
 const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
 
 /// Cleanup as Kafka models it: the limits exist independently of whether they apply.
 struct Cleanup {
@@ -97,13 +99,23 @@ fn to_configs(policy: &TopicPolicy) -> Vec<(&'static str, String, bool)> {
     configs
 }
 
-/// Applies config changes to a policy. `None` resets a value.
+/// Applies config changes, each a name, an operation and a value, to a policy. Setting `None` resets a value.
 pub(super) fn apply_configs<'a>(
     policy: TopicPolicy,
-    configs: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
+    configs: impl IntoIterator<Item = (&'a str, i8, Option<&'a str>)>,
 ) -> Result<TopicPolicy, ApiError> {
     let mut cleanup = Cleanup::from(&policy);
-    for (name, value) in configs {
+    for (name, operation, value) in configs {
+        let value = match (operation, name) {
+            (SET, _) => value,
+            (DELETE, _) => None,
+            (APPEND | SUBTRACT, "cleanup.policy") => value.or(Some("")),
+            _ => {
+                let text =
+                    format!("{name} does not support operation {operation}; use SET or DELETE");
+                return Err((INVALID_CONFIG, Some(text)));
+            }
+        };
         let invalid = |expected: &str| {
             (
                 INVALID_CONFIG,
@@ -120,8 +132,19 @@ pub(super) fn apply_configs<'a>(
                 if !parts().all(|part| matches!(part, "compact" | "delete")) {
                     return Err(invalid("compact, delete or both"));
                 }
-                cleanup.compacts = parts().any(|part| part == "compact");
-                cleanup.deletes = parts().any(|part| part == "delete");
+                let includes = |before: bool, policy: &str| {
+                    let is_named = parts().any(|part| part == policy);
+                    match operation {
+                        APPEND => before || is_named,
+                        SUBTRACT => before && !is_named,
+                        _ => is_named,
+                    }
+                };
+                cleanup.compacts = includes(cleanup.compacts, "compact");
+                cleanup.deletes = includes(cleanup.deletes, "delete");
+                if !cleanup.compacts && !cleanup.deletes {
+                    return Err(invalid("left with compact or delete after SUBTRACT"));
+                }
             }
             "retention.ms" => cleanup.time_ms = limit()?,
             "retention.bytes" => cleanup.bytes = limit()?,
@@ -179,7 +202,7 @@ pub(crate) async fn alter_configs(
     let mut resources = Vec::new();
     for resource in request.resources {
         let configs: Vec<_> =
-            resource.configs.into_iter().map(|config| (config.name, config.value)).collect();
+            resource.configs.into_iter().map(|config| (config.name, SET, config.value)).collect();
         // Omitted configs are reset.
         let altered =
             alter(session, resource.kind, &resource.name, true, &configs, request.is_dry_run).await;
@@ -196,21 +219,11 @@ pub(crate) async fn incremental_alter_configs(
 ) -> AlterConfigsResponse {
     let mut resources = Vec::new();
     for resource in request.resources {
-        let change = |config: ConfigOperation| match config.operation {
-            SET => Ok((config.name, config.value)),
-            DELETE => Ok((config.name, None)),
-            _ => {
-                Err((INVALID_CONFIG, Some(format!("{} supports only SET and DELETE", config.name))))
-            }
-        };
-        let changes: Result<Vec<_>, ApiError> = resource.configs.into_iter().map(change).collect();
-        let altered = match changes {
-            Ok(changes) => {
-                alter(session, resource.kind, &resource.name, false, &changes, request.is_dry_run)
-                    .await
-            }
-            Err(error) => Err(error),
-        };
+        let change = |config: ConfigOperation| (config.name, config.operation, config.value);
+        let changes: Vec<_> = resource.configs.into_iter().map(change).collect();
+        let altered =
+            alter(session, resource.kind, &resource.name, false, &changes, request.is_dry_run)
+                .await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
         resources.push(ResourceResult { error, text, kind: resource.kind, name: resource.name });
     }
@@ -222,7 +235,7 @@ async fn alter(
     kind: i8,
     name: &str,
     resets: bool,
-    configs: &[(String, Option<String>)],
+    configs: &[(String, i8, Option<String>)],
     is_dry_run: bool,
 ) -> Result<(), ApiError> {
     if kind != TOPIC {
@@ -238,7 +251,8 @@ async fn alter(
         true => Cleanup::from(&TopicPolicy::default()).apply(before),
         false => before,
     };
-    let configs = configs.iter().map(|(name, value)| (&name[..], value.as_deref()));
+    let configs =
+        configs.iter().map(|(name, operation, value)| (&name[..], *operation, value.as_deref()));
     let policy = apply_configs(base, configs)?;
     if is_dry_run {
         return Ok(());

@@ -5,7 +5,7 @@ use std::str::FromStr as _;
 use logmill_model::{Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy};
 use logmill_service::{ErrorCode, Permission, ops};
 
-use super::configs::apply_configs;
+use super::configs::{SET, apply_configs};
 use super::{index, signed};
 use crate::error::{self, ApiError, INVALID_PARTITIONS, INVALID_REQUEST, NONE, reject};
 use crate::messages::{
@@ -44,7 +44,8 @@ pub(crate) async fn create_topics(
 /// Any replication factor is accepted.
 async fn create(session: &Session, topic: &CreateTopic, is_dry_run: bool) -> Result<(), ApiError> {
     let name = parse_topic(&topic.name)?;
-    let configs = topic.configs.iter().map(|config| (&config.name[..], config.value.as_deref()));
+    let configs =
+        topic.configs.iter().map(|config| (&config.name[..], SET, config.value.as_deref()));
     let policy = apply_configs(TopicPolicy::default(), configs)?;
     let partitions = match topic.partitions {
         // The broker's default, or as many as are assigned.
