@@ -182,3 +182,14 @@ async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
     assert!(!broker.has_topic("q").await);
     assert!(broker.has_topic("q.dlq").await);
 }
+
+#[tokio::test]
+async fn a_denied_create_queue_names_the_admin_right() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    create_queue(&broker, "b.jobs", false).await;
+    for name in ["b.jobs", "b.missing"] {
+        let denied = sqs(&tenant, "CreateQueue", &json!({"QueueName": name})).await;
+        denied.rejected(403, &format!("lacks the admin right on queue {name};"));
+    }
+}

@@ -53,6 +53,11 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     match client.find(name.clone(), None) {
         Ok((_, queue)) => return check_same(&queue, &requested).map(|()| address),
         Err(Error { kind: Kind::NoQueue, .. }) => {}
+        // Any right suffices for the lookup, but not to create the queue.
+        Err(Error { kind: Kind::Denied, .. }) => {
+            let denial = client.caller.principal().denial(Right::Admin, &format!("queue {name}"));
+            return Err(Error::new(Kind::Denied, denial.to_string()));
+        }
         Err(error) => return Err(error),
     }
     if is_fifo(&name) && requested.get("FifoQueue").is_none_or(|value| value != "true") {
