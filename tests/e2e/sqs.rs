@@ -193,3 +193,43 @@ async fn a_denied_create_queue_names_the_admin_right() {
         denied.rejected(403, &format!("lacks the admin right on queue {name};"));
     }
 }
+
+/// Creates `source` with the dead-letter queue `dead`, which gets a message after one receive.
+async fn create_with_dead_letter_queue(broker: &Broker, source: &str, dead: &str) {
+    create_queue(broker, dead, false).await;
+    let policy = json!({"deadLetterTargetArn": dead, "maxReceiveCount": 1}).to_string();
+    let create = json!({"QueueName": source, "Attributes": {"RedrivePolicy": policy}});
+    call(broker, "CreateQueue", create).await;
+}
+
+/// Receives a message, and makes it visible again at once.
+async fn receive_and_fail(broker: &Broker, queue: &str) -> Value {
+    let receive = json!({"QueueUrl": queue, "VisibilityTimeout": 0, "WaitTimeSeconds": 20, "AttributeNames": ["All"]});
+    call(broker, "ReceiveMessage", receive).await["Messages"][0].take()
+}
+
+/// Waits until the latest move task of a queue has ended, and returns it.
+async fn ended_task(broker: &Connector, source: &str) -> Value {
+    until("the move task ends", async || {
+        let mut tasks = call(broker, "ListMessageMoveTasks", json!({"SourceArn": source})).await;
+        let task = tasks["Results"][0].take();
+        (task["Status"] != "RUNNING").then_some(task)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_move_task_does_not_count_dead_letters_that_were_already_redriven() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "jobs", "dead").await;
+    for body in ["redriven", "moved"] {
+        call(&broker, "SendMessage", json!({"QueueUrl": "jobs", "MessageBody": body})).await;
+        assert_eq!(receive_and_fail(&broker, "jobs").await["Body"], body);
+    }
+    broker.described("dead", |queue| queue.lanes[0].lag == 2).await;
+    broker.run("dlq redrive jobs --offset 0").await.ok();
+    call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead"})).await;
+    let task = ended_task(&broker, "dead").await;
+    assert_eq!(task["Status"], "COMPLETED", "{task}");
+    assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
+}

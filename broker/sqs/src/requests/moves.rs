@@ -237,14 +237,13 @@ impl Task {
                 return Ok(());
             }
             let moved = match &target {
-                Some(writer) => send(writer, &polled).await,
-                None => redrive(source, &polled).await,
+                Some(writer) => send(writer, &polled, &self.moved).await,
+                None => redrive(source, &polled, &self.moved).await,
             };
             let answer = if moved.is_ok() { Disposition::Ack } else { Disposition::Release };
             let answers = polled.records.iter().map(|(id, _)| (*id, answer.clone()));
             source.settle(answers.collect()).await?;
             moved?;
-            self.moved.fetch_add(count, Ordering::Relaxed);
             if let Some(rate) = self.per_second {
                 tokio::time::sleep(
                     Duration::from_secs(1) * u32::try_from(count).unwrap_or(1)
@@ -257,8 +256,9 @@ impl Task {
     }
 }
 
-/// Sends dead letters back to the deployments that they came from.
-async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
+/// Sends dead letters back to the deployments that they came from. Those that were already redriven or
+/// purged do not count as moved.
+async fn redrive(source: &Handle, polled: &Polled, moved: &AtomicU64) -> Result<(), Error> {
     let mut left: Vec<_> = polled.records.iter().map(|(_, queued)| queued).collect();
     while let Some(first) = left.first() {
         let failed = |reason: &str| {
@@ -272,8 +272,9 @@ async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
             .partition(|queued| origin(&queued.record).as_ref() == Some(&deployment));
         let offsets: Vec<_> = same.iter().map(|queued| queued.offset).collect();
         let name: DeploymentName = deployment.parse()?;
-        let marked = source.redrive(name, polled.partition, offsets).await?;
-        let DeadLettersMarked { skipped, no_room, busy, .. } = marked;
+        let DeadLettersMarked { marked, skipped, no_room, busy, .. } =
+            source.redrive(name, polled.partition, offsets).await?;
+        moved.fetch_add(marked, Ordering::Relaxed);
         if let Some(left) = skipped.into_iter().chain(no_room).chain(busy).next() {
             return Err(Error::new(Kind::Internal, left.why));
         }
@@ -283,7 +284,7 @@ async fn redrive(source: &Handle, polled: &Polled) -> Result<(), Error> {
 }
 
 /// Sends messages to another queue, as they were before they failed.
-async fn send(writer: &TopicWriter, polled: &Polled) -> Result<(), Error> {
+async fn send(writer: &TopicWriter, polled: &Polled, moved: &AtomicU64) -> Result<(), Error> {
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The target may have seen the message before it failed, and must not drop it as a
@@ -296,5 +297,6 @@ async fn send(writer: &TopicWriter, polled: &Polled) -> Result<(), Error> {
     let records: Vec<_> =
         polled.records.iter().map(|(_, queued)| original(&queued.record)).collect();
     writer.publish(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
+    moved.fetch_add(records.len() as u64, Ordering::Relaxed);
     Ok(())
 }
