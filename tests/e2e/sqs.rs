@@ -233,3 +233,20 @@ async fn a_move_task_does_not_count_dead_letters_that_were_already_redriven() {
     assert_eq!(task["Status"], "COMPLETED", "{task}");
     assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
 }
+
+#[tokio::test]
+async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "q", false).await;
+    call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": "m"})).await;
+    let receive = async || {
+        let request = json!({"QueueUrl": "q", "VisibilityTimeout": 3, "WaitTimeSeconds": 20,
+            "AttributeNames": ["All"]});
+        let received = call(&broker, "ReceiveMessage", request).await;
+        let time = &received["Messages"][0]["Attributes"]["ApproximateFirstReceiveTimestamp"];
+        time.as_str().unwrap().parse::<u64>().unwrap()
+    };
+    let first = receive().await;
+    let second = receive().await;
+    assert!(second < first + 2500, "{first}, {second}");
+}

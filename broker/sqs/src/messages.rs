@@ -257,6 +257,8 @@ pub(crate) struct Received<'a> {
     pub(crate) region: &'a str,
     pub(crate) partition: u32,
     pub(crate) now: Timestamp,
+    /// The visibility timeout of this receive.
+    pub(crate) visibility_ms: u64,
     pub(crate) ids: MessageIds,
 }
 
@@ -317,13 +319,14 @@ impl Received<'_> {
             inner.map(str::to_owned).unwrap_or(id)
         });
         let is_fifo = self.queue.is_fifo();
+        // The time of a receive is not stored, but most attempts fail when their lease expires.
+        let first_receive = first_failed_ts.map_or(self.now, |failed| {
+            Timestamp(failed.0.saturating_sub(self.visibility_ms)).max(*append_ts)
+        });
         let all = [
             ("SentTimestamp", Some(append_ts.0.to_string())),
             ("ApproximateReceiveCount", Some(attempt.to_string())),
-            (
-                "ApproximateFirstReceiveTimestamp",
-                Some(first_failed_ts.unwrap_or(self.now).0.to_string()),
-            ),
+            ("ApproximateFirstReceiveTimestamp", Some(first_receive.0.to_string())),
             ("MessageGroupId", group),
             ("MessageDeduplicationId", duplicate_id),
             ("SequenceNumber", is_fifo.then(|| sequence_number(*offset))),

@@ -74,6 +74,7 @@ pub(crate) async fn receive(
         region: &client.region,
         partition: polled.partition,
         now: client.now(),
+        visibility_ms: visibility * 1000,
         ids: MessageIds { upgrade_ts: handle.upgrade_time() },
     };
     let messages = polled.records.iter().map(|(lease, record)| {
