@@ -250,3 +250,29 @@ async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
     let second = receive().await;
     assert!(second < first + 2500, "{first}, {second}");
 }
+
+#[tokio::test]
+async fn a_move_task_does_not_name_a_foreign_destination() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    for name in ["a.dead", "b.jobs"] {
+        create_queue(&broker, name, false).await;
+    }
+    let start = json!({"SourceArn": "a.dead", "DestinationArn": "b.jobs"});
+    call(&broker, "StartMessageMoveTask", start).await;
+    assert_eq!(ended_task(&broker, "a.dead").await["DestinationArn"], "b.jobs");
+    let task = ended_task(&tenant, "a.dead").await;
+    assert_eq!(task["Status"], "COMPLETED");
+    assert!(!task.to_string().contains("b.jobs"), "{task}");
+}
+
+#[tokio::test]
+async fn a_denied_change_does_not_name_a_foreign_dead_letter_queue() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    create_with_dead_letter_queue(&broker, "a.jobs", "b.jobs").await;
+    let tag = json!({"QueueUrl": "a.jobs", "Tags": {"team": "a"}});
+    let denied = sqs(&tenant, "TagQueue", &tag).await;
+    denied.rejected(403, "the current dead-letter topic");
+    assert!(!denied.body.contains("b.jobs"), "{denied:?}");
+}

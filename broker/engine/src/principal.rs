@@ -129,7 +129,11 @@ impl Principal {
             self.require(Right::Deploy, version.sources_and_outputs())?;
         }
         if let Some(dlq) = settings.dlq().filter(|dlq| !self.allows(Right::Deploy, dlq)) {
-            let resource = format!("topic {dlq}, the dead-letter topic");
+            // An administrator may have chosen another tenant's topic.
+            let resource = match active.and_then(DeploymentSpec::dlq) == Some(dlq) {
+                true => "the current dead-letter topic".to_owned(),
+                false => format!("topic {dlq}, the dead-letter topic"),
+            };
             return Err(self.denial(Right::Deploy, &resource));
         }
         if widens_privileges(settings, active) && !self.is_administrator() {

@@ -17,7 +17,7 @@ use serde_with::skip_serializing_none;
 
 use crate::api::Client;
 use crate::messages::as_uuid;
-use crate::settings::Queue;
+use crate::settings::{Queue, parse_queue_name};
 use crate::{Error, Kind};
 
 /// The number of finished tasks to retain.
@@ -147,9 +147,14 @@ pub(crate) async fn start(
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (_, queue) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
+    let queues = client.caller.queues();
+    let sees = |arn: &str| {
+        client.caller.principal().is_administrator()
+            || parse_queue_name(arn).is_ok_and(|name| queues.iter().any(|queue| queue.name == name))
+    };
     let tasks = moves.0.lock();
     let tasks = tasks.iter().rev().filter(|task| task.source == queue.name).take(max);
-    Ok(Tasks { results: tasks.map(|task| task.status()).collect() })
+    Ok(Tasks { results: tasks.map(|task| task.status(sees)).collect() })
 }
 
 pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result<Canceled, Error> {
@@ -203,7 +208,9 @@ impl Task {
         self.end.lock().clone()
     }
 
-    fn status(&self) -> TaskStatus {
+    /// Omits a destination that the client may not see, and the failure reason, which may name it.
+    fn status(&self, sees: impl Fn(&str) -> bool) -> TaskStatus {
+        let is_shown = self.target_arn.as_deref().is_none_or(sees);
         let end = self.end();
         let is_canceled = self.is_canceled.load(Ordering::Relaxed);
         let status = match (&end, is_canceled) {
@@ -217,11 +224,11 @@ impl Task {
             task_handle: end.is_none().then(|| self.handle.clone()),
             status,
             source_arn: self.source_arn.clone(),
-            destination_arn: self.target_arn.clone(),
+            destination_arn: self.target_arn.clone().filter(|_| is_shown),
             max_number_of_messages_per_second: self.per_second,
             approximate_number_of_messages_moved: self.moved.load(Ordering::Relaxed),
             approximate_number_of_messages_to_move: self.total,
-            failure_reason: end.and_then(Result::err).map(|error| error.text),
+            failure_reason: end.and_then(Result::err).filter(|_| is_shown).map(|error| error.text),
             started_timestamp: self.started.0,
         }
     }

@@ -72,7 +72,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     }
     attributes.set_tags(tags)?;
     // Reject invalid attributes before creating the topic.
-    deploy_request(client, &name, &attributes)?;
+    deploy_request(client, &name, &attributes, true)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
     let create = ops::TopicCreate { topic: topic.clone(), partitions: 1, policy, shard: None };
@@ -95,7 +95,7 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         }
         Err(error) => return Err(error.into()),
     }
-    let mut request = deploy_request(client, &name, &attributes)?;
+    let mut request = deploy_request(client, &name, &attributes, true)?;
     request.patch.on = Some(vec![topic.clone()]);
     if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
         // Otherwise a later queue of this name would not own the topic.
@@ -152,16 +152,18 @@ fn deploy_request(
     client: &Client,
     name: &DeploymentName,
     attributes: &Attributes,
+    sets_redrive: bool,
 ) -> Result<DeployRequest, Error> {
     let dlq = match attributes.redrive_policy() {
-        Some(policy) => dead_letter_topic(client, name, &policy.target)?,
-        None => name.dead_letter_topic(),
+        _ if !sets_redrive => None,
+        Some(policy) => Some(dead_letter_topic(client, name, &policy.target)?),
+        None => Some(name.dead_letter_topic()),
     };
     let patch = DeploymentPatch {
-        max_attempts: Some(attributes.attempts_max()),
+        max_attempts: sets_redrive.then(|| attributes.attempts_max()),
         backoff: Some(Backoff::Fixed(0)),
         order: Some(delivery_order(name)),
-        dlq: Some(dlq),
+        dlq,
         config: Some(attributes.to_config()),
         ..DeploymentPatch::default()
     };
@@ -179,7 +181,7 @@ fn dead_letter_topic(
     };
     let (_, queue) = client
         .find(parse_queue_name(target)?, None)
-        .map_err(|_| bad("there is no such queue; create it first"))?;
+        .map_err(|_| bad("the queue does not exist, or the token has no right on it"))?;
     if queue.name == *source {
         return Err(bad("a queue cannot be its own dead-letter queue"));
     }
@@ -195,11 +197,8 @@ fn dead_letter_topic(
 /// Applies the attributes of an existing queue. Settings from `logmill queue create` are kept,
 /// except for the redrive policy if `sets_redrive` is true.
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
-    let mut request = deploy_request(client, &queue.name, &queue.attributes)?;
+    let mut request = deploy_request(client, &queue.name, &queue.attributes, sets_redrive)?;
     (request.patch.backoff, request.patch.order) = (None, None);
-    if !sets_redrive {
-        (request.patch.max_attempts, request.patch.dlq) = (None, None);
-    }
     // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
     request.confirmed = true;
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
