@@ -1,10 +1,12 @@
 //! A restricted token cannot reach other topics or secrets through the effects of its requests.
 
 use bytes::Buf as _;
-use logmill_client::{DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, World};
+use logmill_client::{
+    DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, SubscribeOptions, World,
+};
 use logmill_model::OutputGrant;
 use logmill_tests::kafka::{Api, Connection, fields};
-use logmill_tests::{Broker, Connector, Setup, guest, http, record, sqs};
+use logmill_tests::{Broker, Connector, Setup, guest, http, record, sqs, within};
 use logmill_wire::{DeployRequest, ReplayRequest};
 use serde_json::json;
 
@@ -277,6 +279,24 @@ async fn a_topic_in_use_names_only_visible_deployments() {
 
     tenant.deploy("a.m", World::Consumer, &module, "--on a.in --order key").await;
     tenant.run("topic delete a.in --yes").await.rejected(1, "deployment a.m");
-    let denied = tenant.run("topic alter a.in --partitions 9").await.rejected(1, "a.m, some that");
+    let denied = tenant.run("topic alter a.in --partitions 9").await.rejected(2, "a.m, some that");
     assert!(!denied.stderr.contains("b.m"), "{denied}");
+}
+
+#[tokio::test]
+async fn a_subscription_does_not_follow_the_name_of_its_filter_to_another_tenant() {
+    let (broker, tenant) = start().await;
+    let module = guest("scripted").await;
+    broker.deploy("big", World::Filter, &module, "--on b.pay --config keep=card").await;
+    let client = broker.client().await;
+    let options = SubscribeOptions::new("b.pay".parse().unwrap()).filter("big".parse().unwrap());
+    let mut subscriber = client.subscribe(options).await.unwrap();
+    broker.produce("b.pay", &["1 card"]).await;
+    within("the first record", subscriber.next()).await.unwrap().unwrap();
+
+    broker.run("module delete big --yes").await.ok();
+    tenant.deploy("big", World::Filter, &module, "--on a.in --config keep=card").await;
+    broker.produce("b.pay", &["2 card"]).await;
+    let error = within("the end", subscriber.next()).await.unwrap().err().unwrap();
+    assert!(error.to_string().contains("not deployed on topic b.pay"), "{error}");
 }

@@ -26,7 +26,6 @@ use crate::lanes::call::BeforeCall;
 use crate::limits::{INITS_MAX, LANES_SETTLE_MAX};
 use crate::modules::Modules;
 use crate::modules::active_version::{ActiveVersion, NotReady, Router};
-use crate::modules::filter::Filter;
 use crate::modules::handler::Guest;
 use crate::modules::in_flight::InFlightFile;
 use crate::modules::workers::Workers;
@@ -236,14 +235,17 @@ impl Supervisor {
         }
     }
 
-    /// Returns a deployment's active version, or its state if it is not ready.
+    /// Returns a deployment's active version for the records of a topic, or its state if it is not ready.
     fn ready(
         &self,
         catalog: &Catalog,
         name: &DeploymentName,
+        topic: &TopicName,
     ) -> Result<Arc<ActiveVersion>, NotReady> {
         match self.status(catalog, name)? {
-            ModuleStatus::Ready(active) => Ok(active),
+            ModuleStatus::Ready(active) if active.on.contains(topic) => Ok(active),
+            // During a deploy, the running version differs from the one in the catalog.
+            ModuleStatus::Ready(_) => Err(NotReady::Compiling),
             _ => Err(NotReady::OtherKind("module")),
         }
     }
@@ -280,24 +282,24 @@ impl Supervisor {
             if !version.settings.on.contains(topic) {
                 continue;
             }
-            let active = self.ready(catalog, name).map_err(|state| Error::RouterNotReady {
-                deployment: name.clone(),
-                state: state.to_string(),
+            let active = self.ready(catalog, name, topic).map_err(|state| {
+                Error::RouterNotReady { deployment: name.clone(), state: state.to_string() }
             })?;
             routers.push(Router { deployment: name.clone(), active });
         }
         Ok(routers)
     }
 
-    /// A filter for the records of a topic.
-    pub(crate) fn open_filter(
+    /// The active version of a filter on a topic. Callers repeat this for each use, since the name may
+    /// belong to another tenant's deployment by then.
+    pub(crate) fn filter_of(
         &self,
+        name: &DeploymentName,
         topic: &TopicName,
-        name: DeploymentName,
-    ) -> Result<Filter, Error> {
+    ) -> Result<Arc<ActiveVersion>, Error> {
         let catalog = self.db.views.catalog();
         let version =
-            catalog.active_version(&name).ok_or_else(|| self.db.quarantine.no_deployment(&name))?;
+            catalog.active_version(name).ok_or_else(|| self.db.quarantine.no_deployment(name))?;
         let settings = &version.settings;
         let unusable = |what| Error::FilterUnusable { deployment: name.clone(), what };
         if settings.world() != World::Filter {
@@ -306,17 +308,7 @@ impl Supervisor {
         if !settings.on.contains(topic) {
             return Err(unusable(format!("it is not deployed on topic {topic}")));
         }
-        let active = self.filter_of(&name)?;
-        Ok(Filter::new(name, active, self.db.clock.clone()))
-    }
-
-    /// The active version of a filter.
-    pub(crate) fn filter_of(&self, name: &DeploymentName) -> Result<Arc<ActiveVersion>, Error> {
-        let catalog = self.db.views.catalog();
-        if catalog.deployment(name).is_none() {
-            return Err(self.db.quarantine.no_deployment(name));
-        }
-        self.ready(&catalog, name).map_err(|state| Error::FilterNotReady {
+        self.ready(&catalog, name, topic).map_err(|state| Error::FilterNotReady {
             deployment: name.clone(),
             state: state.to_string(),
         })

@@ -32,9 +32,7 @@ impl Deployments {
             |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
         self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(rejected)?;
         if let Some(filter) = &filter {
-            on.iter().try_for_each(|topic| {
-                self.supervisor.open_filter(topic, filter.clone()).map(drop)
-            })?;
+            on.iter().try_for_each(|topic| self.supervisor.filter_of(filter, topic).map(drop))?;
         }
         if let Some(expression) = &expression {
             Expression::new(expression)?;

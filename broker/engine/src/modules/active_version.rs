@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use logmill_model::{DeploymentName, Timestamp, Unrouted};
+use logmill_model::{DeploymentName, Timestamp, TopicName, Unrouted};
 use logmill_state::internal::VersionRecord;
 use logmill_wasm::{Failure, Instance};
 use parking_lot::Mutex;
@@ -17,6 +17,8 @@ use crate::modules::outputs::Grants;
 /// never mix.
 pub(crate) struct ActiveVersion {
     pub(crate) guest: Guest,
+    /// The topics whose records the module may see.
+    pub(crate) on: Vec<TopicName>,
     pub(crate) grants: Grants,
     pub(crate) unrouted: Unrouted,
     /// Limits concurrent router batches, and disk reads of filtered subscriptions.
@@ -31,6 +33,7 @@ impl ActiveVersion {
     pub(crate) fn new(guest: Guest, version: &VersionRecord) -> Self {
         Self {
             guest,
+            on: version.settings.on.clone(),
             grants: Grants::new(&version.settings.out),
             unrouted: version.settings.unrouted().cloned().unwrap_or_default(),
             permits: Semaphore::new(BATCHES_MAX),
@@ -73,6 +76,4 @@ pub(crate) enum NotReady {
     Failed(String),
     #[error("not a {0}")]
     OtherKind(&'static str),
-    #[error("shutting down")]
-    ShuttingDown,
 }

@@ -14,7 +14,7 @@ use crate::Error;
 use crate::lanes::spec::LaneSpec;
 use crate::limits::FILTER_TIME_MAX;
 use crate::matching::{Expression, FailureCounter, InvalidExpression, MatchInput, TooSlow};
-use crate::modules::active_version::{ActiveVersion, NotReady};
+use crate::modules::active_version::ActiveVersion;
 use crate::modules::filter::Filter;
 use crate::modules::pool::Pool;
 use crate::queues::QueuedRecord;
@@ -29,9 +29,9 @@ pub(crate) struct FilterHost {
     pub(crate) find_filter: FindFilter,
 }
 
-/// Returns the active version of a filter, or the state that it is in instead.
+/// Returns the active version of a filter on a topic.
 type FindFilter =
-    Box<dyn Fn(&DeploymentName) -> Result<Arc<ActiveVersion>, NotReady> + Send + Sync>;
+    Box<dyn Fn(&DeploymentName, &TopicName) -> Result<Arc<ActiveVersion>, Error> + Send + Sync>;
 
 /// Selects a webhook's records on one partition.
 pub(crate) struct Selection {
@@ -76,15 +76,14 @@ impl Selection {
             compared.into_iter().partition(|(_, skipped)| skipped.is_none());
         let mut rest: Vec<_> = matching.into_iter().map(|(record, _)| record).collect();
         while !rest.is_empty() {
-            match (self.host.find_filter)(name) {
+            match (self.host.find_filter)(name, &self.topic) {
                 Ok(active) => {
                     let (done, later) = self.apply_filter(name, active, rest).await;
                     selected.extend(done);
                     rest = later;
                 }
-                Err(state) => {
-                    let skipped =
-                        postponed(self.host.clock.now(), format!("filter {name} is {state}"));
+                Err(error) => {
+                    let skipped = postponed(self.host.clock.now(), error.to_string());
                     selected.extend(rest.drain(..).map(|record| (record, Some(skipped.clone()))));
                 }
             }

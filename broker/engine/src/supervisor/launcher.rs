@@ -15,6 +15,7 @@ use tracing::{Instrument, Span};
 
 use super::Supervisor;
 use super::deployment::{Deployment, Lanes};
+use crate::Error;
 use crate::lanes::Lane;
 use crate::lanes::breaker::CircuitBreaker;
 use crate::lanes::call::{Consumer, LaneContext};
@@ -25,7 +26,6 @@ use crate::limits::{
     PARKED_RECORDS_MAX, QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS,
     RUN_RECORDS_MAX, SEND_LEASE_MS,
 };
-use crate::modules::active_version::NotReady;
 use crate::modules::handler::Guest;
 use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
@@ -251,9 +251,8 @@ impl<'a> Launcher<'a> {
         FilterHost {
             clock: self.supervisor.db.clock.clone(),
             pool: self.supervisor.workers.front_pool.clone(),
-            find_filter: Box::new(move |name| {
-                let supervisor = supervisor.upgrade().ok_or(NotReady::ShuttingDown)?;
-                supervisor.ready(&supervisor.db.views.catalog(), name)
+            find_filter: Box::new(move |name, topic| {
+                supervisor.upgrade().ok_or(Error::ShuttingDown)?.filter_of(name, topic)
             }),
         }
     }

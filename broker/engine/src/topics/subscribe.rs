@@ -84,7 +84,8 @@ impl Topics {
         db.partition(&topic, partition.index)?;
         let selector = match filter {
             Some(RecordFilter::Deployment(name)) => {
-                let filter = self.supervisor.open_filter(&topic, name.clone())?;
+                let active = self.supervisor.filter_of(&name, &topic)?;
+                let filter = Filter::new(name.clone(), active, db.clock.clone());
                 Some(Selector::Module(name, Arc::new(Mutex::new(filter))))
             }
             Some(RecordFilter::Expression { expression }) => {
@@ -130,7 +131,7 @@ impl Subscription {
             .map_err(|_| Error::UnknownTopic(self.topic.clone()))?;
         // Open subscriptions follow their filter when it is paused, deleted or redeployed.
         let active = match &self.selector {
-            Some(Selector::Module(name, _)) => Some(self.supervisor.filter_of(name)?),
+            Some(Selector::Module(name, _)) => Some(self.supervisor.filter_of(name, &self.topic)?),
             _ => None,
         };
         let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
