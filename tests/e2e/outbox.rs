@@ -278,3 +278,22 @@ async fn rotating_repairs_a_webhook_whose_secrets_key_is_lost() {
     broker.produce("in", &["sent"]).await;
     broker.described("w", |webhook| webhook.counts.done == 1).await;
 }
+
+#[tokio::test]
+async fn the_filter_of_a_webhook_cannot_leave_its_topic() {
+    let receiver = Receiver::start(|_, _| Reply::status(204)).await;
+    let broker = Broker::start(PROGRAM).await;
+    let module = guest("scripted").await;
+    broker.deploy("f", World::Filter, &module, "--on other --config keep=keep").await;
+    broker.deploy("f", World::Filter, &module, "--on other in").await;
+    webhook(&broker, &receiver, "--filter f").await;
+    let in_use = "a webhook uses filter f on topic in;";
+    broker.run("module delete f --yes").await.rejected(1, in_use);
+    broker.run("module rollback f --yes").await.rejected(1, in_use);
+    broker.try_deploy("f", World::Filter, &module, "--on other --yes").await.rejected(1, in_use);
+    broker.deploy("f", World::Filter, &module, "--on in").await;
+    broker.produce("in", &["1 keep"]).await;
+    assert_eq!(bodies(&receiver.received(1).await), ["1 keep"]);
+    broker.run("webhook delete w --yes").await.ok();
+    broker.run("module delete f --yes").await.ok();
+}

@@ -283,7 +283,7 @@ impl Deployments {
     /// Deletes a deployment with its versions and cursors. Its topics remain.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook.
     pub async fn delete(&self, name: &DeploymentName) -> Result<(), Error> {
         let this = self.clone();
         let name = name.clone();
@@ -302,6 +302,7 @@ impl Deployments {
             .db
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
+                webhooks::check_filter_users(catalog, name, &[])?;
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
                 change.catalog.push(CatalogRecord::Deployment(name.clone(), None));

@@ -14,6 +14,7 @@ use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
 use crate::deployments::Deployments;
+use crate::deployments::webhooks::check_filter_users;
 use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::settings::ResolvedSettings;
 
@@ -59,6 +60,7 @@ impl Deployments {
         let mut change = CatalogChange::default();
         let created = self.create_missing(&plan.settings, catalog, &mut change)?;
         let name = &request.name;
+        check_filter_users(catalog, name, &plan.settings.on)?;
         let existing = catalog.deployment(name);
         let id =
             existing.map_or_else(|| DeploymentId(change.next_offset(catalog)), |record| record.id);

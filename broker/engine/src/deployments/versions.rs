@@ -11,6 +11,7 @@ use logmill_wire::{Deployed, SettingChange, VersionDescription};
 
 use super::run_to_completion;
 use crate::deployments::Deployments;
+use crate::deployments::webhooks::check_filter_users;
 use crate::settings::previous::{by_name, changes};
 use crate::settings::{check_limits, rejected, unknown_version};
 use crate::{Error, Principal};
@@ -132,6 +133,7 @@ impl Deployments {
         let record = catalog.existing(name)?;
         let target = version(catalog, name, to)?;
         let on = &target.settings.on;
+        check_filter_users(catalog, name, on)?;
         if let Some(missing) = on.iter().find(|topic| catalog.topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }

@@ -1,6 +1,9 @@
 //! Creates webhooks, and replaces their secrets.
 
-use logmill_model::{DeploymentName, DeploymentPatch, WebhookKey, WebhookSettings};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, TopicName, WebhookKey, WebhookSettings, World,
+};
+use logmill_state::views::catalog::Catalog;
 use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
 
 use crate::deployments::Deployments;
@@ -12,6 +15,31 @@ use crate::{Error, Principal};
 
 /// Maximum number of secrets that sign a request.
 const WEBHOOK_KEYS_MAX: usize = 16;
+
+/// Rejects a change that leaves a filter on only the topics `on`, if a webhook needs it on another one.
+/// The error does not name the webhook, which the caller may not be allowed to see.
+pub(super) fn check_filter_users(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    on: &[TopicName],
+) -> Result<(), Error> {
+    let active = catalog.active_version(name).map(|version| &version.settings);
+    let Some(filter) = active.filter(|active| active.world() == World::Filter) else {
+        return Ok(());
+    };
+    let needed = catalog
+        .deployments()
+        .filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings))
+        .filter(|other| other.webhook().is_some_and(|hook| hook.filter.as_ref() == Some(name)))
+        .flat_map(|webhook| &webhook.on)
+        .find(|topic| filter.on.contains(topic) && !on.contains(topic));
+    match needed {
+        Some(topic) => Err(Error::DeploymentRejected(format!(
+            "a webhook uses filter {name} on topic {topic}; delete the webhook first"
+        ))),
+        None => Ok(()),
+    }
+}
 
 impl Deployments {
     /// Creates a webhook with a new secret, which only this response contains.
