@@ -297,3 +297,17 @@ async fn the_filter_of_a_webhook_cannot_leave_its_topic() {
     broker.run("webhook delete w --yes").await.ok();
     broker.run("module delete f --yes").await.ok();
 }
+
+#[tokio::test]
+async fn a_webhook_reports_that_it_waits_for_its_filter() {
+    let receiver = Receiver::start(|_, _| Reply::status(204)).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("f", World::Filter, &guest("scripted").await, "--on in --config keep=keep").await;
+    webhook(&broker, &receiver, "--filter f").await;
+    broker.run("module pause f").await.ok();
+    broker.produce("in", &["1 keep"]).await;
+    let waiting = broker.describe("w").await.lanes.remove(0).waiting;
+    assert_eq!(waiting.as_deref(), Some("filter not ready: deployment f is paused"));
+    broker.run("module resume f").await.ok();
+    assert_eq!(broker.settled("w").await.lanes[0].waiting, None);
+}
