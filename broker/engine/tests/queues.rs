@@ -1,11 +1,11 @@
 //! Tests that a queue gives each record to one worker at a time, and counts attempts exactly.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Options, Polled, Principal};
+use logmill_engine::{Engine, Error, Options, Polled, Principal, Token};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, Offset, OnExpired, OnFull, Order, PolicyChange,
-    Record, RecordBatch, RetentionLimit, TopicPolicy,
+    Record, RecordBatch, RetentionLimit, Right, Rights, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
@@ -67,7 +67,7 @@ impl Bench {
 
     async fn poll(&self, max: u32, answers: Vec<(LeaseId, Disposition)>) -> Polled {
         let poll = QueuePoll { max, answers, ..QueuePoll::new(queue()) };
-        self.engine.queues().poll(poll).await.unwrap()
+        self.engine.queues().poll(&Principal::Operator, poll).await.unwrap()
     }
 
     async fn receive(&self, max: u32) -> Vec<(LeaseId, u64, u32)> {
@@ -230,7 +230,8 @@ async fn a_forged_lease_settles_nothing() {
 async fn a_waiting_worker_gets_the_next_record() {
     let bench = Bench::new(settings()).await;
     let poll = QueuePoll { wait_ms: 30_000, ..QueuePoll::new(queue()) };
-    let (polled, ()) = tokio::join!(bench.engine.queues().poll(poll), async {
+    let queues = bench.engine.queues();
+    let (polled, ()) = tokio::join!(queues.poll(&Principal::Operator, poll), async {
         tokio::task::yield_now().await;
         bench.produce(&[""]).await;
     });
@@ -274,4 +275,16 @@ async fn a_queue_without_workers_reports_it() {
     assert_eq!(bench.answer(id, Disposition::Ack).await, SettleOutcome::Done);
     bench.mock_clock.advance(61_000);
     assert_eq!(waiting(), None, "it is empty");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_poll_is_authorized_for_the_topic_that_it_leases_from() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    let rights = Rights::new([Right::Consume], "other.*".parse().unwrap());
+    let tenant = Principal::Token(Token::transient("other".parse().unwrap(), rights));
+    let denied = bench.engine.queues().poll(&tenant, QueuePoll::new(queue())).await;
+    assert!(matches!(denied, Err(Error::Forbidden { .. })), "{denied:?}");
+    assert_eq!(bench.receive(1).await[0].2, 1, "no attempt was used");
+    bench.engine.shutdown().await.unwrap();
 }

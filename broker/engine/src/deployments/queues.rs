@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{DeploymentName, DeploymentSpec, LaneId, Timestamp, World};
+use logmill_model::{DeploymentName, DeploymentSpec, LaneId, Right, Timestamp, World};
 use logmill_state::database::Database;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::oneshot;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::limits::{LEASE_MS_RANGE, QUEUE_RESTART_WAIT};
 use crate::queues::{Leased, Queue, QueueRequest, Receive};
 use crate::supervisor::Supervisor;
-use crate::{Error, QueuedRecord};
+use crate::{Error, Principal, QueuedRecord};
 
 /// The result of a queue poll.
 #[derive(Debug, Default)]
@@ -41,7 +41,8 @@ impl Queues {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
-    pub async fn poll(&self, poll: QueuePoll) -> Result<Polled, Error> {
+    /// [`Error::Forbidden`] if the queue reads other topics by the time it leases records.
+    pub async fn poll(&self, principal: &Principal, poll: QueuePoll) -> Result<Polled, Error> {
         check(&poll)?;
         let until = Instant::now() + Duration::from_millis(poll.wait_ms);
         let answers = async {
@@ -53,7 +54,7 @@ impl Queues {
         let received = async {
             match poll.max {
                 0 => Ok(None),
-                _ => self.lease_records(&poll, until).await,
+                _ => self.lease_records(principal, &poll, until).await,
             }
         };
         // Run concurrently, so that they can share a commit.
@@ -156,6 +157,7 @@ impl Queues {
     /// Polls the partitions round-robin, and waits if none has a record.
     async fn lease_records(
         &self,
+        principal: &Principal,
         poll: &QueuePoll,
         until: Instant,
     ) -> Result<Option<(Arc<Queue>, LaneId, Leased)>, Error> {
@@ -166,7 +168,15 @@ impl Queues {
             let queue = self.queue(&poll.queue).await?;
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
+            let catalog = self.db.views.catalog();
             for (lane, requests) in queue.round_robin(self.db.now()) {
+                // While the request waited, another tenant may have taken the queue's name.
+                principal.require(Right::Consume, catalog.topic_name(lane.source.topic)).map_err(
+                    |_| {
+                        principal
+                            .denial(Right::Consume, &format!("a topic of queue {}", poll.queue))
+                    },
+                )?;
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,

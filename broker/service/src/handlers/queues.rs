@@ -22,7 +22,7 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
         // Delaying the acknowledgments would let their leases expire.
         poll.max = 0;
     }
-    let polled = cx.engine().queues().poll(poll).await?;
+    let polled = cx.engine().queues().poll(cx.principal(), poll).await?;
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
     cx.caller.record_sent(polled.records.len(), bytes);
