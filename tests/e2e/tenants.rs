@@ -300,3 +300,20 @@ async fn a_subscription_does_not_follow_the_name_of_its_filter_to_another_tenant
     let error = within("the end", subscriber.next()).await.unwrap().err().unwrap();
     assert!(error.to_string().contains("not deployed on topic b.pay"), "{error}");
 }
+
+#[tokio::test]
+async fn a_queue_does_not_inherit_the_move_tasks_of_its_name() {
+    let broker = Broker::start(PROGRAM).await;
+    let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
+    broker.run("queue create jobs --on b.in").await.ok();
+    broker.run("queue create private --on b.out").await.ok();
+    let task = json!({"SourceArn": "jobs", "DestinationArn": "private"});
+    assert_eq!(sqs(&broker, "StartMessageMoveTask", &task).await.status, 200);
+    let list = json!({"SourceArn": "jobs"});
+    assert!(sqs(&broker, "ListMessageMoveTasks", &list).await.body.contains("private"));
+
+    broker.run("queue delete jobs --yes").await.ok();
+    broker.run("queue create jobs --on a.in").await.ok();
+    let listed = sqs(&tenant, "ListMessageMoveTasks", &list).await;
+    assert!(listed.status == 200 && !listed.body.contains("private"), "{listed:?}");
+}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use logmill_model::{DeadLetter, DeploymentName, Idempotency, Right, Timestamp};
+use logmill_model::{DeadLetter, DeploymentName, Idempotency, Right, Timestamp, TopicName};
 use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
 use logmill_wire::{DeadLettersMarked, Disposition, QueuePoll};
 use parking_lot::Mutex;
@@ -32,6 +32,8 @@ pub(crate) struct Moves(Mutex<Vec<Arc<Task>>>);
 struct Task {
     handle: String,
     source: DeploymentName,
+    /// The topics of the source. Another tenant may later create a queue with the same name.
+    topics: Vec<TopicName>,
     source_arn: String,
     target_arn: Option<String>,
     per_second: Option<u64>,
@@ -126,6 +128,7 @@ pub(crate) async fn start(
     let task = Arc::new(Task {
         handle: as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref()),
         source: queue.name.clone(),
+        topics: handle.settings.on.clone(),
         source_arn: request.source_arn,
         target_arn: request.destination_arn,
         per_second: rate,
@@ -145,7 +148,7 @@ pub(crate) async fn start(
 }
 
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
-    let (_, queue) = source(client, &request.source_arn)?;
+    let (handle, _) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
     let queues = client.caller.queues();
     let sees = |arn: &str| {
@@ -153,7 +156,11 @@ pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<T
             || parse_queue_name(arn).is_ok_and(|name| queues.iter().any(|queue| queue.name == name))
     };
     let tasks = moves.0.lock();
-    let tasks = tasks.iter().rev().filter(|task| task.source == queue.name).take(max);
+    let tasks = tasks
+        .iter()
+        .rev()
+        .filter(|task| task.source == handle.name && task.topics == handle.settings.on)
+        .take(max);
     Ok(Tasks { results: tasks.map(|task| task.status(sees)).collect() })
 }
 
