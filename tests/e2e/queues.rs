@@ -6,9 +6,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use logmill_client::{Disposition, WorkerOptions};
-use logmill_tests::{Broker, pause, record, until};
+use logmill_tests::{Broker, pause, record, sqs, until};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::PROGRAM;
@@ -163,4 +163,21 @@ async fn a_stopped_worker_loses_its_record_to_another_one() {
         kill_process(Pid::from_child(child), Signal::TERM).unwrap();
         assert!(child.wait().unwrap().success());
     }
+}
+
+#[tokio::test]
+async fn a_lease_that_is_too_short_is_rejected_and_costs_no_attempt() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create mails --on jobs --max-attempts 3 --backoff fixed:0s").await.ok();
+    produce(&broker, 1).await;
+    for lease in ["0s", "1ms", "999ms"] {
+        let line = format!("queue receive mails --lease {lease} --wait 2s");
+        broker.run(&line).await.rejected(1, "lease must be between 1s and 12h");
+    }
+    // SQS allows 0: the message is delivered, and is available again at once.
+    let receive = json!({"QueueUrl": "mails", "VisibilityTimeout": 0, "WaitTimeSeconds": 2});
+    let received: Value = sqs(&broker, "ReceiveMessage", &receive).await.json(200).remove(0);
+    assert_eq!(received["Messages"][0]["Body"], "0");
+    let next: Value = broker.json("queue receive mails").await;
+    assert_eq!(next["lease"]["attempt"], 2);
 }

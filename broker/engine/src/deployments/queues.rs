@@ -210,9 +210,11 @@ fn check(poll: &QueuePoll) -> Result<(), Error> {
         Disposition::Extend { lease_ms } => Some(*lease_ms),
         _ => None,
     });
-    if let Some(ms) = extended.chain(poll.lease_ms).find(|ms| ms > LEASE_MS_RANGE.end()) {
+    let too_long = extended.max().filter(|ms| ms > LEASE_MS_RANGE.end());
+    let out_of_range = poll.lease_ms.filter(|ms| !LEASE_MS_RANGE.contains(ms));
+    if let Some(ms) = too_long.or(out_of_range) {
         return Err(Error::QueueRejected(format!(
-            "lease must be at most 12h, got {}",
+            "lease must be between 1s and 12h, got {}",
             logmill_model::format_duration(ms)
         )));
     }
