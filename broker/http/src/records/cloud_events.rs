@@ -108,7 +108,10 @@ fn record(
         return Err(bad(format!("attribute {name:?} must contain only a-z and 0-9")));
     }
     let key = attributes.remove(PARTITION_KEY).map(Bytes::from);
-    let idempotency_key = format!("{} {}", attributes["source"], attributes["id"]);
+    let source = &attributes["source"];
+    // A valid source has no spaces. Any other needs its length, and a prefix that no valid one has.
+    let prefix = if source.contains(' ') { format!(" {} ", source.len()) } else { String::new() };
+    let idempotency_key = format!("{prefix}{source} {}", attributes["id"]);
     let mut headers: Vec<Header> = attributes
         .into_iter()
         .map(|(name, value)| Header::new(format!("ce_{name}"), value))
@@ -166,6 +169,19 @@ mod tests {
         ] {
             assert_eq!(structured(json(data).as_bytes()).unwrap(), record);
         }
+    }
+
+    #[test]
+    fn distinct_events_have_distinct_idempotency_keys() {
+        let events =
+            [("a", "b c d"), ("a b", "c d"), ("a b c", "d"), ("a%20b", "c d"), ("3", "a b c d")];
+        let keys = events.map(|(source, id)| {
+            let event =
+                format!(r#"{{"specversion":"1.0","type":"t","source":"{source}","id":"{id}"}}"#);
+            structured(event.as_bytes()).unwrap().headers.pop().unwrap().value
+        });
+        assert_eq!(keys[0], "a b c d");
+        assert_eq!(std::collections::BTreeSet::from(keys).len(), events.len());
     }
 
     #[test]
