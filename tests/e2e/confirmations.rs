@@ -238,3 +238,16 @@ async fn lowering_the_state_limit_below_the_state_needs_confirmation() {
     broker.run("module limits m --max-state 1KiB --yes").await.ok();
     broker.deploy("m", World::Consumer, &module, "--max-attempts 2").await;
 }
+
+#[tokio::test]
+async fn remapping_keys_needs_confirmation() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on t --order key").await.ok();
+    broker.produce("t", &["a"]).await;
+    let warning = "remap the keys of topic t";
+    broker.run("topic alter t --partitions 3").await.rejected(2, warning);
+    let both = format!("latest record of each key in topic t, and {warning}");
+    broker.run("topic alter t --partitions 3 --compact").await.rejected(2, &both);
+    let confirmed = broker.run("topic alter t --partitions 3 --yes").await.ok();
+    assert!(confirmed.stderr.contains(warning), "{confirmed}");
+}

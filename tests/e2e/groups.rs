@@ -194,7 +194,7 @@ async fn added_partitions_get_lanes_and_members() {
     assert_eq!(broker.settled("m").await.lanes.len(), 8);
     broker.deploy("m", logmill_client::World::Consumer, &component, "--order key").await;
     let message = "rely on keyed state or per-key order: m";
-    broker.run("topic alter orders --partitions 9").await.rejected(1, message);
+    broker.run("topic alter orders --partitions 9").await.rejected(2, message);
     broker.run("topic alter orders --partitions 9 --yes").await.ok();
     member.close().await;
 }

@@ -95,13 +95,13 @@ pub enum Error {
     },
     /// Adding partitions would remap keys, and deployments depend on the mapping.
     #[error(
-        "adding partitions to {topic} remaps keys to other partitions, but these deployments rely on keyed state or per-key order: {deployments}; run `logmill topic alter {topic} --partitions N --yes` to proceed anyway"
+        "this would {consequence}; run `logmill topic alter {topic} --partitions N --yes` to confirm"
     )]
     KeysRemapped {
         /// The topic.
         topic: TopicName,
-        /// The names of the deployments.
-        deployments: String,
+        /// The side effect, as a verb phrase.
+        consequence: String,
     },
     /// The partition does not exist.
     #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
@@ -481,7 +481,7 @@ impl From<Error> for Fault {
             Error::NoFirstShard | Error::ShardTimeout(_) => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
             Error::TopicExists(_) => ErrorCode::TopicExists,
-            Error::TopicInUse { .. } | Error::KeysRemapped { .. } => ErrorCode::TopicInUse,
+            Error::TopicInUse { .. } => ErrorCode::TopicInUse,
             Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
             | Error::ShardNumber { .. } => ErrorCode::BadRequest,
@@ -497,7 +497,9 @@ impl From<Error> for Fault {
             Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
             Error::Member(_) => ErrorCode::NotMember,
             Error::Forbidden { .. } => ErrorCode::Forbidden,
-            Error::ConfirmationRequired { .. } => ErrorCode::ConfirmationRequired,
+            Error::ConfirmationRequired { .. } | Error::KeysRemapped { .. } => {
+                ErrorCode::ConfirmationRequired
+            }
             Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
             Error::GroupInUse(_) => ErrorCode::GroupInUse,
             Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,

@@ -119,14 +119,14 @@ impl Commands {
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
                 let confirm = ConfirmFlag { yes };
-                let change = TopicChange {
-                    policy: change,
-                    partitions,
-                    accepts_moved_keys: yes,
-                    confirmed: false,
-                };
                 let alter = async |confirmed| {
-                    admin.alter_topic(topic.clone(), TopicChange { confirmed, ..change }).await
+                    let change = TopicChange {
+                        policy: change,
+                        partitions,
+                        accepts_moved_keys: confirmed,
+                        confirmed,
+                    };
+                    admin.alter_topic(topic.clone(), change).await
                 };
                 let mut topic = confirm.send(alter).await?;
                 if let Some(webhook) = webhook {

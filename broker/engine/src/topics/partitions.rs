@@ -37,13 +37,10 @@ impl Topics {
                 return Ok((change, Vec::new()));
             }
             let consumers = consumers_of(catalog, name);
-            let by_key =
-                consumers.iter().filter(|consumer| self.needs_key_affinity(catalog, consumer));
-            let by_key: Vec<String> = by_key.map(ToString::to_string).collect();
-            if !by_key.is_empty() && !accepts_moved_keys {
-                let topic = name.clone();
-                let deployments = by_key.join(", ");
-                return Err(Error::KeysRemapped { topic, deployments });
+            if !accepts_moved_keys
+                && let Some(consequence) = self.remapping(name, partitions, |_| true)
+            {
+                return Err(Error::KeysRemapped { topic: name.clone(), consequence });
             }
             let topic = TopicRecord { partitions, ..(**topic).clone() };
             change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
@@ -60,6 +57,31 @@ impl Topics {
             self.supervisor.activate(&consumer).await;
         }
         Ok(())
+    }
+
+    /// Describes the effect of growing a topic to this many partitions, if a consumer depends on key
+    /// affinity. Names only the consumers that are `visible`.
+    #[must_use]
+    pub fn remapping(
+        &self,
+        name: &TopicName,
+        partitions: u32,
+        visible: impl Fn(&DeploymentName) -> bool,
+    ) -> Option<String> {
+        let catalog = self.db.views.catalog();
+        catalog.topic(name).filter(|topic| topic.partitions < partitions)?;
+        let consumers = consumers_of(&catalog, name);
+        let by_key =
+            consumers.iter().filter(|consumer| self.needs_key_affinity(&catalog, consumer));
+        let (shown, hidden): (Vec<_>, Vec<_>) = by_key.partition(|consumer| visible(consumer));
+        let others = hidden.first().map(|_| "some that this token cannot access");
+        let by_key = shown.into_iter().map(DeploymentName::as_str).chain(others);
+        let by_key = by_key.collect::<Vec<_>>().join(", ");
+        (!by_key.is_empty()).then(|| {
+            format!(
+                "remap the keys of topic {name} to other partitions, although these deployments rely on keyed state or per-key order: {by_key}"
+            )
+        })
     }
 
     /// Whether a consumer has state, or keeps the order of keys.

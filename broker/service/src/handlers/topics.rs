@@ -1,5 +1,6 @@
 //! Topics and producers.
 
+use logmill_engine::Error;
 use logmill_model::{Envelope, Offset, RecordBatch, Right, TopicName};
 use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
@@ -39,15 +40,22 @@ impl Handler for ops::TopicAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let topics = cx.engine().topics();
         // First, because partitions cannot be removed.
-        cx.engine().topics().check_policy_change(&self.topic, &self.change, self.confirmed).await?;
-        if let Some(partitions) = self.partitions {
-            cx.engine()
-                .topics()
-                .add_partitions(&self.topic, partitions, self.accepts_moved_keys)
-                .await?;
+        let mut checked =
+            topics.check_policy_change(&self.topic, &self.change, self.confirmed).await;
+        // A client confirms both side effects at once, so it must see both.
+        if let Err(Error::ConfirmationRequired { consequence, .. }) = &mut checked
+            && let Some(remapping) =
+                self.partitions.and_then(|count| cx.remapping(&self.topic, count))
+        {
+            *consequence = format!("{consequence}, and {remapping}");
         }
-        cx.engine().topics().alter(&self.topic, &self.change).await
+        checked?;
+        if let Some(partitions) = self.partitions {
+            topics.add_partitions(&self.topic, partitions, self.accepts_moved_keys).await?;
+        }
+        topics.alter(&self.topic, &self.change).await
     }
 }
 
