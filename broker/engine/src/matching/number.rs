@@ -106,7 +106,7 @@ pub(super) fn canonicalize(literal: &mut LiteralValue, text: Option<&str>) {
 
 type Function = for<'b, 'v> fn(Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError>;
 
-/// The division in `int(a / b)`, whose quotient must not be rounded before it is truncated.
+/// The division in `int(a / b)` and `uint(a / b)`, whose quotient must not be rounded before it is truncated.
 pub(super) const QUOTIENT: &str = "//";
 
 /// CEL's operators, each with the name and the function that replace it. No expression can contain these names.

@@ -127,7 +127,7 @@ impl Check<'_> {
             let why = format!("unknown function {name}; expected one of {}", FUNCTIONS.join(", "));
             return Err(Invalid { id, why });
         }
-        if name == "int"
+        if matches!(name, "int" | "uint")
             && let [IdedExpr { expr: Expr::Call(argument), .. }] = &mut call.args[..]
             && argument.func_name == operators::DIVIDE
         {

@@ -182,3 +182,12 @@ fn a_hostile_expression_is_rejected_or_terminates_quickly() {
         }
     }
 }
+
+#[test]
+fn both_integer_conversions_truncate_the_exact_quotient() {
+    let record = batch(None, r#"{"x": 9007199254740993}"#, &[]);
+    for function in ["int", "uint"] {
+        let source = format!("{function}(value.x * 3 / 2) == 13510798882111489");
+        assert_eq!(result(&source, &record), Ok(true), "{source}");
+    }
+}
