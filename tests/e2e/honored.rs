@@ -180,3 +180,12 @@ async fn a_retried_receive_returns_the_same_messages_until_they_are_deleted() {
     call("DeleteMessage", json!({"QueueUrl": "q.fifo", "ReceiptHandle": handle})).await;
     assert_eq!(receive("a").await, json!({}));
 }
+
+#[tokio::test]
+async fn a_delivery_time_in_seconds_is_rejected() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    post(&broker, "", &[("deliver-at", "1800000000")]).await.rejected(400, "in seconds");
+    broker.run("produce t v --header deliver-at=1800000000").await.rejected(1, "in seconds");
+    assert!(broker.values("t").await.is_empty());
+}

@@ -139,6 +139,22 @@ impl DeliverAt {
             .map(Some)
             .ok_or(Error::ControlHeader { index: 0, problem })
     }
+
+    /// Like [`take`](Self::take), for a client's input. A module's output may instead be a copy of a
+    /// stored record, which keeps its meaning.
+    ///
+    /// # Errors
+    /// [`Error::ControlHeader`], also for a time in the early 1970s, which is evidently in seconds.
+    pub fn take_from_input(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
+        let problem =
+            "deliver-at appears to be in seconds; use milliseconds since 1970, or RFC 3339";
+        match Self::take(headers)? {
+            Some(Self::Time(Timestamp(1_000_000_000..100_000_000_000))) => {
+                Err(Error::ControlHeader { index: 0, problem })
+            }
+            deliver => Ok(deliver),
+        }
+    }
 }
 
 #[cfg(test)]

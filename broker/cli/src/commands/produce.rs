@@ -188,7 +188,7 @@ impl Args {
         let mut deliver = self.delay.deliver();
         let mut plan = self.plan()?;
         if let (Plan::One(record), None) = (&mut plan, deliver) {
-            deliver = DeliverAt::take(&mut record.headers)?;
+            deliver = DeliverAt::take_from_input(&mut record.headers)?;
         }
         match plan {
             Plan::One(record) if let Some(deliver) = deliver => {

@@ -135,7 +135,7 @@ impl Decoded {
             .iter_mut()
             .for_each(|record| drop(record.headers.splice(0..0, signed.clone())));
         if let ([record], false) = (&mut posted.records[..], posted.is_list)
-            && let Some(deliver) = DeliverAt::take(&mut record.headers)?
+            && let Some(deliver) = DeliverAt::take_from_input(&mut record.headers)?
         {
             return Ok(Self::Delayed {
                 partition: posted.partition,
