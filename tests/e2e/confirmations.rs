@@ -251,3 +251,24 @@ async fn remapping_keys_needs_confirmation() {
     let confirmed = broker.run("topic alter t --partitions 3 --yes").await.ok();
     assert!(confirmed.stderr.contains(warning), "{confirmed}");
 }
+
+#[tokio::test]
+async fn a_missing_confirmation_names_the_other_modules_that_it_would_cover() {
+    let broker = Broker::start(PROGRAM).await;
+    let component = guest("stateful").await;
+    let project = tempfile::tempdir().unwrap();
+    let deploy = async |source: &str| {
+        let modules = ["first", "second"].map(|name| {
+            format!(
+                "[[module]]\nname = \"{name}\"\npath = \".\"\ncomponent = {component:?}\n\
+                 [module.deploy]\non = [\"{source}\"]\nout = [\"out\"]\n"
+            )
+        });
+        std::fs::write(project.path().join("logmill.toml"), modules.concat()).unwrap();
+        broker.run(&format!("module deploy {}", project.path().display())).await
+    };
+    deploy("payments").await.ok();
+    broker.produce("payments", &["1 count n"]).await;
+    broker.settled("first").await;
+    deploy("payment").await.rejected(2, "losses of the modules that follow: second");
+}

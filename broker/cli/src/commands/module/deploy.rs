@@ -15,6 +15,7 @@ use logmill_wire::{
 
 use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
+use crate::error::exit_code;
 use crate::project::{self, Component};
 use crate::quantity::counted;
 use crate::terminal::{self, escaped};
@@ -103,7 +104,8 @@ pub(crate) async fn deploy_all(
         ready.push((module, component));
     }
     let mut names = Vec::with_capacity(ready.len());
-    for (module, component) in ready {
+    let all: Vec<_> = ready.iter().map(|(module, _)| module.name.clone()).collect();
+    for (index, (module, component)) in ready.into_iter().enumerate() {
         let request = request(&admin, &module, component, flags).await?;
         let has_note = request.note.is_some();
         let inherits_hosts = module.has_project_file && request.patch.allow_http.is_none();
@@ -112,7 +114,9 @@ pub(crate) async fn deploy_all(
                 check_last(session, &admin, &request, last_ms, flags.yes).await?;
                 deploy_unconfirmed(&admin, request).await?
             }
-            None => deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes }).await?,
+            None => deploy_confirmed(&admin, request, ConfirmFlag { yes: flags.yes })
+                .await
+                .map_err(|error| with_following(error, &all[index + 1..]))?,
         };
         session.output.show_lines(&deployed, summary(&deployed, "deployed"))?;
         if has_note && deployed.previous_version == Some(deployed.version) {
@@ -124,6 +128,15 @@ pub(crate) async fn deploy_all(
         names.push(deployed.name);
     }
     Ok(names)
+}
+
+/// Adds to a missing confirmation that it would also apply to the modules that follow.
+fn with_following(error: anyhow::Error, following: &[String]) -> anyhow::Error {
+    if following.is_empty() || exit_code(&error) != 2 {
+        return error;
+    }
+    let following = following.join(", ");
+    usage(format!("{error}; that also confirms any losses of the modules that follow: {following}"))
 }
 
 /// Points out an HTTP grant that the project file does not show.
