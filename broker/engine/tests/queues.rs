@@ -288,3 +288,19 @@ async fn a_poll_is_authorized_for_the_topic_that_it_leases_from() {
     assert_eq!(bench.receive(1).await[0].2, 1, "no attempt was used");
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_that_expires_before_it_is_durable_costs_no_attempt() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    bench.storage.hold_syncs();
+    let poll = QueuePoll { wait_ms: 30_000, ..QueuePoll::new(queue()) };
+    let (polled, ()) =
+        tokio::join!(bench.engine.queues().poll(&Principal::Operator, poll), async {
+            bench.storage.wait_for_held_sync();
+            bench.mock_clock.advance(LEASE_MS);
+            bench.storage.release_syncs();
+        });
+    assert_eq!(polled.unwrap().records[0].1.attempt, 1);
+    bench.engine.shutdown().await.unwrap();
+}

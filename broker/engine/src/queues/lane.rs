@@ -103,7 +103,7 @@ impl QueueLane {
         self.commit().await?;
         self.announce();
         let event = self.next_event().await;
-        self.expire().await;
+        self.expire().await?;
         match event {
             Event::Own(first) => self.step(first).await,
             Event::Redrive => {

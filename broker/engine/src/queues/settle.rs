@@ -1,5 +1,7 @@
 //! Settles leased records on a worker's verdict or on lease expiry.
 
+use std::ops::ControlFlow::{self, Continue};
+
 use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
 use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
 use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord};
@@ -122,24 +124,27 @@ impl QueueLane {
         AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
     }
 
-    /// Settles each expired lease as a failed attempt.
-    pub(super) async fn expire(&mut self) {
+    /// Settles each expired lease as a failed attempt. Breaks at shutdown.
+    pub(super) async fn expire(&mut self) -> ControlFlow<()> {
         let now = self.driver.db.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
         if is_held || self.driver.delivery.next_lease_expiry().is_none_or(|end| end > now) {
-            return;
+            return Continue(());
         }
         self.undeliverable = None;
+        // A lease that expires during its commit reaches no worker, and is released instead.
+        self.outcomes().await?;
         let result =
             AttemptResult::Failed { reason: FailureReason::Deadline, at: now, after_ms: None };
         let expired = self.driver.delivery.expired_leases(now, usize::MAX);
         for (count, (lease, offset)) in expired.into_iter().enumerate() {
             // On error, the record keeps its lease until its dead letter can be written.
             self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;
-            if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 && self.commit().await.is_break() {
-                return;
+            if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 {
+                self.commit().await?;
             }
         }
+        Continue(())
     }
 
     /// Settles a leased record. Fails without changing anything if its dead letter cannot be written.
