@@ -2,7 +2,7 @@
 
 use bytes::Buf as _;
 use logmill_client::{
-    DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, SubscribeOptions, World,
+    DeploymentPatch, ErrorCode, ProducerOptions, StartPosition, SubscribeOptions, World, ops,
 };
 use logmill_model::OutputGrant;
 use logmill_tests::kafka::{Api, Connection, fields};
@@ -316,4 +316,23 @@ async fn a_queue_does_not_inherit_the_move_tasks_of_its_name() {
     broker.run("queue create jobs --on a.in").await.ok();
     let listed = sqs(&tenant, "ListMessageMoveTasks", &list).await;
     assert!(listed.status == 200 && !listed.body.contains("private"), "{listed:?}");
+}
+
+#[tokio::test]
+async fn a_waiting_log_reader_gets_no_lines_about_foreign_topics() {
+    let (broker, tenant) = start().await;
+    let module = guest("scripted").await;
+    tenant.deploy("a.m", World::Consumer, &module, "--on a.in").await;
+    broker.running("a.m").await;
+    let admin = tenant.client().await.admin();
+    let poll = |after, wait_ms| {
+        admin.call(ops::ModuleLogs { name: "a.m".parse().unwrap(), after, max: 100, wait_ms })
+    };
+    let last = poll(None, 0).await.unwrap().last().map(|line| line.sequence);
+    let change = async {
+        broker.deploy("a.m", World::Consumer, &module, "--on b.pay").await;
+        broker.produce("b.pay", &["1 log card"]).await;
+    };
+    let (lines, ()) = tokio::join!(poll(last, 30_000), change);
+    assert_eq!(lines.unwrap_err().code(), Some(ErrorCode::Forbidden));
 }

@@ -248,6 +248,8 @@ impl Handler for ops::ModuleLogs {
                 cx.engine().deployments().module_log(&self.name, self.after, max, true),
             ))
             .await;
+        // The deployment may have moved to other topics in the meantime.
+        self.permission().check(cx.principal(), cx.engine())?;
         lines.map_err(|_| Error::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
     }
 }
