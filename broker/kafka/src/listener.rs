@@ -15,7 +15,7 @@ use logmill_service::{
     BrokerView, Caller, Fault, MemoryBudget, MemoryPermit, Owner, Peer, Service,
 };
 use logmill_wire::Protocol;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::task::JoinSet;
@@ -31,6 +31,8 @@ use crate::session::{ResponseFuture, Session};
 const TLS_HANDSHAKE: u8 = 0x16;
 /// How much of a frame is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// Saves two system calls for each small pipelined request. Larger reads bypass the buffer.
+const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// How long a request may run after its client disconnects. Blocked requests are then canceled.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(500);
 /// A client that accepts no byte of a response for this long is stalled.
@@ -226,7 +228,7 @@ async fn serve_client(
     let disconnected = SetOnce::new();
     let read = async {
         let end = tokio::select! {
-            end = read(reader, &memory, frames) => end,
+            end = read(BufReader::with_capacity(READ_BUFFER_BYTES, reader), &memory, frames) => end,
             () = home.stopping() => Ok(()),
         };
         // Cannot fail: this is the only place that sets it.
