@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 
 use axum::body::{Body, HttpBody as _};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use logmill_wire::{ErrorCode, Fault};
 use tokio::time::timeout;
 
@@ -61,7 +61,8 @@ async fn collect(
     permit: &mut MemoryPermit,
 ) -> Result<Bytes, Failure> {
     let mut first = Bytes::new();
-    let mut all = BytesMut::new();
+    let mut blocks = Blocks::default();
+    let mut bytes = 0;
     loop {
         let frame = tokio::select! {
             frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame,
@@ -72,25 +73,43 @@ async fn collect(
             frame.map_err(|error| Failure::bad(format!("incomplete request body: {error}")))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else { continue };
-        let bytes = first.len() + all.len() + data.len();
+        bytes += data.len();
         if bytes > max {
             return Err(too_large(max));
         }
         permit.grow(bytes, expected.saturating_sub(bytes)).await;
         // Most bodies arrive in one piece, and need no copy.
-        if first.is_empty() && all.is_empty() {
+        if bytes == data.len() {
             first = data;
-            continue;
+        } else {
+            blocks.extend(&std::mem::take(&mut first));
+            blocks.extend(&data);
         }
-        if all.is_empty() {
-            all.reserve(expected.min(2 * bytes));
-            all.extend_from_slice(&std::mem::take(&mut first));
-        }
-        all.extend_from_slice(&data);
     }
-    let bytes = if all.is_empty() { first } else { all.freeze() };
-    permit.grow(bytes.len(), 0).await;
-    Ok(bytes)
+    permit.grow(bytes, 0).await;
+    Ok(if blocks.0.is_empty() { first } else { blocks.0.concat().into() })
+}
+
+/// An incomplete body, in blocks of equal size. One growing buffer would take up to twice the memory
+/// of its permit, and leave its earlier allocations behind.
+#[derive(Default)]
+struct Blocks(Vec<Vec<u8>>);
+
+impl Blocks {
+    const BYTES: usize = 8 * 1024;
+
+    fn extend(&mut self, mut data: &[u8]) {
+        if let Some(last) = self.0.last_mut() {
+            let (head, rest) = data.split_at(data.len().min(Self::BYTES - last.len()));
+            last.extend_from_slice(head);
+            data = rest;
+        }
+        for chunk in data.chunks(Self::BYTES) {
+            let mut block = Vec::with_capacity(Self::BYTES);
+            block.extend_from_slice(chunk);
+            self.0.push(block);
+        }
+    }
 }
 
 fn too_large(max: usize) -> Failure {
@@ -101,4 +120,20 @@ fn too_large(max: usize) -> Failure {
 fn slow() -> Failure {
     let text = "timed out reading the request body; retry the request";
     Fault::new(ErrorCode::Overloaded, text).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_keep_their_size_and_the_order_of_bytes() {
+        let body: Vec<u8> = (0..=250).cycle().take(5 * Blocks::BYTES + 1).collect();
+        for piece in [1, 1000, Blocks::BYTES, 2 * Blocks::BYTES + 1] {
+            let mut blocks = Blocks::default();
+            body.chunks(piece).for_each(|data| blocks.extend(data));
+            assert_eq!(blocks.0.len(), 6);
+            assert_eq!(blocks.0.concat(), body);
+        }
+    }
 }
