@@ -2,7 +2,7 @@
 //! without naming them: its records are routed to other topics, and other tenants use its topics.
 
 use logmill_engine::Error;
-use logmill_model::{DeploymentName, FailureReason, ResourceKind, Right, TopicName};
+use logmill_model::{DeploymentName, FailureReason, ResourceKind, Right};
 
 use crate::caller::Context;
 
@@ -15,16 +15,11 @@ impl Context {
     }
 
     /// Whether an error must not name a deployment. The topics of a deleted one are unknown.
-    fn hides(&self, name: &DeploymentName) -> bool {
+    pub(crate) fn hides(&self, name: &DeploymentName) -> bool {
         let topics = self.engine().deployments().topics_of(name);
         let sees_all = topics.iter().all(|topic| self.principal().sees(topic));
         !self.principal().is_administrator()
             && (topics.is_empty() || !sees_all || !self.is_granted(name))
-    }
-
-    /// Describes the effect of adding partitions on the consumers of a topic, if there is any.
-    pub(crate) fn remapping(&self, topic: &TopicName, partitions: u32) -> Option<String> {
-        self.engine().topics().remapping(topic, partitions, |name| !self.hides(name))
     }
 
     /// The message that replaces that of an error; None if the caller may read the original.
@@ -36,11 +31,6 @@ impl Context {
             Error::TopicInUse { topic, deployment } => self.hides(deployment).then(|| {
                 format!("topic {topic} is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first")
             }),
-            Error::KeysRemapped { topic, .. } => {
-                let consequence = self.remapping(topic, u32::MAX);
-                let consequence = consequence.unwrap_or_else(|| format!("remap the keys of topic {topic}"));
-                Some(Error::KeysRemapped { topic: topic.clone(), consequence }.to_string())
-            }
             Error::RouterNotReady { deployment, .. } => self.hides(deployment).then(|| {
                 "router not ready: a router or binding that this token cannot access is not running; try again later, or ask an administrator".to_owned()
             }),
@@ -65,6 +55,7 @@ impl Context {
             | Error::TopicExists(_)
             | Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
+            | Error::KeysRemapped { .. }
             | Error::UnknownPartition { .. }
             | Error::Invalid(_)
             | Error::OffsetOutOfRange { .. }

@@ -10,7 +10,8 @@ use crate::topics::Topics;
 
 impl Topics {
     /// Durably grows a topic to this many partitions. Keys may then map to other partitions, so the
-    /// request is rejected while a consumer depends on key affinity, unless `accepts_moved_keys`.
+    /// request is rejected while a consumer depends on key affinity, unless `accepts_moved_keys`. The
+    /// error names only the consumers that are `visible`.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::PartitionCount`], [`Error::FewerPartitions`], [`Error::KeysRemapped`].
@@ -19,6 +20,7 @@ impl Topics {
         name: &TopicName,
         partitions: u32,
         accepts_moved_keys: bool,
+        visible: impl Fn(&DeploymentName) -> bool,
     ) -> Result<(), Error> {
         if partitions > limits::PARTITIONS_MAX {
             return Err(Error::PartitionCount { asked: partitions });
@@ -38,7 +40,7 @@ impl Topics {
             }
             let consumers = consumers_of(catalog, name);
             if !accepts_moved_keys
-                && let Some(consequence) = self.remapping(name, partitions, |_| true)
+                && let Some(consequence) = self.remapping(name, partitions, &visible)
             {
                 return Err(Error::KeysRemapped { topic: name.clone(), consequence });
             }

@@ -1,7 +1,7 @@
 //! Topics and producers.
 
 use logmill_engine::Error;
-use logmill_model::{Envelope, Offset, RecordBatch, Right, TopicName};
+use logmill_model::{DeploymentName, Envelope, Offset, RecordBatch, Right, TopicName};
 use logmill_wire::{TopicPartition, ops};
 use serde_json::json;
 
@@ -41,19 +41,22 @@ impl Handler for ops::TopicAlter {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let topics = cx.engine().topics();
+        let visible = |name: &DeploymentName| !cx.hides(name);
         // First, because partitions cannot be removed.
         let mut checked =
             topics.check_policy_change(&self.topic, &self.change, self.confirmed).await;
         // A client confirms both side effects at once, so it must see both.
         if let Err(Error::ConfirmationRequired { consequence, .. }) = &mut checked
             && let Some(remapping) =
-                self.partitions.and_then(|count| cx.remapping(&self.topic, count))
+                self.partitions.and_then(|count| topics.remapping(&self.topic, count, visible))
         {
             *consequence = format!("{consequence}, and {remapping}");
         }
         checked?;
         if let Some(partitions) = self.partitions {
-            topics.add_partitions(&self.topic, partitions, self.accepts_moved_keys).await?;
+            topics
+                .add_partitions(&self.topic, partitions, self.accepts_moved_keys, visible)
+                .await?;
         }
         topics.alter(&self.topic, &self.change).await
     }
