@@ -19,11 +19,11 @@ pub(super) enum Number {
 impl From<i128> for Number {
     fn from(whole: i128) -> Self {
         // CEL compares an integer with a double by rounding it, so stay clear of the rounded limits.
-        let beyond = match whole < 0 {
+        let beyond = || match whole < 0 {
             true => (whole as f64).min((i64::MIN as f64).next_down()),
             false => (whole as f64).max((u64::MAX as f64).next_up()),
         };
-        let unsigned = |_| u64::try_from(whole).map_or(Self::Double(beyond), Self::UInt);
+        let unsigned = |_| u64::try_from(whole).map_or_else(|_| Self::Double(beyond()), Self::UInt);
         i64::try_from(whole).map_or_else(unsigned, Self::Int)
     }
 }
