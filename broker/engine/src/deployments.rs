@@ -33,7 +33,7 @@ use crate::modules::handler::Guest;
 use crate::modules::seed::SeedKey;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::replay::Replays;
-use crate::settings::MANUAL_PAUSE_REASON;
+use crate::settings::{MANUAL_PAUSE_REASON, rejected};
 use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
 use crate::{Error, Principal};
@@ -107,8 +107,7 @@ impl Deployments {
             let plan = resolve()?;
             if !plan.settings.http().is_empty() {
                 let outbox = &self.supervisor.lane_services().outbox;
-                ModuleRequests::new(plan.settings.http(), outbox)
-                    .map_err(|error| Error::DeploymentRejected(error.to_string()))?;
+                ModuleRequests::new(plan.settings.http(), outbox).map_err(rejected)?;
             }
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.try_init(&plan.settings, plan.limits, module).await?;
