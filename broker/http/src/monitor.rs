@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::routing::get;
 use logmill_model::{DiskLevel, Right};
-use logmill_service::{Caller, NotReady, Permission, Phase, Unavailable, metrics};
+use logmill_service::{Caller, Fault, NotReady, Permission, Phase, Unavailable, metrics};
 
 use super::{Endpoint, Failure, guard};
 
@@ -56,7 +56,7 @@ async fn render(
         text + &tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&caller))
     };
     // May read from disk. Fails only during shutdown.
-    Ok(tokio::task::spawn_blocking(render).await.unwrap_or_default())
+    Ok(tokio::task::spawn_blocking(render).await.map_err(|_| Fault::shutting_down())?)
 }
 
 /// Returns the caller if it may read the series with names. It takes no connection slot, so that a
