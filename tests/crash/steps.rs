@@ -191,3 +191,29 @@ async fn a_deploy_killed_at_any_step_is_applied_completely_or_not_at_all() {
     let steps = sweep.run(act, check).await;
     assert!(steps > 5, "{steps} steps");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_killed_at_any_step_has_an_audit_entry() {
+    let data = DataDir::new();
+    Broker::start_on(PROGRAM, &data).await.terminate().await;
+    let act = async |broker: &Broker| {
+        broker.arm();
+        tokio::select! {
+            _ = broker.run("topic create new") => {}
+            () = broker.exited() => {}
+        }
+    };
+    let applied = Cell::new(0);
+    let check = async |data: DataDir, _: Killed| {
+        let broker = Broker::start_on(PROGRAM, &data).await;
+        if broker.has_topic("new").await {
+            applied.set(applied.get() + 1);
+            let audit = broker.run("audit").await.ok();
+            assert!(audit.stdout.contains("topic.create"), "{audit}");
+        }
+        broker.kill().await;
+    };
+    let sweep = Sweep { data: &data, config: None, path: "", from: CountFrom::Armed, every: 1 };
+    sweep.run(act, check).await;
+    assert!(applied.get() > 0, "no kill followed the change");
+}
