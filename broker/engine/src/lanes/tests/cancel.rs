@@ -48,8 +48,9 @@ async fn a_stopped_lane_does_not_wait_for_a_worker() {
     let pool = &bench.workers.pool;
     let busy = Arc::new(AtomicUsize::new(0));
     let mut others = Vec::new();
-    let cores = std::thread::available_parallelism().unwrap().get();
-    for _ in 0..cores {
+    // The pool starts the jobs of idle deployments until twice as many run as there are cores.
+    let slots = 2 * std::thread::available_parallelism().unwrap().get();
+    for slot in 0..slots {
         let (end, ended) = sync_channel::<()>(0);
         let busy = Arc::clone(&busy);
         let job = move || {
@@ -57,9 +58,10 @@ async fn a_stopped_lane_does_not_wait_for_a_worker() {
             // Fails when the test drops the sender.
             let _ = ended.recv();
         };
-        others.push((pool.begin(None, job).unwrap(), end));
+        let payer = format!("other-{slot}").parse().unwrap();
+        others.push((pool.begin(Some(payer), job).unwrap(), end));
     }
-    until(|| busy.load(Ordering::Relaxed) == cores).await;
+    until(|| busy.load(Ordering::Relaxed) == slots).await;
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let lane = tokio::spawn(bench.lane(&module).run());
     until(|| bench.status.get().in_flight > 0).await;
