@@ -10,7 +10,7 @@ use logmill_client::{
 };
 use logmill_tests::{
     Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, metric, read_all, record,
-    require, text, until, within,
+    require, sqs, text, until, within,
 };
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -95,6 +95,17 @@ async fn the_group_lag_metric_covers_all_shards() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purge_keeps_the_delayed_records_of_a_group_on_another_broker() {
+    let cluster = start_three_shards().await;
+    let broker = &cluster.brokers[&cluster.owner_of(1).await];
+    broker.run("queue create q --on t1").await.ok();
+    broker.run("group reset g --topic t1 --from latest --yes").await.ok();
+    broker.run("produce t1 later --delay 1h").await.ok();
+    let purged = sqs(broker, "PurgeQueue", &json!({"QueueUrl": "q"})).await;
+    purged.rejected(400, "would lose the delayed records (1)");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

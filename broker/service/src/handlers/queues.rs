@@ -52,14 +52,19 @@ impl Handler for ops::QueuePoll {
     }
 }
 
-/// Whether another deployment or a group reads a topic. Only the owner of the first shard knows the groups.
-fn has_other_reader(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> bool {
+/// Why deleting a topic's records may affect a reader other than `queue`; `None` if it cannot.
+fn other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> Option<&'static str> {
+    const FOUND: &str = "has other readers";
     let deployments = cx.engine().deployments().list();
-    deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic))
-        || cx.service().shard(ShardId::FIRST).is_some_and(|first| {
-            let groups = first.engine.groups();
-            groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
-        })
+    if deployments.iter().any(|other| other.name != *queue && other.sources.contains(topic)) {
+        return Some(FOUND);
+    }
+    // Only the owner of the first shard knows the groups.
+    let Some(first) = cx.service().shard(ShardId::FIRST) else {
+        return Some("may have consumer groups on another broker");
+    };
+    let groups = first.engine.groups();
+    groups.names().iter().any(|group| groups.topics_of(group).contains(topic)).then_some(FOUND)
 }
 
 /// Skips all records of a queue, including leased ones, and cancels the delayed ones.
@@ -82,12 +87,14 @@ impl Handler for QueuePurge {
         for topic in cx.engine().queues().settings(&name)?.on {
             // Delayed records belong to the topic, and once due they look like any other record.
             let count = cx.engine().schedules().list(0, |other| *other == topic).total;
-            if !has_other_reader(cx, &name, &topic) {
-                topics.push(topic);
-            } else if count > 0 {
-                return Err(Error::QueueRejected(format!(
-                    "cannot purge {name}: its topic {topic} has other readers, which would lose the delayed records ({count}); wait until they are due, or cancel them for all readers with `logmill schedule cancel`"
-                )));
+            match other_readers(cx, &name, &topic) {
+                None => topics.push(topic),
+                Some(readers) if count > 0 => {
+                    return Err(Error::QueueRejected(format!(
+                        "cannot purge {name}: its topic {topic} {readers}, which would lose the delayed records ({count}); wait until they are due, or cancel them for all readers with `logmill schedule cancel`"
+                    )));
+                }
+                Some(_) => {}
             }
         }
         let delayed = || cx.engine().schedules().list(PAGE_MAX, |topic| topics.contains(topic));
