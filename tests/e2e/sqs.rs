@@ -174,6 +174,26 @@ async fn deleting_a_queue_keeps_a_later_topic_of_the_same_name() {
 }
 
 #[tokio::test]
+async fn a_queue_of_an_earlier_release_knows_its_topic_after_many_versions() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("other", 1).await;
+    create_queue(&broker, "own", true).await;
+    create_queue(&broker, "later", true).await;
+    broker.run("queue create later --on other --yes").await.ok();
+    broker.run("topic delete later --yes").await.ok();
+    broker.create_topic("later", 1).await;
+    for (name, keeps_topic) in [("own", false), ("later", true)] {
+        // More than are kept.
+        for version in 0..21 {
+            let tags = json!({"QueueUrl": name, "Tags": {"version": version.to_string()}});
+            call(&broker, "TagQueue", tags).await;
+        }
+        call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
+        assert_eq!(broker.has_topic(name).await, keeps_topic, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create q.dlq").await.ok();

@@ -149,7 +149,8 @@ impl Client {
             }
             handle => handle?,
         };
-        let queue = Queue::new(name, handle.settings.clone());
+        let mut queue = Queue::new(name, handle.settings.clone());
+        queue.upgrade_own_topic(&handle);
         Ok((handle, queue))
     }
 

@@ -85,12 +85,19 @@ impl Queue {
     /// Returns the topic that was created with the queue, if it still exists.
     pub(crate) fn own_topic(&self, handle: &Handle) -> Option<TopicName> {
         let topic: TopicName = self.name.as_str().parse().ok()?;
-        let is_own = match self.attributes.text(OWN_TOPIC)?.parse::<u64>() {
-            Ok(id) => id == handle.topic_id(topic.as_str()),
-            // Earlier releases stored `true` instead of the ID.
-            Err(_) => handle.is_newer_than(&topic),
-        };
-        is_own.then_some(topic)
+        let id: u64 = self.attributes.text(OWN_TOPIC)?.parse().ok()?;
+        (id == handle.topic_id(topic.as_str())).then_some(topic)
+    }
+
+    /// Replaces the `true` that earlier releases stored with the topic's ID. The next change of the
+    /// queue's attributes stores it.
+    pub(crate) fn upgrade_own_topic(&mut self, handle: &Handle) {
+        if self.attributes.text(OWN_TOPIC) == Some("true")
+            && let Ok(topic) = self.name.as_str().parse()
+            && handle.is_newer_than(&topic)
+        {
+            self.attributes.set_own_topic(handle.topic_id(topic.as_str()));
+        }
     }
 
     /// Whether the queue's only source is the topic that was created with it.

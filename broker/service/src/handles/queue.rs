@@ -171,12 +171,12 @@ impl Queue {
             .unwrap_or_default()
     }
 
-    /// Whether a topic exists, and already did when the oldest kept version was deployed.
+    /// Whether a topic exists, and already did when the queue was created. False if that is unknown, because
+    /// the first version is no longer kept.
     pub fn is_newer_than(&self, topic: &TopicName) -> bool {
         let engine = self.cx.engine();
         let Ok(topic) = engine.topics().record(topic) else { return false };
-        let versions = engine.deployments().versions(&self.name).unwrap_or_default();
-        versions.last().is_some_and(|oldest| topic.created_ts <= oldest.created_ts)
+        engine.deployments().created_ts(&self.name).is_some_and(|queue| topic.created_ts <= queue)
     }
 
     /// The time up to which message IDs were derived from positions alone.
