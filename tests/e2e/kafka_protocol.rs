@@ -91,6 +91,8 @@ async fn topic_settings_are_rejected_unless_their_promise_is_kept() {
         ("compression.type", "zstd", "is not supported"),
         ("compression.type", "brotli", "must be uncompressed or"),
         ("max.message.bytes", "1048588", ""),
+        ("message.timestamp.after.max.ms", "3600000", "is not supported"),
+        ("max.message.bytes", "1000012", "is not supported"),
         ("max.message.bytes", "1000", "is not supported"),
         ("max.message.bytes", "10485760", "is not supported"),
         ("delete.retention.ms", "100", ""),

@@ -1,7 +1,7 @@
 //! Kafka's topic settings that Logmill does not store.
 //!
-//! A value is accepted if it is valid in Kafka, and if Logmill keeps its promise to clients or it is
-//! Kafka's default, which tools copy. Source: <https://kafka.apache.org/documentation/#topicconfigs>.
+//! A value is accepted if it is valid in Kafka, and if Logmill keeps its promise to clients.
+//! Source: <https://kafka.apache.org/documentation/#topicconfigs>.
 
 use std::fmt;
 
@@ -13,8 +13,8 @@ const INT: i64 = 0x7fff_ffff;
 const LONG: i64 = i64::MAX;
 const UNLIMITED: &str = "9223372036854775807";
 
-const ANY_TIME: &str = "records are accepted with any timestamp";
-const NO_TIME_LIMIT: Support = Only(UNLIMITED, OneOf(&[UNLIMITED]), ANY_TIME);
+const NO_TIME_LIMIT: Support =
+    Only(UNLIMITED, OneOf(&[UNLIMITED]), "records are accepted with any timestamp");
 const REPLICAS: Values = Matching("* or a list of PARTITION:BROKER", is_replica_list);
 
 /// Each setting, the values that Kafka accepts, and those that Logmill supports.
@@ -46,24 +46,15 @@ const SETTINGS: &[(&str, Values, Support)] = &[
     (
         "max.message.bytes",
         Between(0, INT),
-        // With Kafka's defaults since and before 2.5.
-        Only(
-            "1048576",
-            OneOf(&["1048576", "1048588", "1000012"]),
-            "all topics accept records of up to 1 MiB",
-        ),
+        // Kafka's default is the same limit plus the 12 bytes before each batch.
+        Only("1048576", OneOf(&["1048576", "1048588"]), "all topics accept records of up to 1 MiB"),
     ),
     (
         "message.timestamp.type",
         OneOf(&["CreateTime", "LogAppendTime"]),
         Only("CreateTime", OneOf(&["CreateTime"]), "records keep the producer's timestamp"),
     ),
-    (
-        "message.timestamp.after.max.ms",
-        Between(0, LONG),
-        // With Kafka's default since 4.0.
-        Only(UNLIMITED, OneOf(&[UNLIMITED, "3600000"]), ANY_TIME),
-    ),
+    ("message.timestamp.after.max.ms", Between(0, LONG), NO_TIME_LIMIT),
     ("message.timestamp.before.max.ms", Between(0, LONG), NO_TIME_LIMIT),
     ("message.timestamp.difference.max.ms", Between(0, LONG), NO_TIME_LIMIT),
     ("message.downconversion.enable", Boolean, Reported("false")),
