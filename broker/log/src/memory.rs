@@ -1,4 +1,5 @@
-//! An in-memory log for tests that do not depend on a disk. It keeps every batch and never fails.
+//! An in-memory log for tests that do not depend on a disk. It keeps every batch and never fails,
+//! unless the test [fences](MemoryLog::fence) it.
 //!
 //! A commit is durable as soon as it is appended, unless the test [holds](MemoryLog::hold) commits
 //! back, as a slow disk does.
@@ -38,6 +39,7 @@ struct State {
     envelopes: Vec<(PartitionId, Envelope)>,
     stats: Stats,
     durable_csn: Csn,
+    is_fenced: bool,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +85,11 @@ impl MemoryLog {
 
     fn wait_while(&self, condition: impl Fn(&Queue) -> bool) {
         self.0.queued.wait_while(&mut self.0.queue.lock(), |queue| condition(queue));
+    }
+
+    /// Simulates a failover to another broker: ownership can no longer be [confirmed](Log::confirm).
+    pub fn fence(&self) {
+        self.0.state.lock().is_fenced = true;
     }
 
     /// Simulates the loss of a partition's offsets, and advances its end past them if necessary.
@@ -181,6 +188,11 @@ impl Partition {
 }
 
 impl Log for MemoryLog {
+    fn confirm(&self) -> Option<LogFuture<'_, ()>> {
+        let is_fenced = self.0.state.lock().is_fenced;
+        is_fenced.then(|| ready(Err(Error::Fenced { place: "memory".to_owned() })))
+    }
+
     fn durable_csn(&self) -> Csn {
         self.0.state.lock().durable_csn
     }
