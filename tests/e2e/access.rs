@@ -27,6 +27,8 @@ use self::fixture::{FOREIGN, Fixture, OWN, Principal};
 const DENIALS_MAX: usize = 5;
 /// Denials are logged in the background. Only a failing row waits this long.
 const DENIAL_WAIT: Duration = Duration::from_secs(10);
+/// The table stops at this many mismatches, since each may have waited for a denial.
+const MISMATCHES_MAX: usize = 20;
 
 #[tokio::test]
 async fn every_operation_of_every_protocol_is_authorized_audited_and_counted() {
@@ -216,6 +218,7 @@ impl<'a> Table<'a> {
             self.run_row(protocol, &row).await;
             self.covered.extend(row.operation.iter().chain(&row.audited).cloned());
             self.covered.extend(row.covers);
+            assert!(self.mismatches.len() < MISMATCHES_MAX, "{}", self.mismatches.join("\n"));
         }
         // Failed authentications share two principals, so the rate limit omits most of them.
         let windows = 1 + started.elapsed().as_secs() as usize / 60;
