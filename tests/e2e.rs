@@ -66,6 +66,7 @@ mod e2e {
     mod triage;
     mod upgrade;
     mod versions;
+    mod webhook_providers;
 }
 
 const PROGRAM: logmill_tests::Program =

@@ -167,6 +167,8 @@ async fn add_topics(broker: &Broker) {
     for line in [
         "topic create hooks --dedupe-window 1h",
         &format!("topic alter hooks --webhook-secret github:file:{}", secret.display()),
+        "topic create hooks.gitlab",
+        &format!("topic alter hooks.gitlab --webhook-secret gitlab:file:{}", secret.display()),
         "topic create jobs --ttl 30d --on-expired dead-letter",
         "produce jobs delayed --delay 1h --header idempotency-key=1",
         "consume orders --group readers",

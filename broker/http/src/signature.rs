@@ -1,198 +1,311 @@
-//! Verifies webhook signatures. Pure: the key, the request and the time are arguments.
+//! Verifies incoming webhooks, and extracts their record metadata. Pure: the key, the request and
+//! the time are arguments.
 //!
-//! | scheme | signed | idempotency key | headers of the record |
-//! |---|---|---|---|
-//! | GitHub | the body | `X-GitHub-Delivery` | `event`: `X-GitHub-Event` |
-//! | Standard Webhooks | id, time and body; the time is at most 5 minutes off | `webhook-id` | |
+//! | Concern | File |
+//! |---|---|
+//! | what each provider signs and sends | `signature/providers.rs` |
+//! | Slack's body formats and handshakes | `signature/slack.rs` |
+//!
+//! # Add a provider
+//!
+//! Add a [`WebhookScheme`], a row in `signature/providers.rs`, the provider's example in
+//! `signature/tests.rs`, and its setup in `broker/docs/http.md`.
 
-use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+mod providers;
+mod slack;
+
+use axum::http::header::{HeaderMap, HeaderValue};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use logmill_model::{Header, Secret, Timestamp, WebhookScheme};
-use ring::hmac;
+use bytes::Bytes;
+use logmill_model::{Header, Pointer, Secret, Timestamp, WebhookScheme};
+use ring::{digest, hmac};
+use serde_json::value::RawValue;
+use subtle::ConstantTimeEq as _;
 
-const GITHUB_SIGNATURE: &str = "x-hub-signature-256";
-const GITHUB_DELIVERY: &str = "x-github-delivery";
-const GITHUB_EVENT: &str = "x-github-event";
-const STANDARD_SIGNATURE: &str = "webhook-signature";
-const STANDARD_ID: &str = "webhook-id";
-const STANDARD_TIME: &str = "webhook-timestamp";
-/// The allowed clock skew.
+/// The allowed difference between a signed timestamp and the broker's clock. It is the default of
+/// every provider's library.
 const TOLERANCE_MS: u64 = 5 * 60 * 1000;
-/// A request may carry several signatures while the sender rotates its secret.
-const SIGNATURES_MAX: usize = 16;
 
-/// Record metadata from a signed request.
+/// Alternative names of a request header. The first one that is present counts.
+type Names = &'static [&'static str];
+
+/// How a provider authenticates and describes its deliveries.
+#[derive(Debug)]
+pub(super) struct Provider {
+    /// The header with the signatures or the token.
+    credential: Names,
+    proof: Proof,
+    /// Other headers that each delivery must have.
+    required: &'static [Names],
+    /// The ID that is stable across retries, which becomes the idempotency key.
+    id: Source,
+    /// The headers of the record. Those without a value are omitted.
+    headers: &'static [(&'static str, Source)],
+    body: Body,
+    /// Whether the provider interprets a response body, so that an ack must have none.
+    pub(super) needs_empty_ack: bool,
+}
+
+/// The content of the credential header.
+#[derive(Debug)]
+enum Proof {
+    /// The secret itself.
+    Token,
+    Signatures(Signatures),
+}
+
+/// HMAC-SHA-256 signatures, of which one must match. There are several during a rotation.
+#[derive(Debug)]
+struct Signatures {
+    /// What separates the header's items; empty if it has only one.
+    separators: &'static [char],
+    /// The prefix of a signature. Other items are metadata, or use other algorithms.
+    prefix: &'static str,
+    encoding: Encoding,
+    /// What precedes the body in the signed message.
+    preamble: &'static [Part],
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Encoding {
+    Hex,
+    Base64,
+}
+
+/// A part of the signed message. Times are in seconds since 1970, and must be within the tolerance.
+#[derive(Debug, Clone, Copy)]
+enum Part {
+    Text(&'static str),
+    Header(Names),
+    TimeHeader(Names),
+    /// The item of the credential header that has this prefix.
+    TimeItem(&'static str),
+}
+
+/// Where a delivery has a value.
+#[derive(Debug, Clone, Copy)]
+enum Source {
+    Header(Names),
+    /// The first of these JSON pointers that the record's value has.
+    Json(&'static [&'static str]),
+}
+
+/// How the body becomes the record's value.
+#[derive(Debug, Clone, Copy)]
+enum Body {
+    Unchanged,
+    /// Unchanged, but a form is rejected: the provider can send JSON instead.
+    NotForm,
+    Slack,
+}
+
+/// The content of an authenticated request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Delivery {
-    /// The delivery ID, which is stable across retries.
-    pub(super) id: HeaderValue,
+    /// The idempotency key. Some deliveries of Slack and GitLab have none.
+    pub(super) id: Option<HeaderValue>,
     pub(super) headers: Vec<Header>,
+    pub(super) value: Bytes,
+    /// The response body, if the request only checks the endpoint and must not be stored.
+    pub(super) handshake: Option<String>,
 }
 
-/// Why a signed request is denied.
+/// Why a webhook request is denied or rejected. No message contains a secret.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum InvalidSignature {
-    #[error("missing header {0}")]
-    MissingHeader(&'static str),
-    #[error("X-Hub-Signature-256 must be sha256= followed by 64 hex digits")]
-    Malformed,
+pub(super) enum InvalidDelivery {
+    #[error("missing header {}", .0.join(" or "))]
+    MissingHeader(Names),
+    #[error("header {header} has no item of the form {prefix}{placeholder}")]
+    Malformed { header: &'static str, prefix: &'static str, placeholder: &'static str },
     #[error(
-        "the signature does not match; set the sender's secret again with `logmill topic alter --webhook-secret`"
+        "it does not match the topic's secret; set the sender's secret again with `logmill topic alter --webhook-secret`"
     )]
     Mismatch,
+    #[error("the timestamp must be in seconds since 1970, got {0:?}")]
+    TimestampFormat(String),
+    #[error("the timestamp {0} is more than 5 minutes off; check the clocks of both machines")]
+    ClockSkew(u64),
     #[error("form bodies are not supported; set the webhook's content type to application/json")]
     FormBody,
-    #[error("webhook-timestamp must be in seconds")]
-    TimestampFormat,
-    #[error("the timestamp is more than 5 minutes off; check the clocks of both machines")]
-    ClockSkew,
+    #[error("the body must be a JSON object or a form: {0}")]
+    Payload(#[from] serde_json::Error),
+    #[error("the delivery ID must not contain control characters")]
+    Id,
 }
 
-/// Whether a request has a signature of any scheme.
+/// Whether a request has the credential of any provider.
 pub(super) fn is_signed(headers: &HeaderMap) -> bool {
-    headers.contains_key(GITHUB_SIGNATURE) || headers.contains_key(STANDARD_SIGNATURE)
+    providers::ALL
+        .iter()
+        .any(|provider| provider.credential.iter().any(|name| headers.contains_key(*name)))
 }
 
-/// Verifies a signature.
+/// Authenticates a request, in time that does not depend on how much of its credential is correct.
+/// Returns the provider that can [`read`](Provider::read) it.
 pub(super) fn verify(
     scheme: WebhookScheme,
     key: &Secret,
     headers: &HeaderMap,
     body: &[u8],
     now: Timestamp,
-) -> Result<Delivery, InvalidSignature> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, key.expose());
-    match scheme {
-        WebhookScheme::GitHub => github(&key, headers, body),
-        WebhookScheme::Standard => standard(&key, headers, body, now),
+) -> Result<&'static Provider, InvalidDelivery> {
+    let (provider, key) = providers::select(scheme, key, headers);
+    match &provider.proof {
+        Proof::Token => verify_token(&key, require(headers, provider.credential)?)?,
+        Proof::Signatures(signatures) => {
+            signatures.verify(&key, provider.credential, headers, body, now)?;
+        }
+    }
+    Ok(provider)
+}
+
+fn verify_token(secret: &Secret, token: &[u8]) -> Result<(), InvalidDelivery> {
+    // Comparing hashes also hides the secret's length.
+    let expected = digest::digest(&digest::SHA256, secret.expose());
+    let found = digest::digest(&digest::SHA256, token);
+    if is_equal(expected.as_ref(), found.as_ref()) {
+        Ok(())
+    } else {
+        Err(InvalidDelivery::Mismatch)
     }
 }
 
-fn github(key: &hmac::Key, headers: &HeaderMap, body: &[u8]) -> Result<Delivery, InvalidSignature> {
-    let signature = text(headers, GITHUB_SIGNATURE)?.strip_prefix("sha256=").and_then(from_hex);
-    let signature = signature.ok_or(InvalidSignature::Malformed)?;
-    hmac::verify(key, body, &signature).map_err(|_| InvalidSignature::Mismatch)?;
-    let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-    if kind.starts_with(b"application/x-www-form-urlencoded") {
-        return Err(InvalidSignature::FormBody);
-    }
-    text(headers, GITHUB_DELIVERY)?;
-    let event = Header::new("event", text(headers, GITHUB_EVENT)?.to_owned());
-    Ok(Delivery { id: headers[GITHUB_DELIVERY].clone(), headers: vec![event] })
+/// Compares in constant time.
+fn is_equal(expected: &[u8], found: &[u8]) -> bool {
+    expected.ct_eq(found).into()
 }
 
-fn standard(
-    key: &hmac::Key,
-    headers: &HeaderMap,
-    body: &[u8],
-    now: Timestamp,
-) -> Result<Delivery, InvalidSignature> {
-    let id = text(headers, STANDARD_ID)?;
-    let time = text(headers, STANDARD_TIME)?;
-    let seconds: u64 = time.parse().map_err(|_| InvalidSignature::TimestampFormat)?;
-    let signed = [id.as_bytes(), b".", time.as_bytes(), b".", body].concat();
-    let signatures = text(headers, STANDARD_SIGNATURE)?.split(' ').take(SIGNATURES_MAX);
-    let mut signatures = signatures
-        .filter_map(|signature| BASE64_STANDARD.decode(signature.strip_prefix("v1,")?).ok());
-    if !signatures.any(|signature| hmac::verify(key, &signed, &signature).is_ok()) {
-        return Err(InvalidSignature::Mismatch);
+impl Signatures {
+    fn verify(
+        &self,
+        key: &Secret,
+        credential: Names,
+        headers: &HeaderMap,
+        body: &[u8],
+        now: Timestamp,
+    ) -> Result<(), InvalidDelivery> {
+        let list = String::from_utf8_lossy(require(headers, credential)?);
+        let items: Vec<&str> = list.split(self.separators).map(str::trim).collect();
+        let malformed = |prefix, placeholder| InvalidDelivery::Malformed {
+            header: credential[0],
+            prefix,
+            placeholder,
+        };
+        let mut message = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.expose()));
+        let mut time = None;
+        for part in self.preamble {
+            let bytes = match *part {
+                Part::Text(text) => text.as_bytes(),
+                Part::Header(names) | Part::TimeHeader(names) => require(headers, names)?,
+                Part::TimeItem(prefix) => {
+                    let item = items.iter().find_map(|item| item.strip_prefix(prefix));
+                    item.ok_or_else(|| malformed(prefix, "SECONDS"))?.as_bytes()
+                }
+            };
+            if matches!(part, Part::TimeHeader(_) | Part::TimeItem(_)) {
+                time = Some(parse_seconds(bytes)?);
+            }
+            message.update(bytes);
+        }
+        let signatures: Vec<Vec<u8>> = items
+            .iter()
+            .filter_map(|item| self.encoding.decode(item.strip_prefix(self.prefix)?))
+            .collect();
+        if signatures.is_empty() {
+            return Err(malformed(self.prefix, self.encoding.placeholder()));
+        }
+        message.update(body);
+        let expected = message.sign();
+        if !signatures.iter().any(|signature| is_equal(expected.as_ref(), signature)) {
+            return Err(InvalidDelivery::Mismatch);
+        }
+        match time {
+            Some(seconds) if seconds.saturating_mul(1000).abs_diff(now.0) > TOLERANCE_MS => {
+                Err(InvalidDelivery::ClockSkew(seconds))
+            }
+            _ => Ok(()),
+        }
     }
-    if seconds.saturating_mul(1000).abs_diff(now.0) > TOLERANCE_MS {
-        return Err(InvalidSignature::ClockSkew);
-    }
-    Ok(Delivery { id: headers[STANDARD_ID].clone(), headers: Vec::new() })
 }
 
-/// Returns a required header.
-fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<&'a str, InvalidSignature> {
-    let found = headers.get(name).and_then(|value| value.to_str().ok());
-    found.filter(|text| !text.is_empty()).ok_or(InvalidSignature::MissingHeader(name))
+fn parse_seconds(bytes: &[u8]) -> Result<u64, InvalidDelivery> {
+    let text = String::from_utf8_lossy(bytes);
+    text.parse().map_err(|_| InvalidDelivery::TimestampFormat(text.to_string()))
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes();
-    if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return None;
+impl Encoding {
+    fn decode(self, text: &str) -> Option<Vec<u8>> {
+        match self {
+            Self::Hex => hex::decode(text).ok(),
+            Self::Base64 => BASE64_STANDARD.decode(text).ok(),
+        }
     }
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    digits.chunks(2).map(byte).collect()
+
+    fn placeholder(self) -> &'static str {
+        match self {
+            Self::Hex => "HEX",
+            Self::Base64 => "BASE64",
+        }
+    }
+}
+
+impl Provider {
+    /// Extracts the record of a request that [`verify`] has accepted. It may parse the whole body.
+    pub(super) fn read(
+        &self,
+        headers: &HeaderMap,
+        body: &Bytes,
+    ) -> Result<Delivery, InvalidDelivery> {
+        let content_type = find(headers, &["content-type"]).unwrap_or_default();
+        let (value, handshake) = match self.body {
+            Body::NotForm if content_type.starts_with(b"application/x-www-form-urlencoded") => {
+                return Err(InvalidDelivery::FormBody);
+            }
+            Body::Unchanged | Body::NotForm => (body.clone(), None),
+            Body::Slack => {
+                let payload = slack::Payload::parse(body)?;
+                (payload.to_json()?, payload.handshake())
+            }
+        };
+        for names in self.required {
+            require(headers, names)?;
+        }
+        let id = self.id.extract(headers, &value).map(|id| HeaderValue::from_bytes(&id));
+        let id = id.transpose().map_err(|_| InvalidDelivery::Id)?;
+        let kept = self
+            .headers
+            .iter()
+            .filter_map(|(name, source)| Some(Header::new(*name, source.extract(headers, &value)?)))
+            .collect();
+        Ok(Delivery { id, headers: kept, value, handshake })
+    }
+}
+
+impl Source {
+    /// Returns the value, unless it is missing or empty. A body that is not JSON has no fields.
+    fn extract(self, headers: &HeaderMap, value: &[u8]) -> Option<Bytes> {
+        match self {
+            Self::Header(names) => find(headers, names).map(Bytes::copy_from_slice),
+            Self::Json(pointers) => {
+                let document: &RawValue = serde_json::from_slice(value).ok()?;
+                pointers.iter().find_map(|pointer| {
+                    let found = pointer.parse::<Pointer>().ok()?.bytes(document).ok()?;
+                    found.filter(|found| !found.is_empty())
+                })
+            }
+        }
+    }
+}
+
+/// Returns the first of these headers that is not empty.
+fn find<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
+    let values = names.iter().filter_map(|name| headers.get(*name));
+    values.map(HeaderValue::as_bytes).find(|value| !value.is_empty())
+}
+
+fn require(headers: &HeaderMap, names: Names) -> Result<&[u8], InvalidDelivery> {
+    find(headers, names).ok_or(InvalidDelivery::MissingHeader(names))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        for (name, value) in all {
-            headers.insert(*name, value.parse().unwrap());
-        }
-        headers
-    }
-
-    /// The example from GitHub's documentation.
-    #[test]
-    fn githubs_own_example_is_accepted() {
-        let key = Secret::new("It's a Secret to Everybody");
-        let signature = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
-        let all = [(GITHUB_SIGNATURE, signature), (GITHUB_DELIVERY, "d-1"), (GITHUB_EVENT, "push")];
-        let verify = |all: &[(&'static str, &str)], body: &[u8]| {
-            verify(WebhookScheme::GitHub, &key, &headers(all), body, Timestamp(0))
-        };
-        let delivery = verify(&all, b"Hello, World!").unwrap();
-        assert_eq!(
-            (delivery.id.as_bytes(), delivery.headers),
-            (&b"d-1"[..], vec![Header::new("event", "push")])
-        );
-        assert!(verify(&all, b"Hello, World?").unwrap_err().to_string().contains("does not match"));
-        assert!(
-            verify(&all[..2], b"Hello, World!").unwrap_err().to_string().contains(GITHUB_EVENT)
-        );
-        assert!(
-            verify(&all[1..], b"Hello, World!").unwrap_err().to_string().contains(GITHUB_SIGNATURE)
-        );
-        for bad in ["sha256=", "sha1=757107ea", "757107ea", &signature.replace('7', "x")] {
-            assert!(
-                verify(&[(GITHUB_SIGNATURE, bad), all[1], all[2]], b"Hello, World!").is_err(),
-                "{bad}"
-            );
-        }
-        let form = [all[0], all[1], all[2], ("content-type", "application/x-www-form-urlencoded")];
-        assert!(
-            verify(&form, b"Hello, World!").unwrap_err().to_string().contains("application/json")
-        );
-    }
-
-    /// The example from the Standard Webhooks libraries.
-    #[test]
-    fn the_example_of_standard_webhooks_is_accepted_within_five_minutes() {
-        let secret = Secret::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
-        let key = WebhookScheme::Standard.key(&secret).unwrap();
-        let all = |signature: &str| {
-            headers(&[
-                (STANDARD_ID, "msg_p5jXN8AQM9LWM0D4loKWxJek"),
-                (STANDARD_TIME, "1614265330"),
-                (STANDARD_SIGNATURE, signature),
-            ])
-        };
-        let verify = |signature: &str, ms: u64| {
-            let now = Timestamp(1_614_265_330_000 + ms - TOLERANCE_MS);
-            let body = br#"{"test": 2432232314}"#;
-            verify(WebhookScheme::Standard, &key, &all(signature), body, now)
-        };
-        let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
-        let several = format!("v1,AAAA v2,x {signature}");
-        for good in [signature, &several] {
-            assert_eq!(verify(good, 0).unwrap().id, "msg_p5jXN8AQM9LWM0D4loKWxJek");
-            assert!(verify(good, 2 * TOLERANCE_MS).is_ok());
-        }
-        assert!(
-            verify(signature, 2 * TOLERANCE_MS + 1).unwrap_err().to_string().contains("5 minutes")
-        );
-        for bad in
-            ["v1,AAAA", "", "v1a,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=", &signature[3..]]
-        {
-            assert!(verify(bad, TOLERANCE_MS).is_err(), "{bad}");
-        }
-    }
-}
+mod tests;

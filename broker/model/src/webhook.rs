@@ -11,11 +11,22 @@ named_enum! {
         GitHub = "github",
         /// Standard Webhooks: <https://www.standardwebhooks.com>.
         Standard = "standard",
+        /// Svix: <https://docs.svix.com/receiving/verifying-payloads/how-manual>.
+        Svix = "svix",
+        /// Stripe: <https://docs.stripe.com/webhooks#verify-manually>.
+        Stripe = "stripe",
+        /// Shopify: <https://shopify.dev/docs/apps/build/webhooks/verify-deliveries>.
+        Shopify = "shopify",
+        /// Slack: <https://docs.slack.dev/authentication/verifying-requests-from-slack>.
+        Slack = "slack",
+        /// GitLab, with a secret token or a signing token:
+        /// <https://docs.gitlab.com/user/project/integrations/webhooks/>.
+        GitLab = "gitlab",
     }
 }
 
-/// The prefix of a Standard Webhooks secret.
-const STANDARD_PREFIX: &str = "whsec_";
+/// The prefix of the secrets of Standard Webhooks, Svix and Stripe.
+const SECRET_PREFIX: &str = "whsec_";
 /// Minimum length of a Standard Webhooks key.
 const STANDARD_KEY_BYTES_MIN: usize = 16;
 /// Maximum length of a secret.
@@ -32,14 +43,21 @@ impl WebhookScheme {
             return Err(Error::WebhookSecret("must be between 1 byte and 1 KiB"));
         }
         match self {
-            Self::GitHub => Ok(secret.clone()),
-            Self::Standard => {
+            Self::Stripe if !bytes.starts_with(SECRET_PREFIX.as_bytes()) => {
+                Err(Error::WebhookSecret(
+                    "a Stripe secret must start with whsec_; use the endpoint's signing secret, not an API key",
+                ))
+            }
+            Self::GitHub | Self::Stripe | Self::Shopify | Self::Slack | Self::GitLab => {
+                Ok(secret.clone())
+            }
+            Self::Standard | Self::Svix => {
                 let text = std::str::from_utf8(bytes).ok();
-                let encoded = text.and_then(|text| text.strip_prefix(STANDARD_PREFIX));
+                let encoded = text.and_then(|text| text.strip_prefix(SECRET_PREFIX));
                 let key = encoded.and_then(|text| BASE64_STANDARD.decode(text).ok());
                 let key = key.filter(|key| key.len() >= STANDARD_KEY_BYTES_MIN);
                 key.map(Secret::new).ok_or(Error::WebhookSecret(
-                    "a Standard Webhooks secret must be whsec_ followed by at least 16 bytes in base64",
+                    "a Standard Webhooks or Svix secret must be whsec_ followed by at least 16 bytes in base64",
                 ))
             }
         }
@@ -61,6 +79,9 @@ mod tests {
         for bad in ["", "MDEyMzQ1Njc4OWFiY2RlZg==", "whsec_", "whsec_MDEy", "whsec_%"] {
             assert!(key(WebhookScheme::Standard, bad).is_err(), "{bad}");
         }
+        assert_eq!(key(WebhookScheme::Svix, standard).unwrap(), b"0123456789abcdef");
+        assert_eq!(key(WebhookScheme::Stripe, standard).unwrap(), standard.as_bytes());
+        assert!(key(WebhookScheme::Stripe, "sk_test_1").is_err());
         assert!(key(WebhookScheme::GitHub, "").is_err());
         assert!(key(WebhookScheme::GitHub, &"x".repeat(1025)).is_err());
     }

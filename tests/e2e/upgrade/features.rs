@@ -131,6 +131,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         random_numbers_are_replayed(&broker).await;
     }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
+    if !["v2", "v3", "v4"].iter().any(|version| golden.parent().unwrap().ends_with(version)) {
+        let token = [("x-gitlab-token", SECRET)];
+        let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
+        assert_eq!(response.status, 200, "{response:?}");
+    }
     let bearer = format!("Bearer {}", manifest.credentials.token);
     for (topic, status) in [("sqs.fifo", 200), ("orders", 403)] {
         let request = format!("GET /topics/{topic}/records");

@@ -58,8 +58,8 @@ pub(crate) enum Commands {
         /// Confirm removing records, replacing a webhook secret, or moving keys to new partitions
         #[arg(long)]
         yes: bool,
-        /// Accept webhooks over HTTP that are signed with this secret: `github:` or `standard:`, then `env:NAME` or
-        /// `file:PATH`; or `off`
+        /// Accept webhooks over HTTP that are signed with this secret: `github:`, `gitlab:`, `shopify:`, `slack:`,
+        /// `standard:`, `stripe:` or `svix:`, then `env:NAME` or `file:PATH`; or `off`
         #[arg(long, value_name = "SCHEME:SOURCE|off")]
         webhook_secret: Option<WebhookFlag>,
     },
@@ -138,6 +138,7 @@ impl Commands {
                             terminal::note("all settings except the webhook secret were changed");
                         }
                     })?;
+                    webhook::warn_without_dedupe_window(&topic);
                 }
                 let partitions = counted(topic.partitions.len() as u64, "partition");
                 let text = format!("altered topic {}, which has {partitions}", topic.name);

@@ -13,5 +13,6 @@ pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<RecordBatch>> {
     match Decoded::new(head, body, Vec::new(), 3, Timestamp(1)).ok()? {
         Decoded::Records { batches, .. } => Some(batches.iter().cloned().collect()),
         Decoded::Delayed { record, .. } => Some(vec![RecordBatch::from_records([&record]).ok()?]),
+        Decoded::Handshake(_) => None,
     }
 }

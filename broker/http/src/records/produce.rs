@@ -18,7 +18,7 @@ use super::posted::{self, Form};
 use crate::Failure;
 use crate::body::{receive, receive_signed};
 use crate::client::Visitor;
-use crate::signature::{is_signed, verify};
+use crate::signature::{Provider, is_signed, verify};
 
 /// Bodies of up to this size are parsed on the reading task, since that takes microseconds.
 const INLINE_BYTES_MAX: usize = 64 * 1024;
@@ -31,11 +31,11 @@ pub(super) async fn produce(
     request: Request,
 ) -> Result<Response, Failure> {
     let topic = parse_topic(&topic)?;
-    let (mut head, body) = request.into_parts();
+    let (head, body) = request.into_parts();
     // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = is_signed(&head.headers) && !head.headers.contains_key(AUTHORIZATION);
     let max = Form::from_headers(&head.headers).bytes_max();
-    let (caller, signed, (body, mut memory)) = if is_signed {
+    let (caller, provider, (body, mut memory)) = if is_signed {
         // Reported after the body, so that the sender is ready to read a redirect.
         let shard = visitor.locate(Some(&topic)).await;
         let authenticate = |body: &[u8]| {
@@ -43,14 +43,13 @@ pub(super) async fn produce(
             let verify = |scheme, key: &_| verify(scheme, key, &head.headers, body, shard.now());
             Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
         };
-        let ((caller, delivery), received) =
+        let ((caller, provider), received) =
             receive_signed(body, max, &visitor, authenticate).await?;
-        head.headers.insert(posted::IDEMPOTENCY_KEY, delivery.id);
-        (caller, delivery.headers, received)
+        (caller, Some(provider), received)
     } else {
         let caller = visitor.sign_in(&head.headers).await?;
         caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
-        (caller, Vec::new(), receive(body, max, &visitor.peer.requests).await?)
+        (caller, None, receive(body, max, &visitor.peer.requests).await?)
     };
     let now = visitor.locate(Some(&topic)).await?.now();
     let writer = caller.writer(&topic)?;
@@ -58,7 +57,14 @@ pub(super) async fn produce(
     let is_small = body.len() <= INLINE_BYTES_MAX;
     let warning = posted::warning(head.uri.query());
     let warning = AppendHeaders(warning.map(|text| ("logmill-warning", text)));
-    let decode = move || Decoded::new(&head, &body, signed, partitions, now);
+    let ack = |response: Response| match provider {
+        Some(provider) if provider.needs_empty_ack => warning.into_response(),
+        _ => (warning, response).into_response(),
+    };
+    let decode = move || match provider {
+        Some(provider) => Decoded::from_webhook(provider, head, &body, partitions, now),
+        None => Decoded::new(&head, &body, Vec::new(), partitions, now),
+    };
     let decoded = if is_small {
         decode()?
     } else {
@@ -70,8 +76,9 @@ pub(super) async fn produce(
         Decoded::Delayed { partition, record, deliver } => {
             let request = ScheduleRequest { topic, partition, record, deliver };
             let schedule = caller.call(ops::ScheduleCreate(request.into())).await?;
-            return Ok((warning, Json(schedule)).into_response());
+            return Ok(ack(Json(schedule).into_response()));
         }
+        Decoded::Handshake(response) => return Ok(response.into_response()),
     };
     // The records were copied.
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
@@ -87,7 +94,7 @@ pub(super) async fn produce(
         }
         _ => Json(Produced { topic, records: published.len(), duplicates }).into_response(),
     };
-    Ok((warning, response).into_response())
+    Ok(ack(response))
 }
 
 /// The response for a single record.
@@ -119,9 +126,29 @@ pub(super) enum Decoded {
         record: Record,
         deliver: DeliverAt,
     },
+    /// No record: a webhook provider is checking the endpoint, and expects this response body.
+    Handshake(String),
 }
 
 impl Decoded {
+    /// Decodes an authenticated webhook delivery.
+    fn from_webhook(
+        provider: &Provider,
+        mut head: Parts,
+        body: &Bytes,
+        partitions: u32,
+        now: Timestamp,
+    ) -> Result<Self, Failure> {
+        let delivery =
+            provider.read(&head.headers, body).map_err(|error| Failure::bad(error.to_string()))?;
+        if let Some(id) = delivery.id {
+            head.headers.insert(posted::IDEMPOTENCY_KEY, id);
+        }
+        // Also for a handshake, so that an invalid URL fails when it is configured.
+        let decoded = Self::new(&head, &delivery.value, delivery.headers, partitions, now)?;
+        Ok(delivery.handshake.map_or(decoded, Self::Handshake))
+    }
+
     pub(super) fn new(
         head: &Parts,
         body: &Bytes,

@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, bail};
 use logmill_model::{Secret, WebhookScheme};
+use logmill_wire::TopicDescription;
+
+use crate::terminal;
 
 /// The source of a sender's secret. `None` removes the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +29,10 @@ impl FromStr for WebhookFlag {
         }
         let (scheme, source) = text.split_once(':').unwrap_or((text, ""));
         let scheme = WebhookScheme::ALL.into_iter().find(|known| known.as_str() == scheme);
-        let scheme = scheme.context("must start with github: or standard:, or be off")?;
+        let scheme = scheme.with_context(|| {
+            let schemes = WebhookScheme::ALL.map(WebhookScheme::as_str).join(", ");
+            format!("must be off, or start with a scheme and a colon; the schemes are {schemes}")
+        })?;
         let source = match source.split_once(':') {
             Some(("env", name)) if !name.is_empty() => Source::Variable(name.to_owned()),
             Some(("file", path)) if !path.is_empty() => Source::File(path.into()),
@@ -58,6 +64,16 @@ impl WebhookFlag {
     }
 }
 
+/// Warns if a topic accepts webhooks but would store their retries.
+pub(super) fn warn_without_dedupe_window(topic: &TopicDescription) {
+    if topic.webhook.is_some() && topic.policy.dedupe_window_ms.is_none() {
+        let name = &topic.name;
+        terminal::note(&format!(
+            "topic {name} has no dedupe window, so it stores a retried delivery again; set one with `logmill topic alter {name} --dedupe-window 3d`"
+        ));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,8 +87,7 @@ mod tests {
         let file = Source::File("a:b".into());
         let standard = WebhookFlag(Some((WebhookScheme::Standard, file)));
         assert_eq!(parse("standard:file:a:b"), Ok(standard));
-        for bad in
-            ["", "github", "github:s3cret", "standard:whsec_x", "github:env:", "gitlab:env:S"]
+        for bad in ["", "github", "github:s3cret", "standard:whsec_x", "github:env:", "other:env:S"]
         {
             let error = parse(bad).unwrap_err();
             assert!(!error.contains("s3cret") && !error.contains("whsec_x"), "{error}");

@@ -1,0 +1,150 @@
+//! Incoming webhooks of Stripe, Svix, Shopify, Slack and GitLab, from the flag to the stored record.
+//! `broker/http/src/signature/tests.rs` checks the signatures against the providers' own examples.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use logmill_engine::clock;
+use logmill_tests::golden::hmac_sha256;
+use logmill_tests::{Broker, CommandResult, HttpResponse, http};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+/// A secret that is valid for every scheme.
+const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZg==";
+/// The key that Standard Webhooks derives from it.
+const STANDARD_KEY: &[u8] = b"0123456789abcdef";
+
+async fn set_secret(broker: &Broker, topic: &str, scheme: &str, secret: &str) -> CommandResult {
+    let file = broker.data().path().join("secret");
+    std::fs::write(&file, secret).unwrap();
+    let flag = format!("{scheme}:file:{}", file.display());
+    broker.logmill(&["topic", "alter", topic, "--webhook-secret", &flag]).await
+}
+
+/// Creates a topic that is named after its scheme.
+async fn create_topic(broker: &Broker, scheme: &str) {
+    broker.run(&format!("topic create {scheme} --dedupe-window 1h")).await.ok();
+    set_secret(broker, scheme, scheme, SECRET).await.ok();
+}
+
+/// Posts a delivery as the provider does, to the topic that is named after it.
+async fn deliver(broker: &Broker, scheme: &str, time: u64, body: &str) -> HttpResponse {
+    let sign = |preamble: &str| hmac_sha256(SECRET.as_bytes(), &format!("{preamble}{body}"));
+    let headers: Vec<(&str, String)> = match scheme {
+        "stripe" => {
+            let signature = sign(&format!("{time}."));
+            vec![("stripe-signature", format!("t={time},v1=00,v1={signature:x}"))]
+        }
+        "svix" => {
+            let signature = hmac_sha256(STANDARD_KEY, &format!("id-1.{time}.{body}"));
+            vec![
+                ("svix-id", "id-1".to_owned()),
+                ("svix-timestamp", time.to_string()),
+                ("svix-signature", format!("v1,AAAA v1,{}", BASE64_STANDARD.encode(signature))),
+            ]
+        }
+        "shopify" => vec![
+            ("x-shopify-hmac-sha256", BASE64_STANDARD.encode(sign(""))),
+            ("x-shopify-webhook-id", "id-1".to_owned()),
+            ("x-shopify-topic", "paid".to_owned()),
+        ],
+        "slack" => vec![
+            ("x-slack-request-timestamp", time.to_string()),
+            ("x-slack-signature", format!("v0={:x}", sign(&format!("v0:{time}:")))),
+        ],
+        "gitlab" => vec![
+            ("x-gitlab-token", SECRET.to_owned()),
+            ("x-gitlab-event", "paid".to_owned()),
+            ("idempotency-key", "id-1".to_owned()),
+        ],
+        _ => panic!("unknown scheme {scheme}"),
+    };
+    let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let request = format!("POST /topics/{scheme}/records?key-from=/team");
+    http(broker, &request, &headers, body.as_bytes()).await
+}
+
+fn now_seconds() -> u64 {
+    clock::now().0 / 1000
+}
+
+async fn stored(broker: &Broker, topic: &str) -> Vec<Value> {
+    broker.run(&format!("consume {topic} -o json")).await.ok().json()
+}
+
+#[tokio::test]
+async fn a_retried_delivery_is_stored_once_without_its_credentials() {
+    let broker = Broker::start(PROGRAM).await;
+    let body = r#"{"event_id":"id-1","id":"id-1","team":"a","type":"paid"}"#;
+    for scheme in ["stripe", "svix", "shopify", "slack", "gitlab"] {
+        create_topic(&broker, scheme).await;
+        // A retry has a new timestamp, and so a new signature.
+        for time in [now_seconds() - 60, now_seconds()] {
+            let response = deliver(&broker, scheme, time, body).await;
+            assert_eq!(response.status, 200, "{scheme}: {response:?}");
+        }
+        let records = stored(&broker, scheme).await;
+        assert_eq!(records.len(), 1, "{scheme}");
+        assert_eq!((&records[0]["key"], &records[0]["value"]), (&json!("a"), &json!(body)));
+        let headers = json!([["event", "paid"], ["idempotency-key", "id-1"]]);
+        assert_eq!(records[0]["headers"], headers, "{scheme}");
+    }
+}
+
+#[tokio::test]
+async fn stale_deliveries_and_those_of_another_scheme_are_denied() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "stripe").await;
+    deliver(&broker, "stripe", now_seconds() - 400, "{}").await.rejected(401, "5 minutes");
+    let token = [("x-gitlab-token", SECRET)];
+    let response = http(&broker, "POST /topics/stripe/records", &token, b"{}").await;
+    response.rejected(401, "missing header stripe-signature");
+    assert!(stored(&broker, "stripe").await.is_empty());
+}
+
+#[tokio::test]
+async fn slack_handshakes_get_a_response_and_are_not_stored() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "slack").await;
+    let challenge = r#"{"token":"legacy","challenge":"3eZbrw1aB","type":"url_verification"}"#;
+    for (body, expected) in [(challenge, "3eZbrw1aB"), ("ssl_check=1&token=legacy", "")] {
+        let response = deliver(&broker, "slack", now_seconds(), body).await;
+        assert_eq!((response.status, response.body.as_str()), (200, expected));
+    }
+    deliver(&broker, "slack", 1, challenge).await.rejected(401, "5 minutes");
+    assert!(stored(&broker, "slack").await.is_empty());
+}
+
+#[tokio::test]
+async fn slack_requests_are_stored_as_json_and_get_an_empty_response() {
+    let broker = Broker::start(PROGRAM).await;
+    create_topic(&broker, "slack").await;
+    for body in [
+        r#"{"token":"legacy","team":"a","type":"event_callback","event":{"type":"app_mention"}}"#,
+        "token=legacy&team=a&command=%2Fdeploy&text=to+production",
+        "payload=%7B%22token%22:%22legacy%22,%22team%22:%22a%22,%22type%22:%22shortcut%22%7D",
+    ] {
+        let response = deliver(&broker, "slack", now_seconds(), body).await;
+        assert_eq!((response.status, response.body.as_str()), (200, ""));
+    }
+    deliver(&broker, "slack", now_seconds(), "payload=x").await.rejected(400, "JSON object");
+    let expected = [
+        ("app_mention", r#"{"event":{"type":"app_mention"},"team":"a","type":"event_callback"}"#),
+        ("/deploy", r#"{"command":"/deploy","team":"a","text":"to production"}"#),
+        ("shortcut", r#"{"team":"a","type":"shortcut"}"#),
+    ];
+    let records = stored(&broker, "slack").await;
+    assert_eq!(records.len(), expected.len());
+    for (record, (event, value)) in records.iter().zip(expected) {
+        assert_eq!(record["headers"], json!([["event", event]]));
+        assert_eq!((&record["key"], &record["value"]), (&json!("a"), &json!(value)));
+    }
+}
+
+#[tokio::test]
+async fn setting_a_secret_warns_if_the_topic_would_store_retries() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let result = set_secret(&broker, "t", "stripe", SECRET).await.ok();
+    assert!(result.stderr.contains("--dedupe-window"), "{result}");
+}
