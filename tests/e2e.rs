@@ -28,6 +28,7 @@ mod e2e {
     mod failures;
     mod filters;
     mod first_minutes;
+    mod following;
     mod groups;
     mod growth;
     mod headers;

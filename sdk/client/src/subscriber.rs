@@ -1,5 +1,6 @@
 //! Reading records of a topic.
 
+mod added_partitions;
 mod group;
 mod options;
 mod partition_reader;
@@ -17,6 +18,7 @@ use tokio::task::JoinHandle;
 
 use crate::retry::Retry;
 use crate::{Client, Error};
+use added_partitions::{PartitionWatcher, streamed_max};
 use group::{GroupReader, Member, Progress};
 use partition_reader::{Event, PartitionReader, Received, ReturnedCredit, bad_batch};
 use round_robin::RoundRobinReader;
@@ -34,8 +36,12 @@ const EVENTS_MAX: usize = 64;
 /// application moves on to the next batch. A compressed batch is decompressed when it is consumed,
 /// which takes memory for one batch (at most 2 MiB) in addition to the credit.
 ///
-/// If a topic has more partitions than the broker allows streams (256), they are read round-robin,
-/// and the client polls for new records five times a second.
+/// If a topic has more partitions than the broker allows streams (256, of which a subscription
+/// without an end leaves 8 free), they are read round-robin, and the client polls for new records
+/// five times a second.
+///
+/// Partitions that are added to the topic are found within about a second and read from their first
+/// record, unless [`SubscribeOptions::partition`] or [`SubscribeOptions::until_end`] is set.
 ///
 /// **After a lost connection, reading resumes where it left off**, without gaps or duplicates: see
 /// [`SubscribeOptions::retry_for`]. If it cannot resume, it fails with the reason, such as
@@ -104,7 +110,7 @@ impl Subscriber {
             None => {
                 let topic = client.admin().topic(options.topic.clone()).await?;
                 let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-                if count > client.welcome().limits.streams_max {
+                if count > streamed_max(client, &options) {
                     let reader = RoundRobinReader::open(client, options, sender, &topic).await?;
                     tokio::spawn(reader.run(topic));
                     return Ok(Self::new(events));
@@ -113,9 +119,21 @@ impl Subscriber {
             }
         };
         let credit = options.credit_per_partition(partitions.len());
+        let count = partitions.end;
         let mut readers = Vec::new();
         for partition in partitions {
             readers.push(open_reader(client, &options, partition, credit, sender.clone()).await?);
+        }
+        if options.partition.is_none() && !options.until_end {
+            let topic_id = readers.first().and_then(|reader| reader.open.topic_id);
+            let from = options.start_of_added_partition();
+            let watcher = PartitionWatcher {
+                client: client.clone(),
+                options: SubscribeOptions { from, topic_id, ..options },
+                events: sender.downgrade(),
+                partitions: count,
+            };
+            tokio::spawn(watcher.run());
         }
         for reader in readers {
             tokio::spawn(reader.run());

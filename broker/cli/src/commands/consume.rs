@@ -17,7 +17,8 @@ const BUFFER_TIME: Duration = Duration::from_millis(20);
 /// Read a topic
 ///
 /// Records are ordered within a partition; partitions are interleaved. Topics with more than 256
-/// partitions are read one partition at a time.
+/// partitions are read one partition at a time. With --follow, partitions that are added to the
+/// topic are read from their first record.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill consume orders --from latest -f\n  \
     logmill consume orders --partition 0 --from 100 --to 200 -o json\n  \
@@ -119,8 +120,24 @@ impl Args {
         self.print(&mut session.output, &client).await
     }
 
+    /// Opens the subscription. On-demand topic creation is triggered by reading a partition, not by
+    /// requesting the partition count.
+    async fn open(&self, client: &Client, from: StartPosition) -> Result<Subscriber> {
+        match client.subscribe(self.options().from(from)).await {
+            Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => {
+                let first = SubscribeOptions::new(self.topic.clone()).partition(0).until_end();
+                client.subscribe(first).await?.close().await;
+                // All records of the new topic were produced after the command started.
+                let from =
+                    if from == StartPosition::Latest { StartPosition::Earliest } else { from };
+                Ok(client.subscribe(self.options().from(from)).await?)
+            }
+            opened => Ok(opened?),
+        }
+    }
+
     async fn print(&self, output: &mut Output, client: &Client) -> Result<()> {
-        let mut subscriber = open(client, self.options()).await?;
+        let mut subscriber = self.open(client, self.from).await?;
         let mut left = self.max.unwrap_or(u64::MAX);
         let mut interrupted = pin!(interrupted(self.group.is_some()));
         while left > 0 {
@@ -138,7 +155,7 @@ impl Args {
                     if self.follow =>
                 {
                     tracing::warn!(topic = %self.topic, "the topic was recreated; reading from the beginning");
-                    subscriber = open(client, self.options().from(StartPosition::Earliest)).await?;
+                    subscriber = self.open(client, StartPosition::Earliest).await?;
                 }
                 Some(consumed) => {
                     show(output, &self.topic, &consumed?)?;
@@ -173,17 +190,6 @@ async fn next(
     }
     output.flush()?;
     Ok(subscriber.next().await)
-}
-
-/// Opens the subscription. On-demand topic creation is triggered by reading a partition, not by
-/// requesting the partition count.
-async fn open(client: &Client, options: SubscribeOptions) -> Result<Subscriber> {
-    match client.subscribe(options.clone()).await {
-        Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => {
-            Ok(client.subscribe(options.partition(0)).await?)
-        }
-        opened => Ok(opened?),
-    }
 }
 
 fn show(output: &mut Output, topic: &TopicName, consumed: &ConsumedRecord) -> Result<()> {

@@ -101,7 +101,7 @@ impl SubscribeOptions {
 
     /// Maximum size of batches in flight, in bytes; 4 MiB by default. A slow application uses this
     /// much memory. Partitions share it, with at least 64 KiB each. A single batch may be larger
-    /// (at most 2 MiB).
+    /// (at most 2 MiB). A partition that is added later gets its share in addition.
     pub fn credit(self, bytes: u64) -> Self {
         Self { credit: bytes, ..self }
     }
@@ -110,6 +110,15 @@ impl SubscribeOptions {
     /// fails. [`Duration::MAX`] retries forever.
     pub fn retry_for(self, limit: Duration) -> Self {
         Self { retry_for: limit, ..self }
+    }
+
+    /// Where to start in a partition that was added after the subscription was opened. All its
+    /// records are new, so only a start time, which may be in the future, excludes any.
+    pub(super) fn start_of_added_partition(&self) -> StartPosition {
+        match self.from {
+            from @ StartPosition::Time(_) => from,
+            _ => StartPosition::Offset(Offset::ZERO),
+        }
     }
 
     pub(super) fn credit_per_partition(&self, partitions: usize) -> u64 {

@@ -23,7 +23,7 @@ const READERS_MAX: usize = 64;
 /// How long to wait before polling for new records.
 const POLL_WAIT: Duration = Duration::from_millis(200);
 
-/// Reads all partitions of a topic round-robin.
+/// Reads the partitions of a topic round-robin, including those that are added.
 pub(super) struct RoundRobinReader {
     client: Client,
     options: SubscribeOptions,
@@ -54,6 +54,16 @@ impl RoundRobinReader {
         Ok(Self { client: client.clone(), options, events, opened: Instant::now(), positions })
     }
 
+    /// Reads the added partitions after the first `streamed` ones, which have their own readers.
+    pub(super) fn after(
+        client: Client,
+        options: SubscribeOptions,
+        events: mpsc::Sender<Event>,
+        streamed: usize,
+    ) -> Self {
+        Self { client, options, events, opened: Instant::now(), positions: vec![None; streamed] }
+    }
+
     /// Runs until the end, an error, or until the subscriber is dropped. `topic` is its description
     /// when the subscription was opened.
     pub(super) async fn run(mut self, topic: TopicDescription) {
@@ -65,6 +75,8 @@ impl RoundRobinReader {
 
     async fn read(&mut self, mut topic: TopicDescription) -> Result<(), Error> {
         loop {
+            let count = topic.partitions.len().max(self.positions.len());
+            self.positions.resize(count, Some(self.options.start_of_added_partition()));
             let has_read = self.round(&topic).await?;
             let is_over = self.options.until_end || self.positions.iter().all(Option::is_none);
             if is_over || self.events.is_closed() {
