@@ -1,8 +1,8 @@
 //! Topic policies: which records are retained, and what happens to readers and lanes that fall
 //! behind the start offset.
 
-use logmill_client::{LaneState, World};
-use logmill_tests::{Broker, Setup, guest, until};
+use logmill_client::{LaneState, SubscribeOptions, World};
+use logmill_tests::{Broker, Setup, guest, text, until, within};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -165,4 +165,56 @@ async fn a_full_topic_rejects_records_until_it_has_room() {
     assert!(partition["bytes"].as_u64().unwrap() >= 300, "{partition}");
     broker.json::<Value>("topic alter t --retention-bytes 1MiB --yes").await;
     broker.run("produce t more").await.ok();
+}
+
+/// Removes all records of the topic `t`, which ends at this offset.
+async fn remove_all(broker: &Broker, end: u64) {
+    broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
+    starts_at(broker, "t", end).await;
+    broker.json::<Value>("topic alter t --retention-time unlimited").await;
+}
+
+#[tokio::test]
+async fn a_group_reports_removed_records_once_and_continues() {
+    let broker = start().await;
+    broker.create_topic("t", 1).await;
+    broker.produce("t", &["a", "b", "c"]).await;
+    broker.run("consume t --group g --max 1").await.ok();
+    remove_all(&broker, 3).await;
+    let group: Value = broker.json("group describe g").await;
+    assert_eq!(group["partitions"][0]["removed"], 2, "{group}");
+    let shown = broker.run("group describe g").await.ok();
+    assert!(shown.stdout.contains("t/0: retention removed 2"), "{shown}");
+
+    let resumed = broker.run("consume t --group g").await.ok();
+    assert!(resumed.stderr.contains("retention removed offsets 1 to 2 of t/0"), "{resumed}");
+    broker.produce("t", &["d"]).await;
+    let again = broker.run("consume t --group g").await.ok();
+    assert!(again.stdout.starts_with("0@3") && !again.stderr.contains("retention"), "{again}");
+}
+
+#[tokio::test]
+async fn a_member_that_retention_overtakes_counts_the_gap_and_continues() {
+    let broker = start().await;
+    broker.create_topic("t", 1).await;
+    // Separate batches, each larger than the smallest read of the broker.
+    let large = "x".repeat(300_000);
+    for _ in 0..8 {
+        broker.produce("t", &[large.as_str()]).await;
+    }
+    let client = broker.client().await;
+    let options = SubscribeOptions::new("t".parse().unwrap()).group("g".parse().unwrap());
+    let mut member = client.subscribe(options.credit(1)).await.unwrap();
+    within("a record", member.next()).await.unwrap().unwrap();
+    remove_all(&broker, 8).await;
+    broker.produce("t", &["last"]).await;
+    for read in 1..=8_u64 {
+        let next = within("a record", member.next()).await.unwrap().unwrap();
+        if text(&next.record) == "last" {
+            assert!(read < 8, "retention did not overtake the member");
+            assert_eq!(member.skipped(), 8 - read);
+            return;
+        }
+    }
+    panic!("the member did not reach the last record");
 }

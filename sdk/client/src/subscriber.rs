@@ -47,7 +47,8 @@ const EVENTS_MAX: usize = 64;
 /// [`SubscribeOptions::retry_for`]. If it cannot resume, it fails with the reason, such as
 /// [`ErrorCode::OffsetOutOfRange`](crate::ErrorCode::OffsetOutOfRange) if retention removed the
 /// next record, or [`ErrorCode::TopicReplaced`](crate::ErrorCode::TopicReplaced) if the topic was
-/// deleted and created again.
+/// deleted and created again. A group member continues after removed records: see
+/// [`skipped`](Self::skipped).
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -198,6 +199,14 @@ impl Subscriber {
         };
         progress.finish();
         progress.commit(member).await
+    }
+
+    /// The number of offsets that this group member has skipped because retention removed them
+    /// before the group processed them. Each gap is also logged as a warning. Always 0 without a
+    /// group: such a subscription fails instead.
+    #[must_use]
+    pub fn skipped(&self) -> u64 {
+        self.membership.as_ref().map_or(0, |membership| membership.progress.skipped())
     }
 
     /// Closes the subscription. A group member first commits the processed records, unless it

@@ -108,5 +108,13 @@ fn describe(output: &mut Output, group: &GroupDescription) -> Result<()> {
         let time = lag_ms.map(format_duration).unwrap_or_default();
         row![format!("{topic}/{partition}"), committed, end, lag, time, member.unwrap_or_default()]
     });
-    output.table(&["partition", "committed", "end", "lag", "time lag", "member"], rows)
+    output.table(&["partition", "committed", "end", "lag", "time lag", "member"], rows)?;
+    for GroupPartition { topic, partition, removed, .. } in &group.partitions {
+        if *removed > 0 {
+            output.text(format_args!(
+                "{topic}/{partition}: retention removed {removed} after the committed offset; the group skips them"
+            ))?;
+        }
+    }
+    Ok(())
 }

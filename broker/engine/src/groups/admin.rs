@@ -145,6 +145,8 @@ impl Groups {
         committed: Option<Offset>,
     ) -> Option<GroupPartition> {
         let db = &self.db;
+        let removed_before =
+            |start: Offset| committed.map_or(0, |next| start.0.saturating_sub(next.0));
         if let Some(shard) = db.group_topic(&topic).ok()?.shard {
             // A backup served by a standalone broker has no other shards.
             let contents = db.directory.cluster.as_ref()?.contents();
@@ -159,15 +161,27 @@ impl Groups {
             let lag = next.distance_to(end);
             let lag_ms = None;
             let shard = Some(shard);
-            return Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard });
+            let removed = removed_before(published.start);
+            return Some(GroupPartition {
+                topic,
+                partition,
+                committed,
+                end,
+                lag,
+                removed,
+                lag_ms,
+                shard,
+            });
         }
         let id = db.partition(&topic, partition).ok()?;
         let end = db.log.end_offset(id);
-        let next = committed.unwrap_or_default().max(db.log.start_offset(id));
+        let start = db.log.start_offset(id);
+        let next = committed.unwrap_or_default().max(start);
+        let removed = removed_before(start);
         let lag = db.log.count_outside_losses(id, next..end);
         let since = if lag > 0 { db.append_time(id, next).await } else { None };
         let lag_ms = since.map(|since| since.ms_until(db.clock.now()));
-        Some(GroupPartition { topic, partition, committed, end, lag, lag_ms, shard: None })
+        Some(GroupPartition { topic, partition, committed, end, lag, removed, lag_ms, shard: None })
     }
 
     /// The protocol, state and members of a group of Kafka clients; None if there is no such group.

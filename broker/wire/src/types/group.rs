@@ -69,7 +69,11 @@ pub struct GroupPartition {
     pub end: Offset,
     /// How many records the group has not processed.
     pub lag: u64,
-    /// The age of the oldest of them, in milliseconds.
+    /// How many offsets after the committed one retention has removed. They are not part of the lag,
+    /// and the group skips them.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub removed: u64,
+    /// The age of the oldest record of the lag, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
     /// The topic's shard, if it is not the groups' shard: the end and the lag are then seconds old.

@@ -54,6 +54,8 @@ struct Tracks {
     by_partition: BTreeMap<u32, Track>,
     /// The partition and end offset of the record or batch being processed.
     current: Option<(u32, Offset)>,
+    /// The number of offsets that retention removed before they were read.
+    skipped: u64,
 }
 
 #[derive(Debug)]
@@ -121,6 +123,20 @@ impl Progress {
         };
         let reader = Some(Arc::clone(reader));
         tracks.by_partition.insert(partition, Track { reader, next, committed });
+    }
+
+    /// Moves a partition whose position was out of range. The move is committed like any progress,
+    /// so that it is reported once.
+    fn move_to(&self, partition: u32, next: Offset, skipped: u64) {
+        let mut tracks = self.tracks.lock();
+        tracks.skipped += skipped;
+        if let Some(track) = tracks.by_partition.get_mut(&partition) {
+            (track.next, track.committed) = (next, None);
+        }
+    }
+
+    pub(super) fn skipped(&self) -> u64 {
+        self.tracks.lock().skipped
     }
 
     /// Accepts no more batches of revoked partitions.

@@ -91,7 +91,7 @@ impl PartitionReader {
     }
 
     /// Reads until the stop or until the subscriber is dropped, and ends the stream.
-    async fn read_to_stop(&mut self) -> Result<(), Error> {
+    pub(super) async fn read_to_stop(&mut self) -> Result<(), Error> {
         let events = self.events.clone();
         let read_all = async {
             while let Err(error) = self.read().await {
@@ -127,15 +127,20 @@ impl PartitionReader {
 
     /// Reads to the stop offset, and waits until the application has finished all of it, to free its
     /// memory for other partitions. Returns the offset to continue at.
-    pub(super) async fn read_round(mut self) -> Result<Offset, Error> {
+    pub(super) async fn read_round(&mut self) -> Result<Offset, Error> {
         self.read_to_stop().await?;
+        self.wait_until_processed().await;
+        Ok(self.to.map_or(self.next, |to| self.next.min(to)))
+    }
+
+    /// Waits until the application has finished all batches, or the subscriber is dropped.
+    pub(super) async fn wait_until_processed(&mut self) {
         while self.held > 0 {
             tokio::select! {
                 bytes = self.returned.take() => self.held = self.held.saturating_sub(bytes),
                 () = self.events.closed() => break,
             }
         }
-        Ok(self.to.map_or(self.next, |to| self.next.min(to)))
     }
 
     async fn read(&mut self) -> Result<(), Error> {

@@ -160,7 +160,7 @@ async fn read_partition(
     let credit = options.credit_per_partition(READERS_MAX);
     let stop = to.map_or(end, |to| to.min(end));
     let options = SubscribeOptions { until_end: false, ..options.to(stop) };
-    let reader = open_reader(&client, &options, partition, credit, events).await?;
+    let mut reader = open_reader(&client, &options, partition, credit, events).await?;
     let next = reader.read_round().await?;
     // If it stops before the end, it found the first record that is past `to_time`.
     let is_over = next < stop || to.is_some_and(|to| next >= to);

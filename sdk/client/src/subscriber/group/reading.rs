@@ -1,8 +1,10 @@
 //! Reads one partition for a group member.
+//!
+//! If retention has removed the next records, the member reports them and continues after them.
 
 use std::sync::Arc;
 
-use logmill_model::StartPosition;
+use logmill_model::{Offset, StartPosition};
 use logmill_wire::ErrorCode;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -31,49 +33,113 @@ impl Reading {
         let mut running = JoinSet::new();
         match slots {
             None => {
-                let reader = self.open(&self.options).await?;
-                running.spawn(reader.run());
+                let reader = self.open(&self.options, self.is_committed).await?;
+                running.spawn(async move {
+                    let result = self.read_stream(reader).await;
+                    self.report(result).await;
+                });
             }
             Some(slots) => {
                 self.progress.expect(self.partition);
                 running.spawn(async move {
-                    if let Err(error) = self.read_round_robin(&slots).await {
-                        // Sending fails if the subscriber was dropped.
-                        let _ = self.events.send(Err(error)).await;
-                    }
+                    let result = self.read_round_robin(&slots).await;
+                    self.report(result).await;
                 });
             }
         }
         Ok(running)
     }
 
-    async fn open(&self, options: &SubscribeOptions) -> Result<PartitionReader, Error> {
+    async fn report(&self, result: Result<(), Error>) {
+        if let Err(error) = result {
+            // Sending fails if the subscriber was dropped.
+            let _ = self.events.send(Err(error)).await;
+        }
+    }
+
+    /// Opens a reader. If `is_resuming`, the start position is the group's own, not the application's
+    /// choice, and is moved into the partition's range.
+    async fn open(
+        &self,
+        options: &SubscribeOptions,
+        is_resuming: bool,
+    ) -> Result<PartitionReader, Error> {
         let events = self.events.clone();
         let open = async |options: &SubscribeOptions| {
             open_reader(&self.client, options, self.partition, self.credit, events.clone()).await
         };
-        let reader = match (open(options).await, options.from) {
+        let (reader, missing) = match (open(options).await, options.from) {
             // Retention removed the next record, or the committed offset is invalid.
             (Err(error), StartPosition::Offset(wanted))
-                if error.code() == Some(ErrorCode::OffsetOutOfRange) && self.is_committed =>
+                if is_resuming && is_out_of_range(&error) =>
             {
                 let topic = self.client.admin().topic(options.topic.clone()).await?;
                 let partition = topic.partitions.get(self.partition as usize).ok_or(error)?;
-                let nearest = wanted.min(partition.end).max(partition.start);
-                open(&options.clone().from(StartPosition::Offset(nearest))).await?
+                // The start may move again before the stream is open.
+                let nearest = if wanted < partition.start {
+                    StartPosition::Earliest
+                } else {
+                    StartPosition::Offset(wanted.min(partition.end))
+                };
+                (open(&options.clone().from(nearest)).await?, Some(wanted))
             }
-            (opened, _) => opened?,
+            (opened, _) => (opened?, None),
         };
         self.progress.track(self.partition, reader.next, &reader.returned, self.is_committed);
+        if let Some(wanted) = missing {
+            self.report_move(wanted, reader.next);
+        }
         Ok(reader)
+    }
+
+    /// Logs and counts that the group continues at `next` instead of `wanted`.
+    fn report_move(&self, wanted: Offset, next: Offset) {
+        let topic = &self.options.topic;
+        let partition = self.partition;
+        let skipped = next.0.saturating_sub(wanted.0);
+        if skipped > 0 {
+            let last = next.0 - 1;
+            tracing::warn!(
+                "retention removed offsets {wanted} to {last} of {topic}/{partition} before the group processed them; continuing at {next}; increase the topic's retention or add members"
+            );
+        } else if next < wanted {
+            tracing::warn!(
+                "the group's offset {wanted} is beyond the end of {topic}/{partition}; continuing at {next}"
+            );
+        }
+        self.progress.move_to(partition, next, skipped);
+    }
+
+    async fn read_stream(&self, mut reader: PartitionReader) -> Result<(), Error> {
+        loop {
+            match reader.read_to_stop().await {
+                Err(error) if is_out_of_range(&error) => reader.wait_until_processed().await,
+                result => return result,
+            }
+            let from = StartPosition::Offset(reader.next);
+            let topic_id = reader.open.topic_id;
+            let options = SubscribeOptions { from, topic_id, ..self.options.clone() };
+            reader = self.open(&options, true).await?;
+        }
     }
 
     async fn read_round_robin(&self, slots: &Semaphore) -> Result<(), Error> {
         let mut from = self.options.from;
+        let mut is_resuming = self.is_committed;
         loop {
             let permit = slots.acquire().await;
-            let reader = self.open(&self.options.clone().from(from).until_end()).await?;
-            from = StartPosition::Offset(reader.read_round().await?);
+            let options = self.options.clone().from(from).until_end();
+            let mut reader = self.open(&options, is_resuming).await?;
+            is_resuming = true;
+            match reader.read_round().await {
+                Err(error) if is_out_of_range(&error) => {
+                    reader.wait_until_processed().await;
+                    from = StartPosition::Offset(reader.next);
+                    continue;
+                }
+                next => from = StartPosition::Offset(next?),
+            }
+            drop(reader);
             drop(permit);
             if self.options.until_end {
                 return Ok(());
@@ -81,4 +147,8 @@ impl Reading {
             sleep(ROUND_ROBIN_WAIT).await;
         }
     }
+}
+
+fn is_out_of_range(error: &Error) -> bool {
+    error.code() == Some(ErrorCode::OffsetOutOfRange)
 }
