@@ -110,3 +110,19 @@ async fn an_incomplete_copy_of_a_backup_is_rejected() {
     let restored = Broker::start_on(PROGRAM, &to).await;
     restored.logmill(&["produce", TOPIC, "more"]).await.ok();
 }
+
+#[tokio::test]
+async fn a_fresh_volume_takes_a_backup_and_serves_as_a_data_directory() {
+    let volume = || {
+        let volume = DataDir::new();
+        std::fs::create_dir_all(volume.path().join("lost+found")).unwrap();
+        volume
+    };
+    let broker = Broker::start_on(PROGRAM, &volume()).await;
+    broker.create_topic(TOPIC, 1).await;
+    broker.produce(TOPIC, &["a"]).await;
+    let to = volume();
+    broker.logmill(&["backup", to.path().to_str().unwrap()]).await.ok();
+    let restored = Broker::start_on(PROGRAM, &to).await;
+    assert_eq!(restored.values(TOPIC).await, ["a"]);
+}

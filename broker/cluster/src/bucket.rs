@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use logmill_log::storage::is_volume_entry;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
@@ -71,7 +72,7 @@ impl Bucket {
         let path = prefix.clone().join(CLUSTER);
         let found = match read(&*store, &path).await.map_err(failed)? {
             Some(found) => found,
-            None => match ensure_empty(&*store, &prefix, url).await {
+            None => match ensure_empty(&*store, &prefix, url, is_local).await {
                 Ok(()) => {
                     self_test::run(&store, &prefix, url).await?;
                     create_cluster(&*store, &path, url).await?
@@ -177,12 +178,34 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     Ok((Arc::from(store), prefix))
 }
 
-async fn ensure_empty(store: &dyn ObjectStore, prefix: &Path, url: &str) -> Result<(), Error> {
-    let mut objects = store.list(Some(prefix));
-    while let Some(object) = objects.try_next().await.map_err(|error| Error::store(url, error))? {
-        if !self_test::is_left_over(&object.location) {
-            let what = format!("it contains other objects, such as {}", object.location);
-            return Err(Error::Foreign { url: url.to_owned(), what });
+async fn ensure_empty(
+    store: &dyn ObjectStore,
+    prefix: &Path,
+    url: &str,
+    is_local: bool,
+) -> Result<(), Error> {
+    let failed = |error| Error::store(url, error);
+    let check = |location: &Path| {
+        if self_test::is_left_over(location) {
+            return Ok(());
+        }
+        let what = format!("it contains other objects, such as {location}");
+        Err(Error::Foreign { url: url.to_owned(), what })
+    };
+    let mut dirs = vec![prefix.clone()];
+    if is_local {
+        // A recursive listing fails on the unreadable directories in the root of a volume.
+        let top = store.list_with_delimiter(Some(prefix)).await.map_err(failed)?;
+        for object in &top.objects {
+            check(&object.location)?;
+        }
+        dirs = top.common_prefixes;
+        dirs.retain(|dir| !dir.filename().is_some_and(is_volume_entry));
+    }
+    for dir in dirs {
+        let mut objects = store.list(Some(&dir));
+        while let Some(object) = objects.try_next().await.map_err(failed)? {
+            check(&object.location)?;
         }
     }
     Ok(())
@@ -207,6 +230,24 @@ async fn create_cluster(store: &dyn ObjectStore, path: &Path, url: &str) -> Resu
         (None, Ok(_)) => {
             let what = format!("{CLUSTER} was created but cannot be read");
             Err(Error::Unreliable { url: url.to_owned(), what })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_directory_may_be_the_root_of_a_volume() {
+        for (name, is_empty) in [("lost+found", true), ("other", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir(dir.path().join(name)).unwrap();
+            std::fs::write(dir.path().join(name).join("12"), "x").unwrap();
+            let url = format!("file://{}", dir.path().display());
+            let (store, prefix) = connect(&url).unwrap();
+            let checked = ensure_empty(&*store, &prefix, &url, true).await;
+            assert_eq!(checked.is_ok(), is_empty, "{checked:?}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use logmill_log::storage::{DiskStorage, Storage as _};
+use logmill_log::storage::{DiskStorage, Storage as _, is_volume_entry};
 use logmill_log::{JournalStore, Settings, has_journal};
 use logmill_model::ShardId;
 
@@ -70,6 +70,9 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
+        if entry.file_name().to_str().is_some_and(is_volume_entry) {
+            continue;
+        }
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_directory(&entry.path(), &target)?;
@@ -78,4 +81,21 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_systems_own_directories_are_not_copied() {
+        let from = tempfile::tempdir().unwrap();
+        let to = tempfile::tempdir().unwrap();
+        for name in ["lost+found", "journal"] {
+            std::fs::create_dir(from.path().join(name)).unwrap();
+        }
+        copy_directory(from.path(), to.path()).unwrap();
+        assert!(to.path().join("journal").exists());
+        assert!(!to.path().join("lost+found").exists());
+    }
 }

@@ -10,6 +10,7 @@ mod disk;
 pub mod faulty;
 mod operations;
 mod sync_site;
+mod volume;
 
 use std::fmt;
 use std::io;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 pub use disk::DiskStorage;
 pub use sync_site::SyncSite;
+pub use volume::{is_unused, is_volume_entry};
 
 /// A data directory. All methods return the errors of the file system.
 pub trait Storage: Send + Sync + fmt::Debug {

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use logmill_log::backup::BackupRequest;
-use logmill_log::storage::DiskStorage;
+use logmill_log::storage::{DiskStorage, is_unused};
 use logmill_log::{
     Durability, Error, Log as _, LogWriter, NewEntry, ObjectFiles, Objects, Opened, Settings,
     StoredBatch, open,
@@ -67,7 +67,7 @@ pub(super) async fn export(
     let place = to.display().to_string();
     let opened = spawn_blocking(move || {
         std::fs::create_dir_all(&to).map_err(rejected)?;
-        if std::fs::read_dir(&to).map_err(rejected)?.next().is_some() {
+        if !is_unused(&to).map_err(rejected)? {
             return Err(rejected(format!(
                 "{} is not empty; choose another directory",
                 to.display()

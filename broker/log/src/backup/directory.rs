@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{INCOMPLETE, MANIFEST};
 use crate::Error;
-use crate::storage::DiskStorage;
+use crate::storage::{DiskStorage, is_unused};
 
 /// Opens a directory that is empty or contains a backup. Rejects any other directory, in particular
 /// the log's own.
@@ -29,8 +29,7 @@ pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
     }
     fs::create_dir_all(to).map_err(failed)?;
     let is_backup = [INCOMPLETE, MANIFEST].iter().any(|name| to.join(name).exists());
-    // A backup that failed immediately leaves only the lock file.
-    if !is_backup && !is_empty(to).map_err(failed)? {
+    if !is_backup && !is_unused(to).map_err(failed)? {
         return Err(rejected(format!(
             "{shown} is neither empty nor a backup; choose an empty directory"
         )));
@@ -46,13 +45,4 @@ pub(super) fn rejected(why: String) -> Error {
 fn is_within(path: &Path, directory: &Path) -> io::Result<bool> {
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
     Ok(existing.canonicalize()?.starts_with(directory.canonicalize()?))
-}
-
-fn is_empty(directory: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        if entry?.file_name() != "lock" {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

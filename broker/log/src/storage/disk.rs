@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::{Storage, StorageFile, StorageLock, SyncSite};
 
-const LOCK_FILE: &str = "lock";
+pub(super) const LOCK_FILE: &str = "lock";
 /// Maximum buffers per `pwritev` call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
 /// The unit of `st_blocks`, whatever the file system's own block size is.

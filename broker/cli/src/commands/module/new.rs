@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use logmill_build::vendor;
+use logmill_log::storage::is_unused;
 use logmill_model::World;
 
 use crate::{Result, Session, usage};
@@ -111,12 +112,12 @@ fn project_name(dir: &Path) -> Result<String> {
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
-    let entries = fs::read_dir(dir);
-    if entries.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+    let is_empty = is_unused(dir);
+    if is_empty.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         return Ok(());
     }
-    let mut entries = entries.with_context(|| format!("cannot use {}", dir.display()))?;
-    ensure!(entries.next().is_none(), "{} is not empty; choose a new directory", dir.display());
+    let is_empty = is_empty.with_context(|| format!("cannot use {}", dir.display()))?;
+    ensure!(is_empty, "{} is not empty; choose a new directory", dir.display());
     Ok(())
 }
 
@@ -241,6 +242,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(require_empty(dir.path()).is_ok());
         assert!(require_empty(&dir.path().join("new")).is_ok());
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        assert!(require_empty(dir.path()).is_ok());
         fs::write(dir.path().join("file"), "").unwrap();
         assert!(require_empty(dir.path()).unwrap_err().to_string().contains("is not empty"));
         assert!(require_empty(&dir.path().join("file")).is_err());
