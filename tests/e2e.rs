@@ -25,6 +25,7 @@ mod e2e {
     mod disk_full;
     mod dlq;
     mod durability;
+    mod encodings;
     mod failures;
     mod filters;
     mod first_minutes;

@@ -227,7 +227,8 @@ impl<R: Read> Reader<R> {
         if line.len() as u64 > LINE_BYTES_MAX {
             return Err(Stop::LongLine { number });
         }
-        match self.mapping.record(&line, &mut self.misses) {
+        let text = self.mapping.strip_bom(&line, number == 1);
+        match text.and_then(|text| self.mapping.record(text, &mut self.misses)) {
             Ok(Some(record)) => Ok(Piece::Line(Line { number, record }, bytes)),
             Ok(None) => Ok(Piece::Blank),
             Err(why) => Err(Stop::Line { number, why }),

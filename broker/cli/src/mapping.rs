@@ -1,7 +1,7 @@
 //! Maps a line of input to a record.
 
 use bytes::Bytes;
-use logmill_model::{Header, Idempotency, Pointer, Record};
+use logmill_model::{Header, Idempotency, NotUtf8, Pointer, Record, strip_bom};
 use serde_json::value::RawValue;
 
 use crate::Result;
@@ -36,6 +36,8 @@ pub(crate) struct Mapping {
 pub(crate) enum BadLine {
     #[error("is not JSON ({})", in_line(.0))]
     NotJson(#[from] serde_json::Error),
+    #[error("is {0}")]
+    Encoding(NotUtf8),
     #[error("is not a record as consume -o json prints it ({})", in_line(.0))]
     NotRecord(serde_json::Error),
     /// The pointer to the value has no match: a missing value would delete the key of a compacted
@@ -60,6 +62,26 @@ impl Mapping {
         self.key.is_some() || self.idempotency_key.is_some() || !self.headers.is_empty()
     }
 
+    /// Whether each line must be JSON.
+    fn is_json(&self) -> bool {
+        self.format != LineFormat::Lines || self.has_pointers()
+    }
+
+    /// Removes a UTF-8 byte order mark, and rejects other encodings. Any line of JSON may have one,
+    /// as in concatenated files. Other lines may be binary, so only the first is examined.
+    pub(crate) fn strip_bom<'a>(
+        &self,
+        line: &'a [u8],
+        is_first: bool,
+    ) -> Result<&'a [u8], BadLine> {
+        match strip_bom(line) {
+            stripped if self.is_json() => stripped.map_err(BadLine::Encoding),
+            Ok(stripped) if is_first => Ok(stripped),
+            Err(error) if is_first && error.is_certain => Err(BadLine::Encoding(error)),
+            _ => Ok(line),
+        }
+    }
+
     /// The record of a line without its newline; None for a blank line, except in format `lines`.
     /// A record without a create time is stamped when it is sent. Pointers to the key and
     /// headers that have no match are counted in `misses`.
@@ -68,7 +90,7 @@ impl Mapping {
         line: &[u8],
         misses: &mut PointerMisses,
     ) -> Result<Option<Record>, BadLine> {
-        let is_json = self.format != LineFormat::Lines || self.has_pointers();
+        let is_json = self.is_json();
         if is_json && line.trim_ascii().is_empty() {
             return Ok(None);
         }

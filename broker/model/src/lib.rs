@@ -37,6 +37,7 @@ pub mod record_form;
 mod rfc3339;
 mod schedule;
 mod secret;
+mod text;
 mod topic;
 mod webhook;
 
@@ -81,6 +82,7 @@ pub use producer::{BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, 
 pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use secret::{SealedSecret, Secret};
+pub use text::{NotUtf8, decode_text, strip_bom};
 pub use topic::{
     DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
 };

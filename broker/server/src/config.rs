@@ -232,7 +232,11 @@ impl Settings {
         let mut figment = Figment::new();
         if let Some(path) = file {
             // Figment would treat a missing file as an empty one.
-            std::fs::metadata(path).map_err(|cause| Error::file("read", path, cause))?;
+            let failed = |cause| Error::file("read", path, cause);
+            // A pipe can be read only once, so its encoding is not checked here.
+            if std::fs::metadata(path).map_err(failed)?.is_file() {
+                std::fs::read(path).and_then(logmill_model::decode_text).map_err(failed)?;
+            }
             figment = figment.merge(Toml::file_exact(path));
         }
         let figment = figment

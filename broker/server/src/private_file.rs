@@ -111,11 +111,11 @@ fn read_unless(path: &Path, forbidden: fn(&Metadata) -> u32) -> Result<Option<St
 
 /// Reads a small text file that is not secret.
 pub(crate) fn read_public(path: &Path) -> Result<String, Error> {
-    let mut text = String::new();
-    File::open(path)
-        .and_then(|file| file.take(limits::SMALL_FILE_BYTES_MAX).read_to_string(&mut text))
-        .map_err(|cause| Error::file("read", path, cause))?;
-    Ok(text)
+    let mut bytes = Vec::new();
+    let read = File::open(path)
+        .and_then(|file| file.take(limits::SMALL_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.and_then(|_| logmill_model::decode_text(bytes))
+        .map_err(|cause| Error::file("read", path, cause))
 }
 
 #[cfg(test)]

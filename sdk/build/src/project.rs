@@ -88,7 +88,7 @@ impl Project {
     /// [`Error::NoProjectFile`], [`Error::ProjectFile`], [`Error::Io`].
     pub fn load(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE);
-        match std::fs::read_to_string(&path) {
+        match std::fs::read(&path).and_then(logmill_model::decode_text) {
             Ok(text) => file::parse(&text, dir),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err(Error::NoProjectFile { dir: dir.to_owned() })

@@ -75,11 +75,12 @@ impl ConnectionFile {
     }
 
     fn read(path: &Path) -> Result<Self, Error> {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         let bad = |what: String| bad(path, what);
         let opened = std::fs::File::open(path);
-        let read = opened.and_then(|file| file.take(BYTES_MAX).read_to_string(&mut text));
-        read.map_err(|error| match error.kind() {
+        let read = opened.and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
+        let read = read.and_then(|_| logmill_model::decode_text(bytes));
+        let text = read.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => bad(format!("it does not exist; {PATH_HINT}")),
             _ => bad(error.to_string()),
         })?;

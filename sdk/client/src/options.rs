@@ -32,6 +32,8 @@ impl Trust {
     /// # Errors
     /// [`Error::Options`] if it has none.
     pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
+        let pem = logmill_model::strip_bom(pem)
+            .map_err(|error| Error::Options(format!("the PEM file is {error}")))?;
         let roots = CertificateDer::pem_slice_iter(pem)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| Error::Options(format!("invalid PEM: {error}")))?;

@@ -9,7 +9,9 @@
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
-use logmill_model::{DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp};
+use logmill_model::{
+    DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, strip_bom,
+};
 use logmill_wire::record_from_json;
 
 use super::{cloud_events, number, parameters};
@@ -177,8 +179,8 @@ pub(super) fn read(
         }
         Form::Lines => lines(body)?,
         Form::Event => vec![cloud_events::binary(headers, body)?],
-        Form::StructuredEvent => vec![cloud_events::structured(body)?],
-        Form::Events => cloud_events::batch(body)?,
+        Form::StructuredEvent => vec![cloud_events::structured(json_text(body)?)?],
+        Form::Events => cloud_events::batch(json_text(body)?)?,
     };
     if records.is_empty() {
         return Err(Failure::bad("the request has no records"));
@@ -226,20 +228,29 @@ pub(super) fn read(
     Ok(Posted { records, partition: parameters.partition, is_list: form.is_list() })
 }
 
+/// Returns JSON text without its UTF-8 byte order mark, and rejects other encodings.
+fn json_text(text: &[u8]) -> Result<&[u8], Failure> {
+    strip_bom(text).map_err(|error| Failure::bad(format!("the body is {error}")))
+}
+
 /// Extracts the key at `pointer`. Returns `None` if it is missing or null, like the CLI.
 fn extract_key(pointer: &Pointer, body: &[u8]) -> Result<Option<Bytes>, Failure> {
-    let found = serde_json::from_slice(body).and_then(|document| pointer.bytes(document));
+    let found =
+        serde_json::from_slice(json_text(body)?).and_then(|document| pointer.bytes(document));
     found.map_err(|error| Failure::bad(format!("key-from requires a JSON body: {error}")))
 }
 
 fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
-    let lines = body.split(|byte| *byte == b'\n').zip(1..);
-    let lines = lines.filter(|(line, _)| !line.trim_ascii().is_empty());
-    let read = lines.map(|(line, number)| {
-        record_from_json(line)
-            .map_err(|error| Failure::bad(format!("line {number} is not a valid record: {error}")))
-    });
-    read.collect()
+    let mut records = Vec::new();
+    for (line, number) in body.split(|byte| *byte == b'\n').zip(1_u64..) {
+        // Concatenated files have a byte order mark each.
+        let line = json_text(line)?;
+        if !line.trim_ascii().is_empty() {
+            let bad = |error| Failure::bad(format!("line {number} is not a valid record: {error}"));
+            records.push(record_from_json(line).map_err(bad)?);
+        }
+    }
+    Ok(records)
 }
 
 #[cfg(test)]

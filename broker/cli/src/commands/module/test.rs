@@ -205,7 +205,7 @@ fn check(output: &mut Output, tested: &Tested, update: bool) -> Result<usize> {
 }
 
 fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
-    let text = std::fs::read_to_string(path).with_context(|| {
+    let text = std::fs::read(path).and_then(logmill_model::decode_text).with_context(|| {
         format!("cannot read {}; create it with `logmill module test DIR --update`", path.display())
     })?;
     let mut lines = BTreeMap::new();

@@ -51,7 +51,8 @@ impl WebhookFlag {
         let text = match &source {
             Source::Variable(name) => std::env::var(name)
                 .with_context(|| format!("cannot read the secret in the variable {name}"))?,
-            Source::File(path) => std::fs::read_to_string(path)
+            Source::File(path) => std::fs::read(path)
+                .and_then(logmill_model::decode_text)
                 .with_context(|| format!("cannot read the secret in {}", path.display()))?,
         };
         let text = text.trim_end_matches(['\r', '\n']);

@@ -1,0 +1,76 @@
+//! The encoding of text that users supply: UTF-8, with an optional byte order mark (BOM).
+//!
+//! Windows tools write both UTF-8 with a BOM and UTF-16. RFC 8259, section 8.1, lets a JSON parser
+//! ignore the former.
+
+use std::io;
+
+const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
+
+/// Text is in another Unicode encoding than UTF-8.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "encoded as {encoding}; convert it to UTF-8, for example with `iconv -f {encoding} -t UTF-8`"
+)]
+pub struct NotUtf8 {
+    encoding: &'static str,
+    /// Whether it has both a BOM and a NUL byte, so that it is unlikely to be binary data.
+    pub is_certain: bool,
+}
+
+/// Returns text without its UTF-8 BOM, if it has one. Does not validate the rest.
+///
+/// # Errors
+/// If it starts like UTF-16 or UTF-32: with their BOM, or with the NUL bytes of ASCII characters
+/// (RFC 4627, section 3).
+pub fn strip_bom(text: &[u8]) -> Result<&[u8], NotUtf8> {
+    let (encoding, has_bom) = match text {
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => ("UTF-32", true),
+        [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => ("UTF-16", true),
+        [1..=0x7F, 0, 0, 0, ..] => ("UTF-32LE", false),
+        [0, 0, 0, 1..=0x7F, ..] => ("UTF-32BE", false),
+        [1..=0x7F, 0, 1..=0x7F, 0, ..] => ("UTF-16LE", false),
+        [0, 1..=0x7F, 0, 1..=0x7F, ..] => ("UTF-16BE", false),
+        _ => return Ok(text.strip_prefix(UTF8_BOM).unwrap_or(text)),
+    };
+    Err(NotUtf8 { encoding, is_certain: has_bom && text.contains(&0) })
+}
+
+/// Decodes the content of a text file, without its UTF-8 BOM.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidData`] if it is not UTF-8, like [`io::read_to_string`].
+pub fn decode_text(mut bytes: Vec<u8>) -> io::Result<String> {
+    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+    let text = strip_bom(&bytes).map_err(|error| invalid(format!("it is {error}")))?;
+    let bom = bytes.len() - text.len();
+    bytes.drain(..bom);
+    String::from_utf8(bytes).map_err(|error| invalid(format!("it is not UTF-8 text: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leading_utf8_bom_is_removed() {
+        for (text, expected) in [("\u{feff}a", "a"), ("a\u{feff}", "a\u{feff}"), ("", "")] {
+            assert_eq!(decode_text(text.into()).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_named() {
+        for (bytes, expected) in [
+            (&b"\xFF\xFEa\0"[..], "as UTF-16;"),
+            (&b"\xFE\xFF\0a"[..], "as UTF-16;"),
+            (&b"a\0b\0"[..], "as UTF-16LE;"),
+            (&b"\0a\0b"[..], "as UTF-16BE;"),
+            (&b"\xFF\xFE\0\0"[..], "as UTF-32;"),
+            (&b"a\xE9"[..], "not UTF-8"),
+        ] {
+            let error = decode_text(bytes.to_vec()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
