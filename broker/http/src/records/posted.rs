@@ -32,6 +32,8 @@ pub(super) struct Posted {
     pub(super) partition: Option<u32>,
     /// Whether the body is a list, even one with a single record.
     pub(super) is_list: bool,
+    /// The warning for the first header in the query that is a control except for its case.
+    pub(super) warning: Option<String>,
 }
 
 /// The body format.
@@ -150,13 +152,6 @@ impl Parameters {
     }
 }
 
-/// Returns the warning for the first header in a query that is a control except for its case. An
-/// invalid query has none: [`read`] rejects it.
-pub(super) fn warning(query: Option<&str>) -> Option<String> {
-    let headers = Parameters::read(query).ok()?.headers;
-    headers.iter().find_map(|header| Header::case_warning(&header.name))
-}
-
 /// Parses a request.
 pub(super) fn read(
     headers: &HeaderMap,
@@ -225,7 +220,8 @@ pub(super) fn read(
             record.create_ts = now;
         }
     }
-    Ok(Posted { records, partition: parameters.partition, is_list: form.is_list() })
+    let warning = parameters.headers.iter().find_map(|header| Header::case_warning(&header.name));
+    Ok(Posted { records, partition: parameters.partition, is_list: form.is_list(), warning })
 }
 
 /// Returns JSON text without its UTF-8 byte order mark, and rejects other encodings.
@@ -289,7 +285,10 @@ mod tests {
         ];
         let record =
             Record { key: Some("a b".into()), value: Some("{}".into()), headers, create_ts: NOW };
-        assert_eq!(posted, Posted { records: vec![record], partition: Some(3), is_list: false });
+        assert_eq!(
+            posted,
+            Posted { records: vec![record], partition: Some(3), is_list: false, warning: None }
+        );
         let pointed = read_all(&[], "key-from=/a/b", "{\"a\":{\"b\":\"o/r\"}}").unwrap();
         assert_eq!(pointed.records[0].key.as_deref(), Some(&b"o/r"[..]));
         assert_eq!(read_all(&[], "tombstone&key=k", "").unwrap().records[0].value, None);

@@ -55,21 +55,20 @@ pub(super) async fn produce(
     let writer = caller.writer(&topic)?;
     let partitions = writer.partitions(None).await?;
     let is_small = body.len() <= INLINE_BYTES_MAX;
-    let warning = posted::warning(head.uri.query());
-    let warning = AppendHeaders(warning.map(|text| ("logmill-warning", text)));
-    let ack = |response: Response| match provider {
-        Some(provider) if provider.needs_empty_ack => warning.into_response(),
-        _ => (warning, response).into_response(),
-    };
     let decode = move || match provider {
         Some(provider) => Decoded::from_webhook(provider, head, &body, partitions, now),
-        None => Decoded::new(&head, &body, Vec::new(), partitions, now),
+        None => Decoded::parse(&head, &body, Vec::new(), partitions, now),
     };
-    let decoded = if is_small {
+    let (decoded, warning) = if is_small {
         decode()?
     } else {
         let _permit = PARSERS.acquire().await;
         spawn_blocking(decode).await.map_err(|_| Fault::shutting_down())??
+    };
+    let warning = AppendHeaders(warning.map(|text| ("logmill-warning", text)));
+    let ack = |response: Response| match provider {
+        Some(provider) if provider.needs_empty_ack => warning.into_response(),
+        _ => (warning, response).into_response(),
     };
     let (batches, is_list) = match decoded {
         Decoded::Records { batches, is_list } => (batches, is_list),
@@ -138,24 +137,26 @@ impl Decoded {
         body: &Bytes,
         partitions: u32,
         now: Timestamp,
-    ) -> Result<Self, Failure> {
+    ) -> Result<(Self, Option<String>), Failure> {
         let delivery =
             provider.read(&head.headers, body).map_err(|error| Failure::bad(error.to_string()))?;
         if let Some(id) = delivery.id {
             head.headers.insert(posted::IDEMPOTENCY_KEY, id);
         }
         // Also for a handshake, so that an invalid URL fails when it is configured.
-        let decoded = Self::new(&head, &delivery.value, delivery.headers, partitions, now)?;
-        Ok(delivery.handshake.map_or(decoded, Self::Handshake))
+        let (decoded, warning) =
+            Self::parse(&head, &delivery.value, delivery.headers, partitions, now)?;
+        Ok((delivery.handshake.map_or(decoded, Self::Handshake), warning))
     }
 
-    pub(super) fn new(
+    /// Returns the records of a request, and a warning for the response.
+    pub(super) fn parse(
         head: &Parts,
         body: &Bytes,
         signed: Vec<Header>,
         partitions: u32,
         now: Timestamp,
-    ) -> Result<Self, Failure> {
+    ) -> Result<(Self, Option<String>), Failure> {
         let mut posted = posted::read(&head.headers, head.uri.query(), body, now)?;
         posted
             .records
@@ -164,13 +165,11 @@ impl Decoded {
         if let ([record], false) = (&mut posted.records[..], posted.is_list)
             && let Some(deliver) = DeliverAt::take_from_input(&mut record.headers)?
         {
-            return Ok(Self::Delayed {
-                partition: posted.partition,
-                record: record.clone(),
-                deliver,
-            });
+            let delayed =
+                Self::Delayed { partition: posted.partition, record: record.clone(), deliver };
+            return Ok((delayed, posted.warning));
         }
         let batches = Batches::new(&posted.records, posted.partition, partitions)?;
-        Ok(Self::Records { batches, is_list: posted.is_list })
+        Ok((Self::Records { batches, is_list: posted.is_list }, posted.warning))
     }
 }
