@@ -317,3 +317,34 @@ async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     broker.deploy("f", World::Filter, &component, "--on in").await;
     broker.run("dlq redrive f").await.rejected(1, "only consumers and queues have dead letters");
 }
+
+#[tokio::test]
+async fn an_interrupted_redrive_reports_its_progress_and_a_rerun_does_the_rest() {
+    use rustix::process::{Pid, Signal, kill_process};
+
+    let broker = with_dead_letters(&["reject"], 60, "").await;
+    deploy(&broker, "--config fixed=yes").await;
+    let mut command = PROGRAM.command();
+    command.env("LOGMILL_CONNECT", &broker.connection().path);
+    command.args(["dlq", "redrive", "c", "--rate", "2/s"]).stderr(std::process::Stdio::piped());
+    let child = command.spawn().unwrap();
+    broker.described("c", |status| status.counts.done > 0).await;
+    let pid = Pid::from_raw(i32::try_from(child.id().unwrap()).unwrap()).unwrap();
+    kill_process(pid, Signal::TERM).unwrap();
+    let exit = logmill_tests::within("the exit", child.wait_with_output()).await.unwrap();
+    let stderr = String::from_utf8_lossy(&exit.stderr);
+    assert_eq!(exit.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("redriven before the command stopped: at least"), "{stderr}");
+
+    assert!(redrive(&broker, "").await["redriven"].as_u64().unwrap() < 60);
+    broker.described("c", |status| status.counts.done >= 60 && lag(status) == 0).await;
+    assert_eq!(broker.values("out").await.len(), 60);
+}
+
+#[tokio::test]
+async fn a_purge_that_fails_partway_reports_its_progress() {
+    let broker = with_dead_letters(&["reject"], 2, "").await;
+    let failed = broker.run("dlq purge c --offset 0 --offset 9 --yes").await;
+    failed.rejected(1, "purged before the command stopped: at least 1;");
+    assert_eq!(open(&broker).await, 1);
+}

@@ -28,10 +28,11 @@ pub enum Error {
         /// What failed, why, and what to do.
         text: String,
     },
-    /// The connection was lost before the response arrived: the request was applied completely or
-    /// not at all.
+    /// The connection was lost before the response arrived: the request may have been applied. A
+    /// batch is appended completely or not at all, but a request that takes several commits, such as
+    /// a redrive to several lanes, may have been applied in part.
     #[error(
-        "the outcome is unknown: {reason}; it was applied completely or not at all; read back before sending it again"
+        "the outcome is unknown: {reason}; it may have been applied; read back before sending it again"
     )]
     OutcomeUnknown {
         /// Why there is no reply.

@@ -3,6 +3,7 @@
 mod dead_letters;
 mod edit;
 mod ls;
+mod partial;
 mod purge;
 mod redrive;
 mod retry;

@@ -145,14 +145,15 @@ pub(super) async fn mark(
             let marked = match action {
                 "redrive" => {
                     let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false };
-                    broker.call(redrive).await?
+                    broker.call(redrive).await
                 }
-                "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await?,
+                "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await,
                 _ => {
                     let text = format!("unknown dead-letter action {action:?}");
                     return Err(ErrorResponse::bad(text));
                 }
             };
+            let marked = marked.map_err(|error| with_progress(error, all.marked))?;
             all.marked += marked.marked;
             all.skipped.extend(marked.skipped);
             all.no_room.extend(marked.no_room);
@@ -169,6 +170,18 @@ pub(super) async fn mark(
         text.push_str(&format!(" {} left: {}.", left.offsets.len(), left.why));
     }
     Ok(text)
+}
+
+/// Adds to an error that earlier requests of the same action have succeeded.
+fn with_progress(mut error: ErrorResponse, done: u64) -> ErrorResponse {
+    if done > 0 {
+        let done = text::counted(&done, "dead letter");
+        error.text = format!(
+            "Stopped after at least {done}; repeat the action for the rest: {}",
+            error.text
+        );
+    }
+    error
 }
 
 #[cfg(test)]

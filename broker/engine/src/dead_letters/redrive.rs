@@ -71,7 +71,23 @@ impl DeadLetters {
             }
             // If not all fit, the first ones are accepted.
             candidates.sort_by_key(|candidate| (candidate.source, candidate.position.offset));
-            let outcomes = self.redrive_lane(&dlq, lane, &candidates).await?;
+            let outcomes = match self.redrive_lane(&dlq, lane, &candidates).await {
+                // A rejection would claim that nothing has changed, although earlier lanes have
+                // committed. The client retries these, and then gets the error if it persists.
+                Err(error) if marked.marked > 0 && !matches!(error, Error::Unknown) => {
+                    tracing::debug!(%error, "a redrive was applied in part");
+                    for candidate in &candidates {
+                        let why = "its lane could not accept it; try again";
+                        SkippedDeadLetters::add(
+                            &mut marked.no_room,
+                            why,
+                            candidate.position.offset,
+                        );
+                    }
+                    continue;
+                }
+                outcomes => outcomes?,
+            };
             for (candidate, outcome) in candidates.iter().zip(outcomes) {
                 count(&mut marked, candidate.position.offset, outcome);
             }

@@ -4,6 +4,7 @@ use logmill_client::Offset;
 use logmill_model::{DeploymentName, limits::DEAD_LETTERS_MAX};
 use serde::Serialize;
 
+use super::partial::{until_interrupted, with_progress};
 use super::retry::retry_conflicts;
 use super::selection::{Filter, Selection};
 use crate::confirm::ConfirmFlag;
@@ -13,6 +14,9 @@ use crate::{Result, Session, terminal};
 ///
 /// Purged dead letters are no longer counted or redriven. They stay in their topic, where
 /// `logmill dlq show --all` shows them, until retention removes them.
+///
+/// The command is not atomic. If it is interrupted, it reports how many were purged; run it again
+/// for the rest.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq purge triage --reason rejected --yes")]
 pub(crate) struct Args {
@@ -42,19 +46,25 @@ impl Args {
         let progress = terminal::counter("dead letters purged");
         let mut purged = 0;
         let mut not_open = 0;
-        while let Some((partition, dead_letters)) = selection.next().await? {
-            let offsets: Vec<Offset> = dead_letters.iter().map(|summary| summary.offset).collect();
-            for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
-                let marked = retry_conflicts(async || {
-                    admin.purge_dead_letters(name.clone(), partition, chunk.to_vec()).await
-                })
-                .await?;
-                purged += marked.marked;
-                not_open += marked.not_open;
-                progress.set_position(purged);
+        let purge_all = async {
+            while let Some((partition, dead_letters)) = selection.next().await? {
+                let offsets: Vec<Offset> =
+                    dead_letters.iter().map(|summary| summary.offset).collect();
+                for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
+                    let marked = retry_conflicts(async || {
+                        admin.purge_dead_letters(name.clone(), partition, chunk.to_vec()).await
+                    })
+                    .await?;
+                    purged += marked.marked;
+                    not_open += marked.not_open;
+                    progress.set_position(purged);
+                }
             }
-        }
+            Ok::<(), anyhow::Error>(())
+        };
+        let result = until_interrupted(Box::pin(purge_all)).await;
         progress.finish_and_clear();
+        result.map_err(|error| with_progress(error, "purged", purged))?;
         not_open += selection.not_open;
         let report = Purged { deployment: &name, purged, not_open };
         session.output.show(&report, format_args!("purged: {purged} of {}", selection.topic))

@@ -18,6 +18,7 @@ use logmill_model::{DeploymentName, TopicName};
 use serde::Serialize;
 use tokio::time::sleep;
 
+use super::partial::{until_interrupted, with_progress};
 use super::retry::{Rate, retry_conflicts};
 use super::selection::{Filter, Selection};
 use crate::quantity::parse_rate;
@@ -31,8 +32,11 @@ const BUSY_WAIT: Duration = Duration::from_millis(500);
 /// Send dead letters back to their deployment
 ///
 /// The module receives the original record as a first attempt, before later unprocessed records
-/// with the same key. Each dead letter that exists when the command starts is redriven once. If
-/// interrupted, run it again to resume. A paused deployment processes them once it is resumed.
+/// with the same key. Each dead letter that exists when the command starts is redriven once. A
+/// paused deployment processes them once it is resumed.
+///
+/// The command is not atomic. If it is interrupted, it reports how many were redriven; run it again
+/// for the rest.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq redrive triage\n  \
     logmill dlq redrive triage --reason rejected --dry-run\n  \
@@ -94,21 +98,28 @@ impl Args {
             busy: BTreeMap::new(),
             has_noted: false,
         };
-        while work.report.left == 0
-            && let Some((partition, dead_letters)) = selection.next().await?
-        {
-            work.redrive(partition, dead_letters).await?;
-        }
-        work.wait_for_busy().await?;
+        let result = until_interrupted(Box::pin(work.redrive_all(&mut selection))).await;
         work.progress.finish_and_clear();
         let mut report = work.report;
         report.not_open += selection.not_open;
+        result.map_err(|error| {
+            if dry_run { error } else { with_progress(error, "redriven", report.redriven) }
+        })?;
         show(&mut session.output, &report, &selection.topic)?;
         report.ensure_done(is_named)
     }
 }
 
 impl Work {
+    async fn redrive_all(&mut self, selection: &mut Selection) -> Result<()> {
+        while self.report.left == 0
+            && let Some((partition, dead_letters)) = selection.next().await?
+        {
+            self.redrive(partition, dead_letters).await?;
+        }
+        self.wait_for_busy().await
+    }
+
     /// Redrives a batch. Stops if the deployment is halted and full.
     async fn redrive(
         &mut self,
