@@ -188,14 +188,21 @@ async fn an_offset_needs_a_partition_and_other_deployments_keep_their_dead_lette
 }
 
 #[tokio::test]
-async fn status_reports_a_shared_dead_letter_topic_once() {
+async fn status_counts_a_shared_dead_letter_topic_by_deployment() {
     let broker = with_dead_letters(&["reject"], 2, "--dlq dead").await;
     let shown = broker.run("status").await.ok().stdout;
     assert!(shown.contains("dead letters: c: 2 open in dead;"), "{shown}");
     broker.deploy("d", World::Consumer, &guest("scripted").await, "--on other --dlq dead").await;
     let shown = broker.run("status").await.ok().stdout;
-    assert!(shown.contains("dead letters: 2 open in dead, which 2 deployments share"), "{shown}");
+    assert!(shown.contains("dead letters: c: 2 open in dead;"), "{shown}");
     assert_eq!(shown.matches("open in dead").count(), 1, "{shown}");
+
+    broker.produce("other", &["0 reject"]).await;
+    broker.described("d", |status| status.counts.dead_lettered == 1).await;
+    let open_of = async |name: &str| broker.describe(name).await.open_dead_letters;
+    assert_eq!((open_of("c").await, open_of("d").await), (2, 1));
+    broker.run("dlq purge c --offset 0 --yes").await.ok();
+    assert_eq!((open_of("c").await, open_of("d").await), (1, 1));
 }
 
 #[tokio::test]

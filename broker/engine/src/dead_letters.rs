@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use logmill_state::database::Database;
+use parking_lot::Mutex;
 
 use crate::supervisor::Supervisor;
 
@@ -14,10 +15,12 @@ mod find;
 mod purge;
 mod redrive;
 mod scan;
+mod shared;
 
 /// Lists, redrives, edits and purges dead letters.
 #[derive(Clone)]
 pub struct DeadLetters {
     pub(crate) db: Arc<Database>,
     pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) shared: Arc<Mutex<shared::SharedIndex>>,
 }

@@ -472,7 +472,11 @@ fn topics_and_deployments(
         supervisor: Arc::clone(supervisor),
         secrets,
         replays: Arc::new(Replays::new(Arc::clone(supervisor), options.create_topics)),
-        dead_letters: DeadLetters { db: db(), supervisor: Arc::clone(supervisor) },
+        dead_letters: DeadLetters {
+            db: db(),
+            supervisor: Arc::clone(supervisor),
+            shared: Arc::default(),
+        },
         backups: Arc::new(Backups::new(db(), supervisor.stopping.clone())),
         create_topics: options.create_topics,
     };

@@ -169,6 +169,8 @@ pub(crate) const TRACE_READ_BYTES: usize = 1 << 20;
 
 /// Bytes of dead letters that are read for one page.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
+/// Offset ranges in the index of shared dead-letter topics, at 16 to 256 bytes each.
+pub(crate) const SHARED_DLQ_RANGES_MAX: usize = 1 << 16;
 /// Delayed records that one response lists.
 pub(crate) const SCHEDULES_PAGE_MAX: usize = 1000;
 /// Delayed records that one commit delivers, and its soft limit in bytes.

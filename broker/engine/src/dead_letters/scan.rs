@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use logmill_log::StoredBatch;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
-use logmill_model::{DeploymentName, Offset, RecordBatch, TopicName};
+use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
 use logmill_state::views::catalog::Catalog;
@@ -84,13 +84,18 @@ impl DeadLetters {
         let open = partitions.map(|id| {
             let start = self.db.log.start_offset(id);
             let end = self.db.log.end_offset(id);
-            let readable = self.db.log.outside_losses(id, start..end).into_iter();
-            let dead_letters = self.db.views.dead_letters();
-            let open = readable.map(|range| {
-                let marked = dead_letters.marked(id, range.start, range.end);
-                range.start.distance_to(range.end).saturating_sub(marked)
-            });
-            open.sum::<u64>()
+            self.count_open_range(id, start..end)
+        });
+        open.sum()
+    }
+
+    /// The number of readable offsets in a range that are neither redriven nor purged.
+    pub(super) fn count_open_range(&self, id: PartitionId, range: Range<Offset>) -> u64 {
+        let readable = self.db.log.outside_losses(id, range).into_iter();
+        let dead_letters = self.db.views.dead_letters();
+        let open = readable.map(|range| {
+            let marked = dead_letters.marked(id, range.start, range.end);
+            range.start.distance_to(range.end).saturating_sub(marked)
         });
         open.sum()
     }

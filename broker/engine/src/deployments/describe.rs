@@ -113,7 +113,7 @@ impl Deployments {
             open_dead_letters: version
                 .settings
                 .dlq()
-                .map_or(0, |dlq| self.dead_letters.count_open_in(catalog, dlq)),
+                .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
             requests: self.describe_requests(record.id, running.as_deref()),
             expression_failures: running.and_then(|running| running.expression_failures.get()),
         })

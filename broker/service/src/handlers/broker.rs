@@ -23,6 +23,7 @@ impl Handler for ops::Status {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().dead_letters().index_shared().await;
         list(cx, |cx| Handle::current().block_on(cx.engine().status())).await
     }
 }

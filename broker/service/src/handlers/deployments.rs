@@ -90,6 +90,7 @@ impl Handler for ops::ModuleLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().dead_letters().index_shared().await;
         list(cx, |cx| {
             let mut deployments = cx.engine().deployments().list();
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
@@ -105,6 +106,7 @@ impl Handler for ops::ModuleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().dead_letters().index_shared().await;
         cx.engine().deployments().describe(&self.name)
     }
 }

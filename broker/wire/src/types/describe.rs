@@ -101,7 +101,8 @@ pub struct DeploymentDescription {
     pub lanes: Vec<LaneDescription>,
     /// Record counts of all lanes.
     pub counts: Counts,
-    /// Number of open records in its dead-letter topic. Deployments may share one.
+    /// Number of open records in its dead-letter topic. In a shared topic only its own count, and
+    /// those that the broker has not indexed yet.
     #[serde(default)]
     pub open_dead_letters: u64,
     /// The HTTP requests of its module; absent if it may send none.

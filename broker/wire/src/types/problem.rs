@@ -1,7 +1,5 @@
 //! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
-use std::collections::BTreeMap;
-
 use logmill_model::{
     CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel,
     named_enum,
@@ -98,23 +96,13 @@ impl BrokerStatus {
         problems
     }
 
-    /// One problem per dead-letter topic. The count is the topic's, so that of a shared topic is not
-    /// attributed to a deployment.
+    /// One problem per deployment with open dead letters.
     fn dead_letter_problems(&self) -> impl Iterator<Item = Problem> {
-        let mut by_topic = BTreeMap::<_, Vec<&DeploymentDescription>>::new();
-        for deployment in self.deployments.iter().filter(|found| found.open_dead_letters > 0) {
-            by_topic.entry(deployment.dlq()).or_default().push(deployment);
-        }
-        by_topic.into_iter().map(|(topic, users)| {
-            let DeploymentDescription { name, open_dead_letters: open, .. } = users[0];
-            let text = match users.len() {
-                1 => format!("{open} open in {topic}; `logmill dlq show {name}` shows why"),
-                count => format!(
-                    "{open} open in {topic}, which {count} deployments share; `logmill dlq ls` counts them by deployment"
-                ),
-            };
-            let deployment = (users.len() == 1).then(|| name.clone());
-            Problem { kind: ProblemKind::DeadLetters, deployment, text }
+        self.deployments.iter().filter(|found| found.open_dead_letters > 0).map(|deployment| {
+            let DeploymentDescription { name, open_dead_letters: open, .. } = deployment;
+            let topic = deployment.dlq();
+            let text = format!("{open} open in {topic}; `logmill dlq show {name}` shows why");
+            Problem { kind: ProblemKind::DeadLetters, deployment: Some(name.clone()), text }
         })
     }
 }

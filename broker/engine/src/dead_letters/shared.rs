@@ -1,0 +1,159 @@
+//! Counts the open dead letters of each deployment in a topic that several deployments share.
+//!
+//! Only a dead letter's headers name its deployment, so an in-memory index keeps the offset ranges
+//! of each. It is extended on demand, and reads each record once. Offsets that it does not cover
+//! count for every deployment of the topic, so that no dead letter is hidden.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use logmill_log::StoredBatch;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{DeadLetter, DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
+use logmill_state::views::catalog::Catalog;
+
+use crate::Error;
+use crate::dead_letters::DeadLetters;
+use crate::limits::{READ_BYTES_MAX, SCAN_BYTES_MAX, SHARED_DLQ_RANGES_MAX};
+
+/// The deployments of the dead letters in shared topics.
+#[derive(Debug, Default)]
+pub(crate) struct SharedIndex {
+    partitions: BTreeMap<PartitionId, PartitionIndex>,
+}
+
+#[derive(Debug, Default)]
+struct PartitionIndex {
+    /// The first offset that is not indexed.
+    next: Offset,
+    /// Ascending ranges, by deployment name.
+    ranges: BTreeMap<String, Vec<Range<Offset>>>,
+}
+
+impl PartitionIndex {
+    /// Adds dead letters in offset order, from a read that ended at `end`. Ignores those that a
+    /// concurrent request has added.
+    fn add(&mut self, dead_letters: Vec<(Offset, String)>, end: Offset) {
+        for (offset, deployment) in dead_letters {
+            if offset < self.next {
+                continue;
+            }
+            let ranges = self.ranges.entry(deployment).or_default();
+            match ranges.last_mut() {
+                Some(last) if last.end == offset => last.end = offset.next(),
+                _ => ranges.push(offset..offset.next()),
+            }
+        }
+        self.next = self.next.max(end);
+    }
+
+    /// Forgets the offsets that retention has removed.
+    fn trim(&mut self, start: Offset) {
+        self.next = self.next.max(start);
+        self.ranges.retain(|_, ranges| {
+            ranges.retain(|range| range.end > start);
+            !ranges.is_empty()
+        });
+    }
+}
+
+impl SharedIndex {
+    fn is_full(&self) -> bool {
+        let lists = self.partitions.values().flat_map(|index| index.ranges.values());
+        lists.map(Vec::len).sum::<usize>() >= SHARED_DLQ_RANGES_MAX
+    }
+}
+
+impl DeadLetters {
+    /// Indexes the new dead letters of shared topics, so that descriptions of deployments count only
+    /// their own. Reads about 4 MiB at most; later calls continue.
+    pub async fn index_shared(&self) {
+        let mut bytes = 0;
+        for id in self.track_shared() {
+            while bytes < SCAN_BYTES_MAX {
+                let Some(from) = self.next_to_index(id) else { break };
+                let (dead_letters, end) = match self.db.read(id, from, READ_BYTES_MAX).await {
+                    Ok(batches) => {
+                        let Some(last) = batches.last() else { break };
+                        bytes += batches.iter().map(StoredBatch::bytes).sum::<usize>();
+                        (batches.iter().flat_map(deployments).collect(), last.envelope.end_offset())
+                    }
+                    Err(Error::CorruptRange(range)) if range.to > from => (Vec::new(), range.to),
+                    Err(error) => {
+                        // The counts remain upper bounds, and the next call retries.
+                        tracing::debug!(%error, "failed to index a shared dead-letter topic");
+                        break;
+                    }
+                };
+                if let Some(index) = self.shared.lock().partitions.get_mut(&id) {
+                    index.add(dead_letters, end);
+                }
+            }
+        }
+    }
+
+    /// Makes the index cover exactly the partitions of shared topics, and returns them.
+    fn track_shared(&self) -> BTreeSet<PartitionId> {
+        let catalog = self.db.views.catalog();
+        let dlq = |name| catalog.active_version(name)?.settings.dlq();
+        let mut seen = BTreeSet::new();
+        let topics = catalog.deployments().filter_map(|(name, _)| dlq(name));
+        let topics: BTreeSet<_> = topics.filter(|topic| !seen.insert(*topic)).collect();
+        let topics = topics.into_iter().filter_map(|topic| catalog.topic(topic));
+        let ids: BTreeSet<PartitionId> = topics.flat_map(|topic| topic.partition_ids()).collect();
+        let mut shared = self.shared.lock();
+        shared.partitions.retain(|id, _| ids.contains(id));
+        for id in &ids {
+            shared.partitions.entry(*id).or_default().trim(self.db.log.start_offset(*id));
+        }
+        ids
+    }
+
+    /// None if the partition is completely indexed, or the index is full.
+    fn next_to_index(&self, id: PartitionId) -> Option<Offset> {
+        let shared = self.shared.lock();
+        let next = shared.partitions.get(&id)?.next;
+        (next < self.db.log.end_offset(id) && !shared.is_full()).then_some(next)
+    }
+
+    /// The number of open dead letters of a deployment in its dead-letter topic.
+    pub(crate) fn count_open_of(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        topic: &TopicName,
+    ) -> u64 {
+        let shared = self.shared.lock();
+        let mut open = 0;
+        for id in catalog.topic(topic).into_iter().flat_map(|topic| topic.partition_ids()) {
+            let start = self.db.log.start_offset(id);
+            let index = shared.partitions.get(&id);
+            let own = index.and_then(|index| index.ranges.get(name.as_str()));
+            let unindexed = index.map_or(start, |index| index.next)..self.db.log.end_offset(id);
+            for range in own.into_iter().flatten().chain([&unindexed]) {
+                let from = range.start.max(start);
+                if from < range.end {
+                    open += self.count_open_range(id, from..range.end);
+                }
+            }
+        }
+        open
+    }
+}
+
+/// The offset and deployment of each dead letter in a batch. An unreadable batch has none, as in
+/// [`DeadLetters::list`].
+fn deployments(stored: &StoredBatch) -> Vec<(Offset, String)> {
+    let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
+    let mut found = Vec::new();
+    for (delta, record) in records.to_records() {
+        // Any producer may write the headers, so the name's size must be checked.
+        if let Some(provenance) = DeadLetter::from_record(&record)
+            && provenance.deployment.parse::<DeploymentName>().is_ok()
+        {
+            let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);
+            found.push((offset, provenance.deployment));
+        }
+    }
+    found
+}
