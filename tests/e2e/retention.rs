@@ -208,13 +208,14 @@ async fn a_member_that_retention_overtakes_counts_the_gap_and_continues() {
     within("a record", member.next()).await.unwrap().unwrap();
     remove_all(&broker, 8).await;
     broker.produce("t", &["last"]).await;
-    for read in 1..=8_u64 {
+    let mut read = 1;
+    for _ in 0..8 {
         let next = within("a record", member.next()).await.unwrap().unwrap();
         if text(&next.record) == "last" {
-            assert!(read < 8, "retention did not overtake the member");
-            assert_eq!(member.skipped(), 8 - read);
-            return;
+            break;
         }
+        read += 1;
     }
-    panic!("the member did not reach the last record");
+    assert!(read < 8, "retention did not overtake the member");
+    assert_eq!(member.skipped(), 8 - read);
 }
