@@ -218,13 +218,13 @@ impl Groups {
         let named = assigned.into_iter().filter_map(|id| {
             let topic = catalog.topic_name(id.topic)?.clone();
             let committed = groups.committed(&poll.group, id).map(|committed| committed.offset);
-            // Retention may have removed the next records, and Kafka clients may commit any offset.
-            // Readers in other shards handle this themselves.
-            let (start, end) = match catalog.topic(&topic) {
-                Some(_) => (self.db.log.start_offset(id), self.db.log.end_offset(id)),
-                None => (Offset::ZERO, Offset(u64::MAX)),
+            // Kafka clients may commit any offset; readers in other shards limit it themselves. An
+            // offset before the start is kept, so that the member can report the removed records.
+            let end = match catalog.topic(&topic) {
+                Some(_) => self.db.log.end_offset(id),
+                None => Offset(u64::MAX),
             };
-            let offset = committed.map(|offset| offset.min(end).max(start));
+            let offset = committed.map(|offset| offset.min(end));
             Some((TopicPartition { topic, partition: id.index }, offset))
         });
         let session_ms = u64::try_from(session.as_millis()).unwrap_or(u64::MAX);
