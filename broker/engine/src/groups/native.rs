@@ -201,11 +201,14 @@ impl Native {
         }
     }
 
-    /// Whether partitions are being revoked, or members have missed a poll and may lose theirs.
+    /// Whether partitions are yet to be assigned or are being revoked, or members have missed a poll
+    /// and may lose theirs.
     pub(crate) fn is_settling(&self, now: Instant) -> bool {
         let is_overdue =
             |member: &Member| now.saturating_duration_since(member.last_seen) > POLL_INTERVAL_MAX;
-        self.state() != GroupState::Stable || self.members.values().any(is_overdue)
+        self.claims_until.is_some()
+            || self.state() != GroupState::Stable
+            || self.members.values().any(is_overdue)
     }
 
     pub(crate) fn state(&self) -> GroupState {
@@ -308,6 +311,18 @@ mod tests {
             }
         }
         now
+    }
+
+    #[test]
+    fn a_new_group_is_settling_until_its_first_assignment() {
+        let mut group = Native::default();
+        let now = Instant::now();
+        group.poll(now, "a", "c", topics(1), &BTreeSet::new()).unwrap();
+        assert!(group.owned("a").is_empty() && group.is_settling(now));
+        let later = now + FORMING_WAIT;
+        group.poll(later, "a", "c", topics(1), &BTreeSet::new()).unwrap();
+        assert_eq!(group.owned("a"), partitions(1));
+        assert!(!group.is_settling(later));
     }
 
     #[test]
