@@ -216,6 +216,17 @@ async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn empty_polls_do_not_exhaust_the_lease_ids() {
+    let bench = Bench::new(settings()).await;
+    for _ in 0..1100 {
+        assert_eq!(bench.receive(1).await, []);
+    }
+    bench.produce(&[""]).await;
+    assert_eq!(bench.receive(1).await.len(), 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_forged_lease_settles_nothing() {
     let bench = Bench::new(settings()).await;
     bench.produce(&["", ""]).await;

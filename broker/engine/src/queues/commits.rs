@@ -52,7 +52,8 @@ impl QueueLane {
     /// Proposes the changes since the last commit. Breaks at shutdown.
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
         // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
-        if self.leasing.holder == LeaseHolder::Sender
+        if !std::mem::take(&mut self.must_commit)
+            && self.leasing.holder == LeaseHolder::Sender
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
             && self.decisions.is_none()

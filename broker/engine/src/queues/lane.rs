@@ -38,6 +38,8 @@ pub(crate) struct QueueLane {
     pub(super) spans: HashMap<Offset, TracedAttempt>,
     /// The replies that wait for the next commit.
     pub(super) next_commit: Replies,
+    /// Whether the changes must be committed although no reply waits for them.
+    pub(super) must_commit: bool,
     /// Dead letters and HTTP responses.
     pub(super) writes: BatchAccumulator,
     /// No record is dead-lettered before this time, for this reason. Until then, leases on final
@@ -71,6 +73,7 @@ impl QueueLane {
             decisions: None,
             spans: HashMap::new(),
             next_commit: Replies::default(),
+            must_commit: false,
             writes: BatchAccumulator::default(),
             undeliverable: None,
             paused_until: None,
@@ -186,7 +189,10 @@ impl QueueLane {
         }
         let now = self.driver.db.clock.now();
         let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms));
-        let Some(id) = self.driver.delivery.new_lease(now) else { return Leased::default() };
+        let Some(id) = self.driver.delivery.new_lease(now) else {
+            self.must_commit = true;
+            return Leased::default();
+        };
         let mut leased = Leased { id, until, records: Vec::new() };
         self.fill(wanted, &mut leased, now).await;
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {

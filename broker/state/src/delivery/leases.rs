@@ -80,6 +80,10 @@ impl Delivery {
     ///
     /// The revision makes it unique within a log. The time keeps it unique when a restore repeats revisions.
     pub fn new_lease(&mut self, now: Timestamp) -> Option<u64> {
+        // The earlier IDs were not used, and no commit will release them.
+        if !self.has_changes() {
+            self.granted = 0;
+        }
         let first = (self.cursor.revision + 1).checked_mul(LEASES_PER_COMMIT)?;
         let id = (first + self.granted).wrapping_add(now.0 << TIME_SHIFT);
         (self.granted < LEASES_PER_COMMIT).then(|| {
