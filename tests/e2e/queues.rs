@@ -181,3 +181,39 @@ async fn a_lease_that_is_too_short_is_rejected_and_costs_no_attempt() {
     let next: Value = broker.json("queue receive mails").await;
     assert_eq!(next["lease"]["attempt"], 2);
 }
+
+/// Each worker needs longer than its lease: it acks only after the lease has expired.
+#[tokio::test]
+async fn a_queue_drains_although_the_work_takes_longer_than_the_lease() {
+    let broker = Broker::start(PROGRAM).await;
+    let drain = async |queue: &str, order: &str, is_sqs: bool| {
+        let flags = format!("--lease 1s --backoff fixed:0s --order {order}");
+        broker.run(&format!("queue create {queue} --on {queue} {flags}")).await.ok();
+        broker.produce(queue, &["a", "b"]).await;
+        for expired in 1..=2 {
+            let lease = if is_sqs {
+                let receive = json!({"QueueUrl": queue, "WaitTimeSeconds": 10});
+                let response = sqs(&broker, "ReceiveMessage", &receive).await;
+                response.json::<Value>(200).remove(0)["Messages"][0]["ReceiptHandle"].take()
+            } else {
+                let line = format!("queue receive {queue} --max 1 --wait 10s");
+                broker.json::<Value>(&line).await["lease"]["id"].take()
+            };
+            broker.described(queue, |found| found.counts.timed_out == expired).await;
+            if is_sqs {
+                let delete = json!({"QueueUrl": queue, "ReceiptHandle": lease});
+                assert_eq!(sqs(&broker, "DeleteMessage", &delete).await.status, 200);
+            } else {
+                broker.run(&format!("queue ack {queue} {}", lease.as_str().unwrap())).await.ok();
+            }
+        }
+        let found = broker.describe(queue).await;
+        assert_eq!((found.counts.done, found.lag()), (2, 0), "{queue}");
+    };
+    tokio::join!(
+        Box::pin(drain("native", "none", false)),
+        Box::pin(drain("ordered", "key", false)),
+        Box::pin(drain("standard", "none", true)),
+        Box::pin(drain("ordered.fifo", "key", true)),
+    );
+}

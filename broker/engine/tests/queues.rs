@@ -15,6 +15,8 @@ use tempfile::TempDir;
 
 use crate::harness::{options, topic};
 
+mod late;
+
 const LEASE_MS: u64 = 30_000;
 
 struct Bench {
@@ -36,6 +38,11 @@ fn settings() -> DeployRequest {
         ..DeploymentPatch::default()
     };
     DeployRequest::queue(queue(), Some(LEASE_MS), patch)
+}
+
+fn ordered() -> DeployRequest {
+    let patch = DeploymentPatch { order: Some(Order::Key), ..settings().patch };
+    DeployRequest { patch, ..settings() }
 }
 
 impl Bench {
@@ -117,11 +124,7 @@ async fn a_record_is_leased_to_one_worker_until_its_lease_expires() {
     bench.mock_clock.advance(LEASE_MS);
     let again = bench.receive(10).await;
     assert_eq!(again.iter().map(|leased| (leased.1, leased.2)).collect::<Vec<_>>(), [(1, 2)]);
-    assert_eq!(
-        bench.answer(first[1].0, Disposition::Ack).await,
-        SettleOutcome::LeaseLost,
-        "too late"
-    );
+    assert_eq!(bench.answer(first[1].0, retry()).await, SettleOutcome::LeaseLost, "too late");
     assert_eq!(bench.answer(again[0].0, Disposition::Ack).await, SettleOutcome::Done);
     let described = bench.engine.deployments().describe(&queue()).unwrap();
     assert_eq!((described.counts.done, described.counts.timed_out), (3, 1));
@@ -159,11 +162,7 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_an_order_only_one_record_of_a_key_is_leased() {
-    let bench = Bench::new(DeployRequest {
-        patch: DeploymentPatch { order: Some(Order::Key), ..settings().patch },
-        ..settings()
-    })
-    .await;
+    let bench = Bench::new(ordered()).await;
     bench.produce(&["a", "a", "b", "a", "b"]).await;
     let offsets =
         |leases: &[(LeaseId, u64, u32)]| leases.iter().map(|leased| leased.1).collect::<Vec<_>>();

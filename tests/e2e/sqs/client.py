@@ -63,13 +63,13 @@ def messages(sqs, url):
     sqs.change_message_visibility(QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=0)
     [again] = receive(sqs, queue)
     assert (again["MessageId"], again["Attributes"]["ApproximateReceiveCount"]) == (message["MessageId"], "2")
-    # The first receipt handle has expired, so it deletes nothing.
-    sqs.delete_message(QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"])
-    assert counts() == ["0", "1"], counts()
+    # The first receipt handle has expired: it changes no visibility, but still deletes the message.
     refused("AWS.SimpleQueueService.MessageNotInflight", sqs.change_message_visibility,
             QueueUrl=queue, ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=5)
-    sqs.delete_message(QueueUrl=queue, ReceiptHandle=again["ReceiptHandle"])
-    assert counts() == ["0", "0"], counts()
+    assert counts() == ["0", "1"], counts()
+    for received in [message, again]:
+        sqs.delete_message(QueueUrl=queue, ReceiptHandle=received["ReceiptHandle"])
+        assert counts() == ["0", "0"], counts()
     # A waiting client gets the next message.
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(receive, sqs, queue, wait=20)

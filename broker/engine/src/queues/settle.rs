@@ -36,7 +36,7 @@ impl QueueLane {
         answers: Vec<(LeaseId, Disposition)>,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
-        for (LeaseId { lease, offset, .. }, answer) in answers {
+        for (LeaseId { mut lease, offset, .. }, answer) in answers {
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let (result, detail) = match answer {
@@ -50,7 +50,10 @@ impl QueueLane {
                     });
                     continue;
                 }
-                Disposition::Ack => (AttemptResult::Done { outputs: 0 }, String::new()),
+                Disposition::Ack => {
+                    lease = self.driver.delivery.lease_for_ack(lease, offset).unwrap_or(lease);
+                    (AttemptResult::Done { outputs: 0 }, String::new())
+                }
                 Disposition::Release => (AttemptResult::Released, String::new()),
                 Disposition::Retry { after_ms, reason } => {
                     (failed(FailureReason::Retry, after_ms), reason)

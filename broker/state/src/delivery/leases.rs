@@ -1,15 +1,15 @@
 //! Leases: records held by an external worker until a deadline. A worker's ack settles a record
 //! like the result of an attempt; an expired lease counts as a failed attempt.
 //!
-//! A lease covers all records that a worker received at once. Its ID is never reused, so a late ack
-//! has no effect.
+//! A lease covers all records that a worker received at once. Its ID is never reused, so a lease
+//! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::{Offset, Timestamp};
+use logmill_model::{Offset, Order, Timestamp};
 
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
-use crate::internal::{Lease, LeasedRecord, ParkedRecord};
+use crate::internal::{EndedLeases, Lease, LeasedRecord, ParkedRecord};
 
 /// Maximum leases per commit, and thus the distance between the first IDs of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
@@ -21,12 +21,21 @@ pub(super) struct Leases {
     by_id: BTreeMap<u64, Lease>,
     /// The earliest expiry of each lease.
     expiries: BTreeSet<(Timestamp, u64)>,
+    /// The lease of each record.
+    by_offset: BTreeMap<Offset, u64>,
 }
 
 impl Leases {
     pub(super) fn new(durable: &BTreeMap<u64, Lease>) -> Self {
         let expiries = durable.iter().filter_map(|(id, lease)| Some((first_expiry(lease)?, *id)));
-        Self { by_id: durable.clone(), expiries: expiries.collect() }
+        let by_offset = durable
+            .iter()
+            .flat_map(|(id, lease)| lease.0.iter().map(|leased| (leased.offset, *id)));
+        Self {
+            by_id: durable.clone(),
+            expiries: expiries.collect(),
+            by_offset: by_offset.collect(),
+        }
     }
 
     /// A copy for the log.
@@ -47,11 +56,13 @@ impl Leases {
     }
 
     fn insert(&mut self, id: u64, record: LeasedRecord) {
+        self.by_offset.insert(record.offset, id);
         self.update(id, |lease| lease.0.push(record));
     }
 
     fn remove(&mut self, id: u64, offset: Offset) -> Option<LeasedRecord> {
         let at = self.by_id.get(&id)?.0.iter().position(|leased| leased.offset == offset)?;
+        self.by_offset.remove(&offset);
         Some(self.update(id, |lease| lease.0.swap_remove(at)))
     }
 
@@ -121,6 +132,31 @@ impl Delivery {
         self.leases.record(id, offset).map(|leased| &leased.record)
     }
 
+    /// The lease with which to settle a record that the holder of lease `id` has acked; `None` if
+    /// the ack does not count. A parked record is leased for this, and must be settled next.
+    ///
+    /// An ack counts after its lease has ended, until the record has an outcome. With an order, it
+    /// counts only until the record is leased again: the next record of its key must not start while
+    /// another worker has this one.
+    pub fn lease_for_ack(&mut self, id: u64, offset: Offset) -> Option<u64> {
+        let is_ordered = self.policy.order != Order::None;
+        let counts = |record: &ParkedRecord| {
+            record.ended_leases.as_deref().is_some_and(|ended| {
+                id == ended.last || (!is_ordered && (ended.first..ended.last).contains(&id))
+            })
+        };
+        if let Some(current) = self.leases.by_offset.get(&offset).copied() {
+            let record = self.leased_record(current, offset)?;
+            return (current == id || (!is_ordered && counts(record))).then_some(current);
+        }
+        if !counts(self.parked.get(offset)?) {
+            return None;
+        }
+        let record = self.unpark(offset)?;
+        self.put_leased(id, LeasedRecord { offset, until: Timestamp::ZERO, record });
+        Some(id)
+    }
+
     /// Settles a leased record; `None` if its lease is lost.
     pub fn settle_leased(
         &mut self,
@@ -128,11 +164,13 @@ impl Delivery {
         offset: Offset,
         result: AttemptResult,
     ) -> Option<Settlement> {
-        let LeasedRecord { record, .. } = self.take_leased(id, offset)?;
+        let LeasedRecord { mut record, .. } = self.take_leased(id, offset)?;
         result.count(&mut self.cursor.counts);
         if result.is_final() {
             return Some(Settlement::Final);
         }
+        let first = record.ended_leases.as_deref().map_or(id, |ended| ended.first);
+        record.ended_leases = Some(Box::new(EndedLeases { first, last: id }));
         Some(self.settle_failed(offset, record, result))
     }
 

@@ -61,17 +61,32 @@ pub struct ParkedRecord {
     pub crashes: u32,
     /// Where to read the record if not from its source: the dead letter of a redriven record.
     pub place: Option<Box<RecordPosition>>,
+    /// Its leases that ended without an outcome, since it was last fetched or redriven.
+    pub ended_leases: Option<Box<EndedLeases>>,
+}
+
+/// The IDs of a record's first and latest ended lease. A lane's lease IDs grow, so a lease from
+/// before a reset, a redrive or a restore is outside this range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedLeases {
+    /// The ID of the first.
+    pub first: u64,
+    /// The ID of the latest.
+    pub last: u64,
 }
 
 impl ParkedRecord {
     /// Creates a record without attempts, from the hash of its key and its size.
     pub fn new(key: u64, bytes: u32) -> Self {
-        Self { key, bytes, failed: None, crashes: 0, place: None }
+        Self { key, bytes, failed: None, crashes: 0, place: None, ended_leases: None }
     }
 
     /// Whether it has any state besides its key and size.
     fn has_history(&self) -> bool {
-        self.failed.is_some() || self.crashes > 0 || self.place.is_some()
+        self.failed.is_some()
+            || self.crashes > 0
+            || self.place.is_some()
+            || self.ended_leases.is_some()
     }
 }
 
@@ -286,13 +301,7 @@ mod tests {
             last_failed_ts: Timestamp(6),
             retry_at: Timestamp(7),
         };
-        let parked = ParkedRecord {
-            key: 8,
-            bytes: 9,
-            failed: Some(Box::new(failed)),
-            crashes: 0,
-            place: None,
-        };
+        let parked = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(8, 9) };
         let parked = CursorsRecord::Parked(lane(), Offset(0x0506), Some(parked));
         let record = parked.encode();
         assert_eq!(record.key.as_deref().unwrap()[LANE_BYTES..], [0, 0, 0, 0, 0, 0, 5, 6]);
@@ -310,13 +319,26 @@ mod tests {
     fn a_parked_redriven_record_has_golden_bytes() {
         let partition = PartitionId::new(TopicId(20), 3);
         let place = Some(Box::new(RecordPosition { partition, offset: Offset(21) }));
-        let parked = ParkedRecord { key: 8, bytes: 9, failed: None, crashes: 0, place };
+        let parked = ParkedRecord { place, ..ParkedRecord::new(8, 9) };
         let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
         let record = parked.encode();
         assert_eq!(
             record.value.as_deref().unwrap(),
             &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x65place\xa2\
                \x69partition\xa2\x65topic\x14\x65index\x03\x66offset\x15"[..]
+        );
+        assert_eq!(decoded(&record), Ok(parked));
+    }
+
+    #[test]
+    fn the_ended_leases_of_a_parked_record_have_golden_bytes() {
+        let ended_leases = Some(Box::new(EndedLeases { first: 1, last: 2 }));
+        let parked = ParkedRecord { ended_leases, ..ParkedRecord::new(8, 9) };
+        let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
+        let record = parked.encode();
+        assert_eq!(
+            record.value.as_deref().unwrap(),
+            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x6cended_leases\xa2\x65first\x01\x64last\x02"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
     }

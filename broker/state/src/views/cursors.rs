@@ -327,11 +327,7 @@ mod tests {
         LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), 0) };
 
     fn parked_record(offset: u64) -> CursorsRecord {
-        CursorsRecord::Parked(
-            LANE,
-            Offset(offset),
-            Some(ParkedRecord { key: 1, bytes: 2, failed: None, crashes: 0, place: None }),
-        )
+        CursorsRecord::Parked(LANE, Offset(offset), Some(ParkedRecord::new(1, 2)))
     }
 
     fn folded(records: &[CursorsRecord]) -> Cursors {

@@ -59,7 +59,9 @@ impl QueuePoll {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Disposition {
-    /// The record was processed.
+    /// The record was processed. Unlike the others, this also counts after the lease has ended: until
+    /// the record has an outcome or, on an ordered queue, is leased again. It never counts after a
+    /// reset, purge or redrive.
     Ack,
     /// Processing failed, and the record should be retried.
     Retry {
@@ -100,7 +102,7 @@ impl<E: fmt::Display> From<Result<(), E>> for Disposition {
 pub enum SettleOutcome {
     /// The change is durable.
     Done,
-    /// The lease has expired, so nothing changed: another worker may have the record.
+    /// The lease has ended, so nothing changed: the record has an outcome, or another worker may have it.
     LeaseLost,
     /// The change could not be stored, for this reason. The worker still holds the lease.
     Failed(String),

@@ -7,8 +7,7 @@ use crate::modules::in_flight::InFlightRanges;
 /// A lane with two records, the first of which has reached the crash limit.
 async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     bench.prepare(2).await;
-    let parked_record =
-        ParkedRecord { key: 1, bytes: 10, failed: None, crashes: MAX_ATTEMPTS, place: None };
+    let parked_record = ParkedRecord { crashes: MAX_ATTEMPTS, ..ParkedRecord::new(1, 10) };
     let parked_record = CursorsRecord::Parked(LANE, Offset(0), Some(parked_record));
     let mut cursor = bench.db.views.cursor(LANE).unwrap().record;
     cursor.next = Offset(1);
