@@ -296,3 +296,70 @@ async fn a_denied_change_does_not_name_a_foreign_dead_letter_queue() {
     denied.rejected(403, "the current dead-letter topic");
     assert!(!denied.body.contains("b.jobs"), "{denied:?}");
 }
+
+/// Receives up to ten messages, and returns their bodies and the batch entries that address them.
+async fn receive_ten(broker: &Broker, queue: &str, wait: u32) -> (Vec<Value>, Vec<Value>) {
+    let receive = json!({"QueueUrl": queue, "MaxNumberOfMessages": 10, "WaitTimeSeconds": wait});
+    let received = call(broker, "ReceiveMessage", receive).await;
+    let messages = received["Messages"].as_array().into_iter().flatten().enumerate();
+    messages
+        .map(|(id, message)| {
+            let handle = &message["ReceiptHandle"];
+            let entry =
+                json!({"Id": id.to_string(), "ReceiptHandle": handle, "VisibilityTimeout": 0});
+            (message["Body"].clone(), entry)
+        })
+        .unzip()
+}
+
+#[tokio::test]
+async fn a_fifo_receive_returns_ten_messages_of_a_group_and_blocks_it() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo",
+        "Attributes": {"FifoQueue": "True", "ContentBasedDeduplication": "True"}});
+    for _ in 0..2 {
+        call(&broker, "CreateQueue", create.clone()).await;
+    }
+    let bodies: Vec<Value> = (0..11).map(|number| number.to_string().into()).collect();
+    for body in &bodies {
+        let send = json!({"QueueUrl": "q.fifo", "MessageBody": body, "MessageGroupId": "g"});
+        call(&broker, "SendMessage", send).await;
+    }
+    for operation in ["ChangeMessageVisibilityBatch", "DeleteMessageBatch"] {
+        let (received, entries) = receive_ten(&broker, "q.fifo", 10).await;
+        assert_eq!(received, bodies[..10]);
+        assert!(receive_ten(&broker, "q.fifo", 0).await.0.is_empty());
+        let settled =
+            call(&broker, operation, json!({"QueueUrl": "q.fifo", "Entries": entries})).await;
+        assert_eq!(settled["Successful"].as_array().unwrap().len(), 10, "{settled}");
+    }
+    assert_eq!(receive_ten(&broker, "q.fifo", 10).await.0, bodies[10..]);
+}
+
+#[tokio::test]
+async fn a_fifo_queue_with_a_delay_keeps_order_and_deduplicates() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo", "Attributes":
+        {"FifoQueue": "true", "ContentBasedDeduplication": "true", "DelaySeconds": "900"}});
+    call(&broker, "CreateQueue", create).await;
+    for body in ["a", "b", "a"] {
+        let send = json!({"QueueUrl": "q.fifo", "MessageBody": body, "MessageGroupId": "g"});
+        assert!(call(&broker, "SendMessage", send).await["SequenceNumber"].is_string());
+    }
+    assert!(receive_ten(&broker, "q.fifo", 0).await.0.is_empty());
+    let get = json!({"QueueUrl": "q.fifo", "AttributeNames": ["All"]});
+    let attributes = call(&broker, "GetQueueAttributes", get).await["Attributes"].take();
+    assert_eq!(attributes["ApproximateNumberOfMessagesDelayed"], "2");
+    assert_eq!(attributes["ApproximateNumberOfMessages"], "0");
+    // As in SQS, the delay of a FIFO queue also changes for the messages that it already has.
+    let set = json!({"QueueUrl": "q.fifo", "Attributes": {"DelaySeconds": "1"}});
+    call(&broker, "SetQueueAttributes", set).await;
+    for expected in ["a", "b"] {
+        let receive = json!({"QueueUrl": "q.fifo", "WaitTimeSeconds": 10});
+        let message = call(&broker, "ReceiveMessage", receive).await["Messages"][0].take();
+        assert_eq!(message["Body"], expected);
+        let delete = json!({"QueueUrl": "q.fifo", "ReceiptHandle": message["ReceiptHandle"]});
+        call(&broker, "DeleteMessage", delete).await;
+    }
+    assert_eq!(broker.describe("q.fifo").await.lag(), 0);
+}

@@ -30,6 +30,8 @@ pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
 pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 /// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.
 pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
+/// To complete a key run, a queue parks records of other keys only while fewer are parked or leased.
+pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 /// Dead letters and replies of a queue that may wait for its next commit, in bytes.

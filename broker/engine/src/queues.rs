@@ -7,6 +7,7 @@
 
 mod commits;
 mod expired;
+mod key_runs;
 pub(crate) mod lane;
 mod records;
 mod settle;
@@ -68,6 +69,8 @@ pub(crate) struct Receive {
     pub(crate) bytes_max: usize,
     /// None: the queue's default.
     pub(crate) lease_ms: Option<u64>,
+    /// Whether the worker processes several records of a key in order.
+    pub(crate) key_runs: bool,
     /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
 }
@@ -105,6 +108,8 @@ pub(crate) struct Leasing {
     pub(crate) holder: LeaseHolder,
     /// The default duration of a lease.
     pub(crate) lease_ms: u64,
+    /// How long after its append a record is first delivered.
+    pub(crate) delay_ms: u64,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.

@@ -291,6 +291,10 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         check_delivery(delivery, settings)?;
     }
     check_kind(settings)?;
+    let delay = config.iter().find(|(name, _)| name == DeploymentSpec::QUEUE_DELAY);
+    if let Some((name, value)) = delay.filter(|(_, value)| value.parse::<u64>().is_err()) {
+        return Err(rejected(format!("{name} must be a number of milliseconds, got {value:?}")));
+    }
     let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
     if config_bytes > CONFIG_BYTES_MAX {
         return Err(rejected(format!(

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::harness::{options, topic};
 
+mod key_runs;
 mod late;
 
 const LEASE_MS: u64 = 30_000;

@@ -47,6 +47,8 @@ const CHOICES: [(&str, &[&str]); 3] = [
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 
+const BOOLEANS: [&str; 3] = ["FifoQueue", "ContentBasedDeduplication", "SqsManagedSseEnabled"];
+
 /// The explicitly set attributes and tags of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Attributes(BTreeMap<String, String>);
@@ -145,8 +147,12 @@ impl Attributes {
     }
 
     /// Converts the attributes to deployment configuration entries.
-    pub(crate) fn to_config(&self) -> Vec<(String, String)> {
-        self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone())).collect()
+    pub(crate) fn to_config(&self, queue: &DeploymentName) -> Vec<(String, String)> {
+        let own = self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone()));
+        let delay_ms =
+            Some(self.number("DelaySeconds") * 1000).filter(|ms| *ms > 0 && is_fifo(queue));
+        let delay = delay_ms.map(|ms| (DeploymentSpec::QUEUE_DELAY.to_owned(), ms.to_string()));
+        own.chain(delay).collect()
     }
 
     /// Returns the lease duration. The engine's minimum is one second.
@@ -179,12 +185,11 @@ impl Attributes {
             let text = format!("invalid value {value:?} for {name}: {reason}");
             Err(Error::new(Kind::BadAttribute, text))
         };
+        let canonical = canonical(name, value);
+        let value = canonical.as_str();
         if let Some((_, range, _)) = NUMBERS.iter().find(|(key, ..)| *key == name) {
             if !value.parse().is_ok_and(|number| range.contains(&number)) {
                 return bad(&format!("must be between {} and {}", range.start(), range.end()));
-            }
-            if name == "DelaySeconds" && value != "0" && is_fifo(queue) {
-                return bad("a delay would change the order of a FIFO queue");
             }
         } else if let Some((_, choices)) = CHOICES.iter().find(|(key, _)| *key == name) {
             if !choices.contains(&value) {
@@ -225,6 +230,28 @@ impl Attributes {
         }
         self.0.insert(name.to_owned(), value.to_owned());
         Ok(())
+    }
+
+    /// Whether setting an attribute would change nothing, however its value is spelled.
+    pub(crate) fn has(
+        &self,
+        queue: &DeploymentName,
+        name: &str,
+        value: &str,
+    ) -> Result<bool, Error> {
+        let mut changed = self.clone();
+        changed.set(queue, name, value)?;
+        let choices = CHOICES.iter().find(|(key, _)| *key == name);
+        let allow_policy = |attributes: &Self| {
+            attributes.text(name).and_then(|text| AllowPolicy::parse(text).ok())
+        };
+        Ok(match (name, choices) {
+            (REDRIVE, _) => changed.redrive_policy() == self.redrive_policy(),
+            (REDRIVE_ALLOW, _) => allow_policy(&changed) == allow_policy(self),
+            (_, Some((_, values))) => changed.text(name) == self.text(name).or(Some(values[0])),
+            // The others are numbers, or have only one valid value.
+            _ => changed.number(name) == self.number(name),
+        })
     }
 
     /// Returns the client-visible attributes, including defaults.
@@ -301,6 +328,15 @@ impl Attributes {
     }
 }
 
+/// The stored spelling of an attribute's value. AWS ignores the case of Booleans.
+pub(crate) fn canonical(name: &str, value: &str) -> String {
+    match value.parse::<u64>() {
+        _ if BOOLEANS.contains(&name) => value.to_ascii_lowercase(),
+        Ok(number) => number.to_string(),
+        Err(_) => value.to_owned(),
+    }
+}
+
 pub(crate) fn delivery_order(queue: &DeploymentName) -> Order {
     if is_fifo(queue) { Order::Key } else { Order::None }
 }
@@ -340,7 +376,7 @@ impl RedrivePolicy {
 }
 
 /// Which queues may send their dead letters to a queue.
-#[derive(Deserialize)]
+#[derive(PartialEq, Eq, Deserialize)]
 struct AllowPolicy {
     #[serde(rename = "redrivePermission")]
     permission: String,
@@ -362,6 +398,39 @@ impl AllowPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_spellings_of_a_value_are_the_same_attribute() {
+        let queue: DeploymentName = "q.fifo".parse().unwrap();
+        let mut attributes = Attributes::default();
+        let policy = r#"{"deadLetterTargetArn":"d.fifo","maxReceiveCount":5}"#;
+        for (name, value) in [
+            ("FifoQueue", "True"),
+            ("ContentBasedDeduplication", "TRUE"),
+            ("DelaySeconds", "05"),
+            (REDRIVE, policy),
+        ] {
+            attributes.set(&queue, name, value).unwrap();
+        }
+        assert!(attributes.is_true("ContentBasedDeduplication"));
+        assert_eq!(attributes.shown(&queue)["FifoQueue"], "true");
+        for (name, value, is_same) in [
+            ("FifoQueue", "TRUE", true),
+            ("ContentBasedDeduplication", "True", true),
+            ("ContentBasedDeduplication", "False", false),
+            ("DeduplicationScope", "queue", true),
+            ("SqsManagedSseEnabled", "False", true),
+            ("DelaySeconds", "5", true),
+            ("DelaySeconds", "0", false),
+            ("KmsDataKeyReusePeriodSeconds", "300", true),
+            ("Policy", "", true),
+            (REDRIVE, r#"{"maxReceiveCount": "5", "deadLetterTargetArn": "d.fifo"}"#, true),
+            (REDRIVE, "", false),
+            (REDRIVE_ALLOW, "", true),
+        ] {
+            assert_eq!(attributes.has(&queue, name, value).unwrap(), is_same, "{name}={value}");
+        }
+    }
 
     #[test]
     fn a_queue_has_at_most_fifty_tags() {

@@ -13,6 +13,7 @@ mod attempt;
 mod changes;
 mod dead_letter;
 mod expiry;
+mod key_runs;
 mod leases;
 mod parked;
 mod redrive;
@@ -34,6 +35,7 @@ pub use attempt::{AttemptResult, Settlement};
 pub use changes::DeliveryChanges;
 pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
 pub use expiry::ExpiryPolicy;
+pub use key_runs::NextOfKey;
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 
 /// How a consumer orders and retries records.
@@ -161,6 +163,24 @@ impl Delivery {
         Admission::Later
     }
 
+    /// Parks the next new record until `due`, to reach a later one. Returns `false` if there is no room.
+    pub fn pass_over(
+        &mut self,
+        offset: Offset,
+        info: RecordInfo,
+        now: Timestamp,
+        due: Timestamp,
+    ) -> bool {
+        if !self.parked.has_room_for(info.bytes, self.policy.limits) {
+            return false;
+        }
+        self.cursor.next = offset.next();
+        // Without a time, it would precede all retries, and a steady backlog could starve them.
+        let failed = Some(postponed(None, now, now.ms_until(due)));
+        self.park(offset, ParkedRecord { failed, ..ParkedRecord::from(info) });
+        true
+    }
+
     /// Settles an attempt at a new or parked record. Calls `info` only to park a new record.
     #[inline]
     pub fn settle(
@@ -254,6 +274,11 @@ impl Delivery {
 
     pub fn cursor(&self) -> &CursorRecord {
         &self.cursor
+    }
+
+    /// How many records are parked or leased.
+    pub fn open_records(&self) -> u64 {
+        self.parked.len()
     }
 
     /// Whether new records may be handled.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{DeploymentName, DeploymentSpec, LaneId, Right, Timestamp, World};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, World,
+};
 use logmill_state::database::Database;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::oneshot;
@@ -86,6 +88,24 @@ impl Queues {
             catalog.active_version(name).filter(|version| version.settings.world() == World::Queue);
         let unknown = || self.db.quarantine.no_deployment(name);
         version.map(|version| version.settings.clone()).ok_or_else(unknown)
+    }
+
+    /// Counts the records that are in a queue's topics, but whose delay has not passed.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; an error of reading the log.
+    pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
+        let Some(age_ms) = self.settings(name)?.queue_delay_ms().checked_sub(1) else {
+            return Ok(0);
+        };
+        let id = self.db.views.catalog().existing(name)?.id;
+        let mut delayed = 0;
+        for (lane, cursor) in self.db.views.lanes_of(id) {
+            let first = self.db.position(lane.source, StartPosition::Ago(age_ms)).await?;
+            delayed +=
+                first.max(cursor.record.next).distance_to(self.db.log.end_offset(lane.source));
+        }
+        Ok(delayed)
     }
 
     /// All queues by name, with their settings.
@@ -182,6 +202,7 @@ impl Queues {
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,
+                    key_runs: poll.key_runs,
                     reply,
                 };
                 let _ = requests.send(QueueRequest::Receive(receive)).await;

@@ -242,7 +242,13 @@ impl Sender {
 /// Leases the available records, possibly none. Returns `None` if the lane has stopped.
 async fn receive(requests: &mpsc::Sender<QueueRequest>, records_max: usize) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
-    let receive = Receive { records_max, bytes_max: SENDING_BYTES_MAX, lease_ms: None, reply };
+    let receive = Receive {
+        records_max,
+        bytes_max: SENDING_BYTES_MAX,
+        lease_ms: None,
+        key_runs: false,
+        reply,
+    };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;
     replied.await.ok()
 }

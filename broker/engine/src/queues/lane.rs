@@ -50,6 +50,8 @@ pub(crate) struct QueueLane {
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
+    /// No new record is leased before this time, because of the queue's delay.
+    delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
     is_awaited: bool,
     /// The source's start offset at the last check for lost records.
@@ -79,6 +81,7 @@ impl QueueLane {
             paused_until: None,
             is_corrupt: false,
             requests,
+            delayed_until: None,
             is_awaited: true,
             start: Offset::ZERO,
         }
@@ -87,6 +90,7 @@ impl QueueLane {
     /// Discards everything that is not durable, after the driver has reloaded.
     pub(super) fn discard_changes(&mut self) {
         self.new_batch = None;
+        self.delayed_until = None;
         self.writes = BatchAccumulator::default();
         self.decisions = None;
         self.spans.clear();
@@ -194,7 +198,11 @@ impl QueueLane {
             return Leased::default();
         };
         let mut leased = Leased { id, until, records: Vec::new() };
-        self.fill(wanted, &mut leased, now).await;
+        if wanted.key_runs {
+            self.fill_key_runs(wanted, &mut leased, now).await;
+        } else {
+            self.fill(wanted, &mut leased, now).await;
+        }
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
             self.driver.status.report(None);
         }
@@ -221,14 +229,7 @@ impl QueueLane {
         let mut scanned = 0;
         while leased.records.len() < wanted.records_max && scanned < QUEUE_SCAN_MAX {
             scanned += 1;
-            let record = match self.new_record().await {
-                Ok(Some(record)) => record,
-                Ok(None) => break,
-                Err(error) => {
-                    let next = self.driver.delivery.cursor().next;
-                    return self.read_failed(next, &error);
-                }
-            };
+            let Some(record) = self.next_new(now).await else { break };
             match self.driver.delivery.admit(record.offset, || record.info(order)) {
                 Admission::Now if self.add(wanted, leased, &mut bytes, record) => {}
                 Admission::Later => {}
@@ -237,8 +238,38 @@ impl QueueLane {
         }
     }
 
+    /// The next new record, once the queue's delay has passed. If the read fails, the lane pauses.
+    pub(super) async fn next_new(&mut self, now: Timestamp) -> Option<QueuedRecord> {
+        let record = self.read_new().await?;
+        self.delayed_until = Some(self.due_at(&record)).filter(|due| *due > now);
+        self.delayed_until.is_none().then_some(record)
+    }
+
+    /// The next new record, even if it is delayed. If the read fails, the lane pauses.
+    pub(super) async fn read_new(&mut self) -> Option<QueuedRecord> {
+        self.new_record().await.unwrap_or_else(|error| {
+            let next = self.driver.delivery.cursor().next;
+            self.read_failed(next, &error);
+            None
+        })
+    }
+
+    /// When a new record may be delivered.
+    pub(super) fn due_at(&self, record: &QueuedRecord) -> Timestamp {
+        match self.leasing.delay_ms {
+            0 => Timestamp::ZERO,
+            delay_ms => record.append_ts.plus_ms(delay_ms),
+        }
+    }
+
+    /// The remaining delay of the next new record, as of the last attempt to lease it.
+    fn remaining_delay(&self) -> Option<Duration> {
+        let ms = self.driver.db.clock.now().ms_until(self.delayed_until?);
+        (ms > 0).then(|| Duration::from_millis(ms))
+    }
+
     /// Pauses the lane, and reports it as halted if the record is corrupt.
-    fn read_failed(&mut self, offset: Offset, error: &Error) {
+    pub(super) fn read_failed(&mut self, offset: Offset, error: &Error) {
         let is_redriven = self.driver.dead_letter_of(offset).is_some();
         let Some((why, lost)) = corruption(error, offset, is_redriven) else {
             return self.pause_for(error.to_string());
@@ -249,7 +280,7 @@ impl QueueLane {
     }
 
     /// Leases a record. Returns `false` if it would exceed the worker's byte limit.
-    fn add(
+    pub(super) fn add(
         &mut self,
         wanted: &Receive,
         leased: &mut Leased,
@@ -276,15 +307,21 @@ impl QueueLane {
 
     /// Wakes waiting workers if a record may be available.
     fn announce(&mut self) {
-        if self.can_deliver() && self.driver.has_available() {
+        let has_available = || match self.remaining_delay() {
+            Some(_) => self.driver.next_due() == Some(Duration::ZERO),
+            None => self.driver.has_available(),
+        };
+        if self.can_deliver() && has_available() {
             self.is_awaited = false;
             self.leasing.available.send_replace(());
         }
     }
 
     async fn next_event(&mut self) -> Event<QueueRequest> {
-        let timer = self.next_due();
-        let wants_records = self.can_deliver();
+        let due = self.next_due();
+        let delay = self.remaining_delay().filter(|_| self.can_deliver());
+        let timer = [due, delay].into_iter().flatten().min();
+        let wants_records = self.can_deliver() && delay.is_none();
         let may_commit = self.driver.commits.has_room();
         let request = async {
             if may_commit && let Some(request) = self.requests.recv().await {
@@ -346,7 +383,7 @@ impl QueueLane {
 }
 
 impl QueuedRecord {
-    fn info(&self, order: Order) -> RecordInfo {
+    pub(super) fn info(&self, order: Order) -> RecordInfo {
         match order {
             // The key is irrelevant without ordering.
             Order::None => {

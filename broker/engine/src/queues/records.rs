@@ -80,8 +80,9 @@ impl QueueLane {
     ) -> Result<Option<QueuedRecord>, Error> {
         let parked = self.driver.delivery.parked_record(offset);
         let place = self.driver.dead_letter_of(offset);
+        let failed = parked.and_then(|parked| parked.failed.as_deref());
         let first_failed_ts =
-            parked.and_then(|parked| Some(parked.failed.as_ref()?.first_failed_ts));
+            failed.filter(|failed| failed.attempts > 0).map(|failed| failed.first_failed_ts);
         let Some(stored) = self.stored_record(offset, place).await? else {
             if let Some(dead_letter) = self.driver.delivery.remove_missing(offset) {
                 self.driver.spec.report_lost(offset, dead_letter, self.driver.db.clock.now());

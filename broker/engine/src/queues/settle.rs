@@ -36,6 +36,7 @@ impl QueueLane {
         answers: Vec<(LeaseId, Disposition)>,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
+        let mut rest = Vec::new();
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
@@ -60,8 +61,17 @@ impl QueueLane {
                 }
                 Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
-            outcomes.push(self.settle(lease, offset, result, detail).await);
+            let later = match result {
+                AttemptResult::Done { .. } => Vec::new(),
+                _ => self.rest_of_run(lease, offset),
+            };
+            let outcome = self.settle(lease, offset, result, detail).await;
+            if outcome == SettleOutcome::Done {
+                rest.extend(later);
+            }
+            outcomes.push(outcome);
         }
+        self.release_rest(rest);
         outcomes
     }
 
@@ -141,8 +151,14 @@ impl QueueLane {
             AttemptResult::Failed { reason: FailureReason::Deadline, at: now, after_ms: None };
         let expired = self.driver.delivery.expired_leases(now, usize::MAX);
         for (count, (lease, offset)) in expired.into_iter().enumerate() {
+            let mut rest = self.rest_of_run(lease, offset);
+            // Those that have expired as well are failed attempts.
+            rest.retain(|(_, later)| self.driver.delivery.lease_end(lease, *later) > Some(now));
             // On error, the record keeps its lease until its dead letter can be written.
-            self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;
+            let outcome = self.settle(lease, offset, result, LEASE_EXPIRED.to_owned()).await;
+            if outcome == SettleOutcome::Done {
+                self.release_rest(rest);
+            }
             if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 {
                 self.commit().await?;
             }

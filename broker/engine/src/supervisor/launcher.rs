@@ -237,7 +237,8 @@ impl<'a> Launcher<'a> {
 
     fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
         let is_paused = self.record.state != DesiredState::Running;
-        Leasing { holder, lease_ms, is_paused, available: watch::Sender::new(()) }
+        let delay_ms = self.version.settings.queue_delay_ms();
+        Leasing { holder, lease_ms, delay_ms, is_paused, available: watch::Sender::new(()) }
     }
 
     fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {

@@ -108,6 +108,9 @@ impl DeliverySpec {
 }
 
 impl DeploymentSpec {
+    /// The [`config`](Self::config) entry with a queue's delay, in milliseconds.
+    pub const QUEUE_DELAY: &str = "queue.delay-ms";
+
     /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
         let delivery = DeliverySpec::new(name.dead_letter_topic());
@@ -173,6 +176,13 @@ impl DeploymentSpec {
     /// The target of a webhook.
     pub fn webhook(&self) -> Option<&WebhookSettings> {
         if let DeploymentKind::Webhook { target, .. } = &self.kind { Some(target) } else { None }
+    }
+
+    /// How long after its append a queue first delivers a record, in milliseconds; 0 for other kinds.
+    pub fn queue_delay_ms(&self) -> u64 {
+        let entry = self.config.iter().find(|(name, _)| name == Self::QUEUE_DELAY);
+        let entry = entry.filter(|_| self.world() == World::Queue);
+        entry.and_then(|(_, ms)| ms.parse().ok()).unwrap_or(0)
     }
 
     /// The delivery settings of a deployment that has lanes.

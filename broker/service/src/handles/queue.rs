@@ -76,10 +76,27 @@ impl Queue {
     /// # Errors
     /// Forbidden without the right to consume; unauthenticated or shutting down, also while it waits.
     pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
+        self.lease(QueuePoll { max, wait_ms, lease_ms, ..QueuePoll::new(self.name.clone()) }).await
+    }
+
+    /// Like [`receive`](Self::receive), with [key runs](QueuePoll::key_runs).
+    ///
+    /// # Errors
+    /// As `receive`.
+    pub async fn receive_key_runs(
+        &self,
+        max: u32,
+        wait_ms: u64,
+        lease_ms: Option<u64>,
+    ) -> Result<Polled> {
+        let request = QueuePoll::new(self.name.clone());
+        self.lease(QueuePoll { max, wait_ms, lease_ms, key_runs: true, ..request }).await
+    }
+
+    async fn lease(&self, request: QueuePoll) -> Result<Polled> {
         let cx = self.consumer()?;
         // Leases nothing while the response would not fit. A long poll holds no memory.
         cx.caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
-        let request = QueuePoll { max, wait_ms, lease_ms, ..QueuePoll::new(self.name.clone()) };
         cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
     }
 
@@ -144,10 +161,13 @@ impl Queue {
         let engine = self.cx.engine();
         let lanes = self.cx.confirmed(engine.deployments().describe(&self.name)).await?.lanes;
         let leased = lanes.iter().map(|lane| lane.in_flight).sum();
+        let lag: u64 = lanes.iter().map(|lane| lane.lag).sum();
+        let delayed = engine.queues().count_delayed(&self.name).await?;
+        let scheduled = engine.schedules().list(0, |topic| self.settings.on.contains(topic)).total;
         Ok(QueueStats {
-            available: lanes.iter().map(|lane| lane.lag).sum::<u64>().saturating_sub(leased),
+            available: lag.saturating_sub(leased).saturating_sub(delayed),
             leased,
-            delayed: engine.schedules().list(0, |topic| self.settings.on.contains(topic)).total,
+            delayed: delayed + scheduled,
             modified_ts: engine
                 .deployments()
                 .versions(&self.name)?

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::QueueRequest;
 use crate::api::Client;
 use crate::settings::{
-    Attributes, Queue, REDRIVE, RETENTION, arn, delivery_order, is_fifo, parse_queue_name,
+    Attributes, Queue, REDRIVE, RETENTION, arn, canonical, delivery_order, is_fifo,
+    parse_queue_name,
 };
 use crate::{Error, Kind};
 
@@ -60,7 +61,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
         }
         Err(error) => return Err(error),
     }
-    if is_fifo(&name) && requested.get("FifoQueue").is_none_or(|value| value != "true") {
+    let fifo = requested.get("FifoQueue").map(|value| canonical("FifoQueue", value));
+    if is_fifo(&name) && fifo.as_deref() != Some("true") {
         let text = format!(
             "the name {name} is reserved for FIFO queues; add the attribute FifoQueue=true"
         );
@@ -131,20 +133,16 @@ fn parse_name(name: &str) -> Result<DeploymentName, Error> {
 
 /// Checks that an existing queue has the requested attributes.
 fn check_same(queue: &Queue, requested: &BTreeMap<String, String>) -> Result<(), Error> {
-    let shown = queue.attributes.shown(&queue.name);
-    match requested
-        .iter()
-        .find(|(name, value)| shown.get(*name).is_none_or(|actual| actual != *value))
-    {
-        Some((name, value)) => {
+    for (name, value) in requested {
+        if !queue.attributes.has(&queue.name, name, value)? {
             let text = format!(
                 "queue {} already exists, and its {name} is not {value}; change it with SetQueueAttributes",
                 queue.name
             );
-            Err(Error::new(Kind::QueueExists, text))
+            return Err(Error::new(Kind::QueueExists, text));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Builds the deployment for a queue with these attributes.
@@ -164,7 +162,7 @@ fn deploy_request(
         backoff: Some(Backoff::Fixed(0)),
         order: Some(delivery_order(name)),
         dlq,
-        config: Some(attributes.to_config()),
+        config: Some(attributes.to_config(name)),
         ..DeploymentPatch::default()
     };
     Ok(DeployRequest::queue(name.clone(), Some(attributes.lease_ms()), patch))

@@ -68,7 +68,11 @@ pub(crate) async fn receive(
         handle.skip_expired().await?;
     }
     let lease_ms = (visibility > 0).then_some(visibility * 1000);
-    let polled = handle.receive(u32::try_from(max).unwrap_or(1), wait * 1000, lease_ms).await?;
+    let max = u32::try_from(max).unwrap_or(1);
+    let polled = match queue.is_fifo() {
+        true => handle.receive_key_runs(max, wait * 1000, lease_ms).await?,
+        false => handle.receive(max, wait * 1000, lease_ms).await?,
+    };
     let received = Received {
         queue: &queue,
         region: &client.region,

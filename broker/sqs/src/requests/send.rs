@@ -65,10 +65,13 @@ pub(crate) async fn batch(
 /// The delay of a message in seconds.
 fn delay_seconds(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     match message.delay_seconds {
+        // A FIFO queue appends at once, to order and deduplicate, and delays the delivery instead.
+        None if queue.is_fifo() => Ok(0),
         None => Ok(queue.attributes.number("DelaySeconds")),
         Some(0) => Ok(0),
         Some(_) if queue.is_fifo() => {
-            let hint = "a delay would change the order of a FIFO queue; omit it";
+            let hint =
+                "a FIFO queue has one delay for all messages; set its attribute DelaySeconds";
             Err(Error::parameter("DelaySeconds", "on a message", hint))
         }
         Some(delay) => match u64::try_from(delay) {

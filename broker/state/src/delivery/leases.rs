@@ -51,6 +51,11 @@ impl Leases {
         self.by_id.iter().flat_map(|(id, lease)| lease.0.iter().map(|leased| (*id, leased)))
     }
 
+    /// The records of one lease.
+    pub(super) fn records_of(&self, id: u64) -> &[LeasedRecord] {
+        self.by_id.get(&id).map_or(&[][..], |lease| lease.0.as_slice())
+    }
+
     fn record(&self, id: u64, offset: Offset) -> Option<&LeasedRecord> {
         self.by_id.get(&id)?.0.iter().find(|leased| leased.offset == offset)
     }
@@ -130,6 +135,11 @@ impl Delivery {
     /// Returns the record if this lease still covers it.
     pub fn leased_record(&self, id: u64, offset: Offset) -> Option<&ParkedRecord> {
         self.leases.record(id, offset).map(|leased| &leased.record)
+    }
+
+    /// When a record's lease expires; `None` if this lease no longer covers it.
+    pub fn lease_end(&self, id: u64, offset: Offset) -> Option<Timestamp> {
+        self.leases.record(id, offset).map(|leased| leased.until)
     }
 
     /// The lease with which to settle a record that the holder of lease `id` has acked; `None` if

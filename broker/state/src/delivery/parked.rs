@@ -2,7 +2,8 @@
 //! order, only the first record of each key is ever due, and none while a record with that key is
 //! leased.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
 use logmill_model::{Offset, Order, Timestamp};
@@ -20,8 +21,8 @@ pub(super) struct ParkedQueue {
     keys: BTreeSet<(u64, Offset)>,
     /// The first record of each key, by when it is due.
     due: BTreeSet<(Timestamp, Offset)>,
-    /// The keys of leased records.
-    leased_keys: HashSet<u64>,
+    /// How many records of each key are leased.
+    leased_keys: HashMap<u64, u32>,
     /// How many records are leased.
     leased: u64,
     /// The size of all parked and leased records.
@@ -61,7 +62,7 @@ impl ParkedQueue {
         // Without an order, no other record has its key.
         if self.order != Order::None {
             let key = self.key_of(offset, record);
-            self.update(key, |queue| queue.leased_keys.insert(key));
+            self.update(key, |queue| *queue.leased_keys.entry(key).or_default() += 1);
         }
     }
 
@@ -71,7 +72,14 @@ impl ParkedQueue {
         self.bytes -= u64::from(record.bytes);
         if self.order != Order::None {
             let key = self.key_of(offset, record);
-            self.update(key, |queue| queue.leased_keys.remove(&key));
+            self.update(key, |queue| {
+                if let Entry::Occupied(mut leased) = queue.leased_keys.entry(key) {
+                    *leased.get_mut() -= 1;
+                    if *leased.get() == 0 {
+                        leased.remove();
+                    }
+                }
+            });
         }
     }
 
@@ -105,7 +113,7 @@ impl ParkedQueue {
         }
     }
 
-    /// Whether a dead letter of this size may be redriven. A single one may exceed the limit.
+    /// Whether a record of this size may be parked out of turn. A single one may exceed the limit.
     pub(super) fn has_room_for(&self, bytes: u32, limits: ParkedLimits) -> bool {
         let bytes = self.bytes.saturating_add(bytes.into());
         self.len() < limits.records && (bytes <= limits.bytes || self.is_empty())
@@ -145,15 +153,16 @@ impl ParkedQueue {
     }
 
     /// How many records are parked or leased.
-    fn len(&self) -> u64 {
+    pub(super) fn len(&self) -> u64 {
         self.records.len() as u64 + self.leased
     }
 
     fn has_key(&self, key: u64) -> bool {
-        self.leased_keys.contains(&key) || self.offsets_with_key(key, Offset::ZERO).next().is_some()
+        self.leased_keys.contains_key(&key)
+            || self.offsets_with_key(key, Offset::ZERO).next().is_some()
     }
 
-    fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
+    pub(super) fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
         match self.order {
             Order::Partition => UNKNOWN_KEY,
             Order::Key => record.key,
@@ -167,9 +176,14 @@ impl ParkedQueue {
 
     /// The next deliverable record of a key, and when it is due.
     fn first_of(&self, key: u64) -> Option<(Timestamp, Offset)> {
-        if self.leased_keys.contains(&key) {
+        if self.leased_keys.contains_key(&key) {
             return None;
         }
+        self.first_parked(key)
+    }
+
+    /// The first parked record of a key, and when it is due unless the key is leased.
+    pub(super) fn first_parked(&self, key: u64) -> Option<(Timestamp, Offset)> {
         let first = self.offsets_with_key(key, Offset::ZERO).next()?;
         Some((due_at(&self.records[&first]), first))
     }

@@ -35,6 +35,11 @@ pub struct QueuePoll {
     /// The lease duration, in milliseconds; None uses the queue's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_ms: Option<u64>,
+    /// Whether an ordered queue may lease several consecutive records of a key, which the worker must
+    /// process in the order of the reply. The key stays blocked until none of them is leased. If one
+    /// is retried, rejected or released, or its lease expires, the later ones are released.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub key_runs: bool,
 }
 
 impl QueuePoll {
@@ -51,7 +56,7 @@ impl QueuePoll {
     pub fn new(queue: DeploymentName) -> Self {
         let answers = Vec::new();
         let bytes_max = Self::BYTES_MAX;
-        Self { queue, answers, max: 1, bytes_max, wait_ms: 0, lease_ms: None }
+        Self { queue, answers, max: 1, bytes_max, wait_ms: 0, lease_ms: None, key_runs: false }
     }
 }
 

@@ -1,0 +1,119 @@
+//! Leases consecutive records of a key together, as an SQS FIFO queue does.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use logmill_model::{Offset, Timestamp};
+use logmill_state::delivery::{Admission, AttemptResult, NextOfKey};
+
+use super::lane::QueueLane;
+use super::{Leased, QueuedRecord, Receive};
+use crate::limits::{QUEUE_PASSED_OVER_MAX, QUEUE_SCAN_MAX};
+
+/// The progress of one receive.
+struct Filling {
+    lease: u64,
+    now: Timestamp,
+    /// How many records were read.
+    scanned: usize,
+}
+
+impl QueueLane {
+    /// Adds as many records of one key as possible to a lease, and then those of the next key.
+    pub(super) async fn fill_key_runs(
+        &mut self,
+        wanted: &Receive,
+        leased: &mut Leased,
+        now: Timestamp,
+    ) {
+        let mut filling = Filling { lease: leased.id, now, scanned: 0 };
+        let mut bytes = 0;
+        // The first record of the current run.
+        let mut run = None;
+        while leased.records.len() < wanted.records_max && filling.scanned < QUEUE_SCAN_MAX {
+            let next = match run {
+                Some(first) => self.continue_run(&mut filling, first).await,
+                None => self.begin_run(&mut filling).await,
+            };
+            match next {
+                Continue(Some(record)) => {
+                    run = run.or(Some(record.offset));
+                    if !self.add(wanted, leased, &mut bytes, record) {
+                        return;
+                    }
+                }
+                Continue(None) => run = None,
+                Break(()) => return,
+            }
+        }
+    }
+
+    /// The first record of a key that is not blocked: the longest due, or else a new one. `None` if
+    /// the caller should try again. Breaks if there is none.
+    async fn begin_run(&mut self, filling: &mut Filling) -> ControlFlow<(), Option<QueuedRecord>> {
+        filling.scanned += 1;
+        if let Some(offset) = self.driver.delivery.due_records(filling.now, 1).pop_first() {
+            return self.read_parked(offset).await;
+        }
+        let Some(record) = self.next_new(filling.now).await else { return Break(()) };
+        let order = self.driver.spec.policy.order;
+        match self.driver.delivery.admit(record.offset, || record.info(order)) {
+            Admission::Now => Continue(Some(record)),
+            Admission::Later => Continue(None),
+            Admission::Full => Break(()),
+        }
+    }
+
+    /// The next record with the key of `first`; `None` if its run ends. Breaks if a read fails.
+    async fn continue_run(
+        &mut self,
+        filling: &mut Filling,
+        first: Offset,
+    ) -> ControlFlow<(), Option<QueuedRecord>> {
+        let Filling { lease, now, .. } = *filling;
+        while filling.scanned < QUEUE_SCAN_MAX {
+            filling.scanned += 1;
+            match self.driver.delivery.next_of_key(lease, first, now) {
+                NextOfKey::Parked(offset) => return self.read_parked(offset).await,
+                NextOfKey::Unavailable => break,
+                NextOfKey::New => {}
+            }
+            let Some(record) = self.next_new(now).await else { break };
+            let info = record.info(self.driver.spec.policy.order);
+            let delivery = &mut self.driver.delivery;
+            if delivery.has_key_of(lease, first, record.offset, info) {
+                return Continue(Some(record));
+            }
+            if delivery.open_records() >= QUEUE_PASSED_OVER_MAX
+                || !delivery.pass_over(record.offset, info, now, now)
+            {
+                break;
+            }
+        }
+        Continue(None)
+    }
+
+    /// Reads a parked record; `None` if it no longer exists. Breaks if the read fails.
+    async fn read_parked(&mut self, offset: Offset) -> ControlFlow<(), Option<QueuedRecord>> {
+        match self.parked_record(offset).await {
+            Ok(record) => Continue(record),
+            Err(error) => {
+                self.read_failed(offset, &error);
+                Break(())
+            }
+        }
+    }
+
+    /// The records that must not stay with a worker if this one fails, each with its lease.
+    pub(super) fn rest_of_run(&self, lease: u64, offset: Offset) -> Vec<(u64, Offset)> {
+        let rest = self.driver.delivery.rest_of_run(lease, offset);
+        rest.into_iter().map(|later| (lease, later)).collect()
+    }
+
+    /// Releases those of the records that are still leased, without counting an attempt. A request
+    /// does this last, because it may settle them itself.
+    pub(super) fn release_rest(&mut self, rest: Vec<(u64, Offset)>) {
+        for (lease, offset) in rest {
+            self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Leasing several records of a key together, and a queue's delay.
+
+use logmill_engine::Principal;
+use logmill_model::DeploymentSpec;
+use logmill_wire::SettleOutcome::Done;
+use logmill_wire::{Disposition, LeaseId, QueuePoll};
+
+use super::{Bench, LEASE_MS, ordered, queue, retry};
+
+async fn receive(bench: &Bench, max: u32) -> Vec<LeaseId> {
+    let poll = QueuePoll { max, key_runs: true, ..QueuePoll::new(queue()) };
+    let polled = bench.engine.queues().poll(&Principal::Operator, poll).await.unwrap();
+    polled.records.into_iter().map(|(id, _)| id).collect()
+}
+
+/// The offset and attempt of each lease.
+fn attempts(leases: &[LeaseId]) -> Vec<(u64, u32)> {
+    leases.iter().map(|id| (id.offset.0, id.attempt)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_stays_blocked_until_its_whole_run_is_settled() {
+    let mut bench = Bench::new(ordered()).await;
+    bench.produce(&["a", "b", "a", "b", "a", "a", "c"]).await;
+    let run = receive(&bench, 3).await;
+    assert_eq!(attempts(&run), [(0, 1), (2, 1), (4, 1)]);
+    assert_eq!(attempts(&receive(&bench, 10).await), [(1, 1), (3, 1), (6, 1)]);
+    bench.restart().await;
+    for id in run {
+        assert_eq!(receive(&bench, 10).await, []);
+        assert_eq!(bench.answer(id, Disposition::Ack).await, Done);
+    }
+    assert_eq!(attempts(&receive(&bench, 10).await), [(5, 1)]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rest_of_a_run_returns_in_order_if_a_record_fails() {
+    let bench = Bench::new(ordered()).await;
+    bench.produce(&["a", "a", "a", "a"]).await;
+    let run = receive(&bench, 3).await;
+    assert_eq!(bench.answer(run[1], retry()).await, Done);
+    assert_eq!(receive(&bench, 10).await, [], "the first record is still leased");
+    assert_eq!(bench.answer(run[0], Disposition::Ack).await, Done);
+    let again = receive(&bench, 10).await;
+    assert_eq!(attempts(&again), [(1, 2), (2, 1), (3, 1)]);
+    assert_eq!(bench.answer(again[0], Disposition::Ack).await, Done);
+    bench.mock_clock.advance(LEASE_MS);
+    assert_eq!(attempts(&receive(&bench, 10).await), [(2, 2), (3, 2)]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_delivers_a_record_only_after_its_delay() {
+    let mut request = ordered();
+    request.patch.config = Some(vec![(DeploymentSpec::QUEUE_DELAY.to_owned(), "5000".to_owned())]);
+    let bench = Bench::new(request).await;
+    bench.produce(&["a", "a"]).await;
+    bench.mock_clock.advance(4999);
+    bench.produce(&["a"]).await;
+    assert_eq!((receive(&bench, 10).await, bench.receive(10).await), (Vec::new(), Vec::new()));
+    assert_eq!(bench.engine.queues().count_delayed(&queue()).await.unwrap(), 3);
+    bench.mock_clock.advance(1);
+    assert_eq!(bench.engine.queues().count_delayed(&queue()).await.unwrap(), 1);
+    assert_eq!(attempts(&receive(&bench, 10).await), [(0, 1), (1, 1)]);
+    bench.engine.shutdown().await.unwrap();
+}

@@ -1,0 +1,54 @@
+//! Key runs: consecutive records of one key in one lease, for a worker that processes them in order.
+//!
+//! The key stays blocked until none of them is leased. Those without an outcome are then delivered
+//! again by offset, like all parked records of a key.
+
+use logmill_model::{Offset, Order, Timestamp};
+
+use super::{Delivery, RecordInfo};
+use crate::internal::ParkedRecord;
+
+/// The record that may continue a key run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextOfKey {
+    /// This parked record.
+    Parked(Offset),
+    /// The next new record with the key, if there is one.
+    New,
+    /// No record: the next one is not due, or no more may be leased.
+    Unavailable,
+}
+
+impl Delivery {
+    /// Finds the record that may join `first` in its lease.
+    pub fn next_of_key(&self, id: u64, first: Offset, now: Timestamp) -> NextOfKey {
+        let Some(key) = self.ordered_key(id, first) else { return NextOfKey::Unavailable };
+        match self.parked.first_parked(key) {
+            Some((due, offset)) if due <= now => NextOfKey::Parked(offset),
+            None if self.policy.order == Order::Partition || self.has_room() => NextOfKey::New,
+            _ => NextOfKey::Unavailable,
+        }
+    }
+
+    /// Whether a new record is ordered after the leased record `first`.
+    pub fn has_key_of(&self, id: u64, first: Offset, offset: Offset, info: RecordInfo) -> bool {
+        self.ordered_key(id, first) == Some(self.parked.key_of(offset, &ParkedRecord::from(info)))
+    }
+
+    /// The later records of the same key in a record's lease.
+    pub fn rest_of_run(&self, id: u64, offset: Offset) -> Vec<Offset> {
+        let Some(key) = self.ordered_key(id, offset) else { return Vec::new() };
+        let later = self.leases.records_of(id).iter().filter(|leased| {
+            leased.offset > offset && self.parked.key_of(leased.offset, &leased.record) == key
+        });
+        later.map(|leased| leased.offset).collect()
+    }
+
+    /// The key that orders a leased record; `None` without an order.
+    fn ordered_key(&self, id: u64, offset: Offset) -> Option<u64> {
+        if self.policy.order == Order::None {
+            return None;
+        }
+        Some(self.parked.key_of(offset, self.leased_record(id, offset)?))
+    }
+}
