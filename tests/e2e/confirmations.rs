@@ -1,9 +1,8 @@
 //! Destructive side effects are stated, and the broker requires their confirmation.
 
 use logmill_client::{DeploymentPatch, ErrorCode, StartPosition, World};
-use logmill_tests::{Broker, Receiver, Reply, guest, sqs};
-use logmill_wire::{DeployRequest, DeploymentStatus, LaneState, ResetRequest};
-use serde_json::json;
+use logmill_tests::{Broker, Receiver, Reply, guest};
+use logmill_wire::{DeployRequest, DeploymentStatus, ResetRequest};
 
 use crate::PROGRAM;
 
@@ -129,25 +128,13 @@ async fn replacing_a_webhook_secret_needs_confirmation() {
 }
 
 #[tokio::test]
-async fn receiving_through_sqs_skips_lost_records_only_on_topics_that_sqs_created() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.run("queue create native --on native").await.ok();
-    sqs(&broker, "CreateQueue", &json!({"QueueName": "own"})).await;
-    for (queue, stays_halted) in [("native", true), ("own", false)] {
-        broker.produce(queue, &["a"]).await;
-        broker.run(&format!("topic alter {queue} --retention-time 1ms --yes")).await.ok();
-        broker.described(queue, |queue| queue.lanes[0].state == LaneState::Lost).await;
-        sqs(&broker, "ReceiveMessage", &json!({"QueueUrl": queue})).await;
-        assert_eq!(broker.describe(queue).await.lanes[0].state == LaneState::Lost, stays_halted);
-    }
-}
-
-#[tokio::test]
 async fn expiring_a_backlog_or_shortening_a_dedupe_window_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --dedupe-window 1h").await.ok();
     broker.produce("t", &["a"]).await;
     broker.run("queue create q --on t").await.ok();
+    // Otherwise its backlog would expire.
+    broker.run("module pause q").await.ok();
     for (flags, consequence) in [
         ("--ttl 1ms", "drop the unprocessed records of topic t"),
         ("--dedupe-window 1m", "forget its older keys"),

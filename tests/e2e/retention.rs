@@ -130,18 +130,21 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
 }
 
 #[tokio::test]
-async fn a_queue_that_lost_records_is_halted_and_still_responds_to_its_workers() {
+async fn a_queue_reports_the_records_that_retention_removed_and_continues() {
     let broker = start().await;
     broker.run("queue create q --on t").await.ok();
     broker.produce("t", &["a", "b"]).await;
     let leased: Value = broker.json("queue receive q --wait 10s").await;
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
-    starts_at(&broker, "t", 2).await;
-    broker.described("q", |status| status.lanes[0].state == LaneState::Lost).await;
+    let described = broker.described("q", |status| status.counts.lost == 1).await;
+    assert_eq!(described.lanes[0].state, LaneState::Running);
+    let status = broker.run("status").await.stdout;
+    assert!(status.contains("retention removed unprocessed records (1 so far)"), "{status}");
     let lease = leased["lease"]["id"].as_str().unwrap();
-    broker.run(&format!("queue ack q {lease}")).await.rejected(1, "");
-    let none = broker.run("queue receive q").await.ok();
-    assert!(none.stdout.contains("no record"), "{none:?}");
+    broker.run(&format!("queue ack q {lease}")).await.ok();
+    broker.json::<Value>("topic alter t --retention-time unlimited").await;
+    broker.produce("t", &["c"]).await;
+    assert_eq!(broker.json::<Value>("queue receive q --wait 10s").await["value"], "c");
 }
 
 #[tokio::test]

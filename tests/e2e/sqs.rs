@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use logmill_client::{DeploymentPatch, DeploymentStatus, LaneState};
+use logmill_client::{DeploymentPatch, DeploymentStatus};
 use logmill_tests::{Broker, CommandResult, Connector, Setup, require_python, sqs, until};
 use logmill_wire::{DeployRequest, ops};
 use serde_json::{Value, json};
@@ -71,7 +71,7 @@ async fn receiving_does_not_resume_a_paused_queue_that_lost_messages() {
     broker.run("produce mails hello").await.ok();
     broker.run("module pause mails").await.ok();
     broker.run("topic alter mails --retention-time 1ms --yes").await.ok();
-    broker.described("mails", |status| status.lanes[0].state == LaneState::Lost).await;
+    broker.described("mails", |status| status.counts.lost == 1).await;
     run(&broker, "paused", "app --allow admin").await;
     broker.described("mails", |status| status.state == DeploymentStatus::Paused).await;
 }

@@ -46,6 +46,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_routing(&broker).await;
     add_consumers(&broker).await;
     add_queue(&broker).await;
+    let ended_lease = Some(add_slow_queue(&broker).await);
     add_topics(&broker).await;
     add_kafka(&broker).await;
     add_random_numbers(&broker).await;
@@ -72,6 +73,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
         webhook_secret,
         pending_request,
         receipt_handle,
+        ended_lease,
         sqs_attributes,
         outputs,
     };
@@ -158,6 +160,20 @@ async fn add_queue(broker: &Broker) {
     for answer in [Disposition::Ack, Disposition::Reject { reason: "no address".to_owned() }] {
         settle_next(broker, answer).await;
     }
+}
+
+/// A queue with a record that retention removed, and one whose lease has ended. Returns that lease.
+async fn add_slow_queue(broker: &Broker) -> String {
+    broker.run("queue create slow --on chores").await.ok();
+    produce(broker, "chores", "k", &["removed"]).await;
+    broker.run("topic alter chores --retention-time 1ms --yes").await.ok();
+    broker.described("slow", |slow| slow.counts.lost == 1).await;
+    broker.run("topic alter chores --retention-time unlimited").await.ok();
+    produce(broker, "chores", "k", &["late"]).await;
+    let leased: Value = broker.json("queue receive slow --wait 20s").await;
+    let lease = leased["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue release slow {lease}")).await.ok();
+    lease.to_owned()
 }
 
 /// Topic settings, a consumer group, a delayed record and a cron schedule.

@@ -79,6 +79,9 @@ pub struct Manifest {
     pub pending_request: String,
     /// The receipt handle of the leased SQS message.
     pub receipt_handle: String,
+    /// An ended lease of the queue `slow`, whose ack still counts. From version 5.
+    #[serde(default)]
+    pub ended_lease: Option<String>,
     /// The response to `GetQueueAttributes`.
     pub sqs_attributes: Value,
     /// Commands, and their JSON output without the fields that a restart changes.

@@ -32,6 +32,13 @@ pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
 /// To complete a key run, a queue parks records of other keys only while fewer are parked or leased.
 pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
+/// Minimum and maximum time between two checks of a backlog for expired and removed records, in
+/// milliseconds.
+pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
+/// Records that one such check reads to learn when they expire, in bytes. One batch may exceed it.
+pub(crate) const QUEUE_SWEEP_BYTES: usize = 4 << 20;
+/// How long the status reports that retention has removed records of a queue, in milliseconds.
+pub(crate) const QUEUE_REMOVAL_REPORTED_MS: u64 = 24 * 60 * 60 * 1000;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 /// Dead letters and replies of a queue that may wait for its next commit, in bytes.

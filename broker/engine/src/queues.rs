@@ -11,6 +11,7 @@ mod key_runs;
 pub(crate) mod lane;
 mod records;
 mod settle;
+mod sweep;
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

@@ -17,6 +17,7 @@ use crate::harness::{options, topic};
 
 mod key_runs;
 mod late;
+mod sweep;
 
 const LEASE_MS: u64 = 30_000;
 

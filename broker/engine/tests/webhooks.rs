@@ -10,8 +10,8 @@ use logmill_engine::{
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, Counts, DeploymentName, Record, RecordBatch, Secret, StartPosition, TopicName,
-    TopicPolicy,
+    Backoff, Counts, DeploymentName, PolicyChange, Record, RecordBatch, RetentionLimit, Secret,
+    StartPosition, TopicName, TopicPolicy,
 };
 use logmill_wire::{CreateWebhook, DeploymentDescription, DeploymentStatus};
 use tempfile::TempDir;
@@ -294,4 +294,22 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     bench.engine.topics().produce(&other, 0, batch).await.unwrap().await.unwrap();
     let sent = bench.sent(9).await;
     assert_eq!(bodies(&sent).last(), Some(&"fast"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_webhook_continues_after_retention_has_removed_its_records() {
+    let request = CreateWebhook { backoff: Some(Backoff::Fixed(600_000)), ..request() };
+    let bench = Bench::with(request, |body, _| Some(if body == "old" { 500 } else { 200 })).await;
+    bench.produce(&[("k", "old"), ("k", "blocked")]).await;
+    bench.described(|found| (found.counts.retried == 1).then_some(())).await;
+    let keep = |ms| PolicyChange {
+        retention_time_ms: Some(RetentionLimit::Of(ms)),
+        ..PolicyChange::default()
+    };
+    bench.engine.topics().alter(&topic(), &keep(1)).await.unwrap();
+    bench.described(|found| (found.counts.lost == 2).then_some(())).await;
+    bench.engine.topics().alter(&topic(), &keep(3_600_000)).await.unwrap();
+    bench.produce(&[("k", "new")]).await;
+    assert_eq!(bench.outcomes(1).await, (1, 0));
+    bench.engine.shutdown().await.unwrap();
 }

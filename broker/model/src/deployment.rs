@@ -261,7 +261,7 @@ pub struct Counts {
     pub trapped: u64,
     /// Attempts that exceeded the deadline.
     pub timed_out: u64,
-    /// Offsets that retention removed before they were handled, and that an operator skipped.
+    /// Offsets that retention removed before they were handled. A module counts them when an operator skips them.
     pub lost: u64,
     /// Records dropped because their TTL expired.
     #[serde(skip_serializing_if = "crate::is_default")]

@@ -149,7 +149,8 @@ impl Clock {
 
     /// The time for computing ages: the Unix epoch while the wall clock is unconfirmed, so that
     /// nothing expires.
-    pub(crate) fn confirmed_now(&self) -> Timestamp {
+    #[must_use]
+    pub fn confirmed_now(&self) -> Timestamp {
         self.confirmed().map_or(Timestamp::ZERO, |believed| believed.wall)
     }
 

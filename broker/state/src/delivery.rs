@@ -272,6 +272,15 @@ impl Delivery {
         leased.map(|(_, leased)| leased.offset).chain(first).min().unwrap_or(self.cursor.next)
     }
 
+    /// The first offset at or after `from` that has no outcome.
+    pub fn first_unsettled(&self, from: Offset) -> Offset {
+        if from >= self.cursor.next {
+            return from;
+        }
+        let parked = self.parked.range(from..self.cursor.next).next().map(|(offset, _)| offset);
+        parked.into_iter().chain(self.leases.first_from(from)).min().unwrap_or(self.cursor.next)
+    }
+
     pub fn cursor(&self) -> &CursorRecord {
         &self.cursor
     }

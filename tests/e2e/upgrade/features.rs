@@ -218,6 +218,12 @@ async fn random_numbers_are_replayed(broker: &Broker) {
 
 async fn queues_continue(broker: &Broker, manifest: &Manifest) {
     assert_eq!(settle_next(broker, Disposition::Ack).await, "waiting");
+    if let Some(lease) = &manifest.ended_lease {
+        broker.run(&format!("queue ack slow {lease}")).await.ok();
+        let slow = broker.describe("slow").await;
+        assert_eq!((slow.counts.done, slow.counts.lost), (1, 1));
+        assert!(slow.lanes[0].removed_ts.is_some());
+    }
     let sqs = async |operation, mut body: Value| {
         body["QueueUrl"] = "sqs.fifo".into();
         manifest.credentials.sqs(broker, manifest.time, operation, body).await

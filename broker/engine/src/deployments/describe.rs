@@ -1,7 +1,7 @@
 //! Describes deployments and their lanes, and reads their logs.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
+    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName, World,
 };
 use logmill_state::internal::FailedAttempts;
 use logmill_state::views::catalog::Catalog;
@@ -12,6 +12,7 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::deployments::Deployments;
+use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
@@ -64,7 +65,9 @@ impl Deployments {
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let lost = self.db.lost(lane, &cursor);
+            // Only a module halts: queues and webhooks skip the records by themselves.
+            let lost = self.db.lost(lane, &cursor).filter(|_| record.world == World::Consumer);
+            let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
             let status =
                 running.as_ref().and_then(|running| running.lane_status(lane)).unwrap_or_default();
             let lag = self.db.lag(lane, &cursor);
@@ -83,6 +86,7 @@ impl Deployments {
                     None => LaneState::Running,
                 },
                 lost: status.lost.or(lost),
+                removed_ts: cursor.record.removed_ts.filter(is_recent),
                 waiting: status.waiting.or_else(|| match (lost, cursor.first_failed()) {
                     (Some(lost), _) => Some(lost_reason(name, lost)),
                     _ if let Some(filter) = filter.filter(|_| lag > 0)
@@ -90,7 +94,9 @@ impl Deployments {
                     {
                         Some(error.to_string())
                     }
-                    (None, Some((offset, failed))) if order == Some(Order::Partition) => {
+                    (None, Some((offset, failed)))
+                        if order == Some(Order::Partition) && failed.attempts > 0 =>
+                    {
                         Some(retry_reason(offset, failed, now))
                     }
                     _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),

@@ -1,6 +1,6 @@
-//! Finds lanes whose next record was removed by retention, and skips the lost records.
+//! Skips the lost records of lanes whose next record was removed by retention.
 
-use logmill_model::{DeploymentName, DesiredState, LaneId, Offset};
+use logmill_model::{DeploymentName, DesiredState, LaneId};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
@@ -14,18 +14,6 @@ use crate::deployments::Deployments;
 use crate::limits::PARKED_RECORDS_MAX;
 
 impl Deployments {
-    /// Whether retention has removed records that a deployment still needs.
-    #[must_use]
-    pub fn has_lost_lanes(&self, name: &DeploymentName) -> bool {
-        let catalog = self.db.views.catalog();
-        let Some(record) = catalog.deployment(name) else { return false };
-        let mut lanes = self.db.views.lanes_of(record.id).into_iter();
-        lanes.any(|(lane, cursor)| {
-            let is_untrimmed = self.db.log.start_offset(lane.source) == Offset::ZERO;
-            !is_untrimmed && self.db.lost(lane, &cursor).is_some()
-        })
-    }
-
     /// Resumes like [`resume`](Self::resume), and moves each lost lane to the first available record. The
     /// skipped records are counted as `lost`, durably.
     ///

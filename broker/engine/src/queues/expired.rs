@@ -1,18 +1,38 @@
 //! Settles expired records instead of delivering them.
 
-use logmill_model::FailureReason;
+use std::collections::BTreeMap;
+
+use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
+use logmill_wire::SettleOutcome;
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord};
+use crate::limits::{QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES};
+
+/// When the records without an outcome expire: the parked and leased ones, and the next
+/// [`QUEUE_SCAN_MAX`] new ones. It is built from the source, a bounded part in each sweep.
+#[derive(Default)]
+pub(super) struct ExpiryIndex {
+    /// The policy that the times are based on.
+    policy: ExpiryPolicy,
+    times: BTreeMap<Offset, Timestamp>,
+    /// The records before this offset are indexed.
+    end: Offset,
+}
+
+impl ExpiryIndex {
+    /// The first expiry after `now`.
+    pub(super) fn next_after(&self, now: Timestamp) -> Option<Timestamp> {
+        self.times.values().copied().filter(|time| *time > now).min()
+    }
+}
 
 impl QueueLane {
     /// Removes expired records from a lease. If a dead letter cannot be written now, it is retried
     /// when the lease expires.
     pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
-        let catalog = self.driver.db.views.catalog();
-        let Some(topic) = catalog.topic(&self.driver.spec.topic) else { return leased };
-        let policy = ExpiryPolicy::new(topic);
+        let Some(policy) = self.expiry_policy() else { return leased };
         let now = self.driver.db.clock.now();
         let records = std::mem::take(&mut leased.records);
         for record in records {
@@ -28,15 +48,140 @@ impl QueueLane {
                 leased.records.push(record);
                 continue;
             };
-            let result = match policy.drops() {
-                true => AttemptResult::Expired,
-                false => {
-                    let reason = FailureReason::Expired;
-                    AttemptResult::Failed { reason, at: now, after_ms: None }
-                }
-            };
-            self.settle(leased.id, *offset, result, failure.detail).await;
+            self.settle_expired(policy, leased.id, *offset, failure).await;
         }
         leased
+    }
+
+    /// Settles expired records that are not leased, as many as fit one commit. Returns their number.
+    pub(super) async fn expire_waiting(&mut self) -> usize {
+        let Some(policy) = self.expiry_policy() else { return 0 };
+        self.index_expiries(policy).await;
+        let now = self.driver.db.clock.confirmed_now();
+        let due = self.expiries.times.iter().filter(|(_, time)| **time <= now);
+        let due: Vec<Offset> = due.map(|(offset, _)| *offset).collect();
+        let mut lease = None;
+        let mut expired = 0;
+        for offset in due {
+            let is_new = offset >= self.driver.delivery.cursor().next;
+            let parked = self.driver.delivery.parked_record(offset);
+            // It is leased, or was redriven.
+            if !is_new && parked.is_none_or(|parked| parked.place.is_some()) {
+                continue;
+            }
+            if expired == QUEUE_STEP_MAX || !(policy.drops() || self.may_dead_letter()) {
+                break;
+            }
+            let Some(record) = self.fetch_waiting(offset, now).await else {
+                if self.driver.delivery.first_unsettled(offset) == offset {
+                    break;
+                }
+                continue;
+            };
+            // After a compaction, this may be a later record.
+            let failure = policy.check(record.append_ts, &record.record, now);
+            let Some(failure) = failure else { continue };
+            lease = lease.or_else(|| self.driver.delivery.new_lease(now));
+            let Some(id) = lease else { break };
+            let info = record.info(self.driver.spec.policy.order);
+            self.driver.delivery.lease(id, record.offset, now, || info);
+            self.must_commit = true;
+            let outcome = self.settle_expired(policy, id, record.offset, failure).await;
+            if outcome != SettleOutcome::Done {
+                self.driver.delivery.settle_leased(id, record.offset, AttemptResult::Released);
+                break;
+            }
+            expired += 1;
+        }
+        expired
+    }
+
+    /// Reads a parked or new record, and parks the new ones before it. `None` if that is not
+    /// possible now.
+    async fn fetch_waiting(&mut self, offset: Offset, now: Timestamp) -> Option<QueuedRecord> {
+        if offset < self.driver.delivery.cursor().next {
+            return self.parked_record(offset).await.unwrap_or_else(|error| {
+                self.read_failed(offset, &error);
+                None
+            });
+        }
+        loop {
+            let record = self.read_new().await?;
+            if record.offset >= offset {
+                return Some(record);
+            }
+            let info = record.info(self.driver.spec.policy.order);
+            let due = self.due_at(&record);
+            if !self.driver.delivery.pass_over(record.offset, info, now, due) {
+                return None;
+            }
+        }
+    }
+
+    /// Removes settled records from the index, and adds the next ones.
+    async fn index_expiries(&mut self, policy: ExpiryPolicy) {
+        if self.expiries.policy != policy {
+            self.expiries = ExpiryIndex { policy, ..ExpiryIndex::default() };
+        }
+        let delivery = &self.driver.delivery;
+        self.expiries.times.retain(|offset, _| delivery.first_unsettled(*offset) == *offset);
+        let horizon = Offset(delivery.cursor().next.0.saturating_add(QUEUE_SCAN_MAX as u64));
+        let horizon = horizon.min(self.driver.source.end());
+        let mut bytes = 0;
+        for _ in 0..QUEUE_SCAN_MAX {
+            let from = self.expiries.end.max(self.driver.source.start());
+            let from = self.driver.delivery.first_unsettled(from);
+            if from >= horizon || bytes >= QUEUE_SWEEP_BYTES {
+                return;
+            }
+            if let Some(lost) = self.driver.source.accepted_loss(from) {
+                self.expiries.end = lost.to;
+                continue;
+            }
+            let batch = match self.read(self.driver.source.position(from)).await {
+                Ok(Some(batch)) => batch,
+                Ok(None) => return,
+                Err(error) => {
+                    // The lane reports it when it needs the record.
+                    tracing::debug!(%error, offset = %from, "cannot read when a record expires");
+                    return;
+                }
+            };
+            let mut end = batch.envelope.end_offset();
+            for (offset, record) in batch.records.iter().filter(|(offset, _)| *offset >= from) {
+                if *offset >= horizon {
+                    end = *offset;
+                    break;
+                }
+                bytes += BatchBuilder::encoded_bytes(record);
+                if let Some(time) = policy.expires_at(batch.envelope.append_ts, record) {
+                    self.expiries.times.insert(*offset, time);
+                }
+            }
+            self.expiries.end = end;
+        }
+    }
+
+    async fn settle_expired(
+        &mut self,
+        policy: ExpiryPolicy,
+        lease: u64,
+        offset: Offset,
+        failure: Failure,
+    ) -> SettleOutcome {
+        let result = match policy.drops() {
+            true => AttemptResult::Expired,
+            false => {
+                let at = self.driver.db.clock.now();
+                AttemptResult::Failed { reason: FailureReason::Expired, at, after_ms: None }
+            }
+        };
+        self.settle(lease, offset, result, failure.detail).await
+    }
+
+    /// `None` for the lane of a module's HTTP requests, which do not expire.
+    fn expiry_policy(&self) -> Option<ExpiryPolicy> {
+        let catalog = self.driver.db.views.catalog();
+        catalog.topic(&self.driver.spec.topic).map(|topic| ExpiryPolicy::new(topic))
     }
 }

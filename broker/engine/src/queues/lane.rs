@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::commits::Replies;
+use super::expired::ExpiryIndex;
 use super::records::DecodedBatch;
 use super::{LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, SettledRecord};
 use crate::Error;
@@ -45,6 +46,9 @@ pub(crate) struct QueueLane {
     /// No record is dead-lettered before this time, for this reason. Until then, leases on final
     /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, String)>,
+    pub(super) expiries: ExpiryIndex,
+    /// When to check for expired and removed records, if the lane has a backlog.
+    pub(super) sweep_at: Instant,
     /// No record is leased before this time, after a broker-side error.
     paused_until: Option<Instant>,
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
@@ -54,7 +58,7 @@ pub(crate) struct QueueLane {
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
     is_awaited: bool,
-    /// The source's start offset at the last check for lost records.
+    /// The source's start offset at the last receive.
     start: Offset,
 }
 
@@ -78,6 +82,8 @@ impl QueueLane {
             must_commit: false,
             writes: BatchAccumulator::default(),
             undeliverable: None,
+            expiries: ExpiryIndex::default(),
+            sweep_at: Instant::now(),
             paused_until: None,
             is_corrupt: false,
             requests,
@@ -94,6 +100,9 @@ impl QueueLane {
         self.writes = BatchAccumulator::default();
         self.decisions = None;
         self.spans.clear();
+        self.expiries = ExpiryIndex::default();
+        self.sweep_at = Instant::now() + LANE_RETRY_WAIT;
+        self.start = Offset::ZERO;
     }
 
     /// Runs until the lane is stopped. Earlier requests are committed first.
@@ -102,12 +111,8 @@ impl QueueLane {
     }
 
     async fn handle_event(&mut self) -> ControlFlow<()> {
-        if self.is_lost() {
-            self.close().await?;
-            self.driver.halt_lost().await;
-            return Break(());
-        }
         self.commit().await?;
+        self.sweep().await?;
         self.announce();
         let event = self.next_event().await;
         self.expire().await?;
@@ -190,6 +195,10 @@ impl QueueLane {
         if !self.driver.db.space_level().admits(CommitClass::Progress) {
             self.pause_for("disk full".to_owned());
             return Leased::default();
+        }
+        let start = self.driver.source.start();
+        if std::mem::replace(&mut self.start, start) != start {
+            self.skip_removed();
         }
         let now = self.driver.db.clock.now();
         let until = now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms));
@@ -320,8 +329,11 @@ impl QueueLane {
     async fn next_event(&mut self) -> Event<QueueRequest> {
         let due = self.next_due();
         let delay = self.remaining_delay().filter(|_| self.can_deliver());
-        let timer = [due, delay].into_iter().flatten().min();
-        let wants_records = self.can_deliver() && delay.is_none();
+        let has_backlog = self.has_backlog();
+        let sweep = self.next_sweep().filter(|_| has_backlog);
+        let timer = [due, delay, sweep].into_iter().flatten().min();
+        // The first record of a backlog starts the sweeps.
+        let wants_records = !has_backlog || (self.can_deliver() && delay.is_none());
         let may_commit = self.driver.commits.has_room();
         let request = async {
             if may_commit && let Some(request) = self.requests.recv().await {
@@ -357,18 +369,11 @@ impl QueueLane {
         self.is_awaited && !self.leasing.is_paused && self.paused_until.is_none()
     }
 
-    /// Whether retention has deleted an unsettled record.
-    fn is_lost(&mut self) -> bool {
-        let start = self.driver.source.start();
-        let has_moved = std::mem::replace(&mut self.start, start) != start;
-        has_moved && self.driver.is_lost()
-    }
-
     /// Finishes the commits in flight and rejects all other requests, before the lane halts.
     async fn close(&mut self) -> ControlFlow<()> {
         self.outcomes().await?;
         // Nothing else would reply to these workers.
-        std::mem::take(&mut self.next_commit).fail("the queue is halted; it has lost records");
+        std::mem::take(&mut self.next_commit).fail("the queue is halted; its topic was deleted");
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
         Continue(())

@@ -12,8 +12,8 @@ use crate::lanes::source::{covers, decode};
 /// A batch that was read, with the offset of each record.
 pub(super) struct DecodedBatch {
     partition: PartitionId,
-    envelope: Envelope,
-    records: Vec<(Offset, Record)>,
+    pub(super) envelope: Envelope,
+    pub(super) records: Vec<(Offset, Record)>,
 }
 
 /// A record as it is in the log.
@@ -84,7 +84,9 @@ impl QueueLane {
         let first_failed_ts =
             failed.filter(|failed| failed.attempts > 0).map(|failed| failed.first_failed_ts);
         let Some(stored) = self.stored_record(offset, place).await? else {
-            if let Some(dead_letter) = self.driver.delivery.remove_missing(offset) {
+            if place.is_none() && offset < self.driver.source.start() {
+                self.skip_removed_record(offset);
+            } else if let Some(dead_letter) = self.driver.delivery.remove_missing(offset) {
                 self.driver.spec.report_lost(offset, dead_letter, self.driver.db.clock.now());
             }
             return Ok(None);
@@ -131,7 +133,10 @@ impl QueueLane {
         }))
     }
 
-    async fn read(&self, position: RecordPosition) -> Result<Option<DecodedBatch>, Error> {
+    pub(super) async fn read(
+        &self,
+        position: RecordPosition,
+    ) -> Result<Option<DecodedBatch>, Error> {
         let Some(stored) = self.driver.source.batch_at(position).await? else { return Ok(None) };
         let StoredBatch { partition, envelope, .. } = stored;
         Ok(Some(DecodedBatch { partition, envelope, records: decode(&stored)? }))

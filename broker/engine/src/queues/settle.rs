@@ -193,6 +193,10 @@ impl QueueLane {
                 Ok(stored) => stored,
                 Err(error) => return self.defer_dead_letters(error.to_string()),
             };
+            if stored.is_none() && place.is_none() && offset < self.driver.source.start() {
+                self.skip_removed_record(offset);
+                return SettleOutcome::Done;
+            }
         }
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
         let mut dead_letter = None;
@@ -238,6 +242,21 @@ impl QueueLane {
             self.commit_if_full().await;
         }
         SettleOutcome::Done
+    }
+
+    /// Whether to try writing a dead letter now. Reports why not, and when that reason has ended.
+    pub(super) fn may_dead_letter(&mut self) -> bool {
+        if self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now()) {
+            return false;
+        }
+        if let Err(why) = self.check_topic(&self.driver.spec.dlq) {
+            self.defer_dead_letters(format!("cannot write dead letters: {why}"));
+            return false;
+        }
+        if self.undeliverable.take().is_some() {
+            self.driver.status.report(None);
+        }
+        true
     }
 
     /// Fails a final attempt, and any others for a while, because no dead letter can be written.

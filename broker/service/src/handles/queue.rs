@@ -2,9 +2,7 @@
 
 use logmill_engine::Polled;
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
-use logmill_wire::{
-    DeadLettersMarked, DeploymentStatus, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome,
-};
+use logmill_wire::{DeadLettersMarked, Disposition, Fault, LeaseId, QueuePoll, SettleOutcome};
 
 use crate::caller::{Caller, Context};
 use crate::handlers::queues::{QueueRedrive, poll};
@@ -108,20 +106,6 @@ impl Queue {
         let cx = self.consumer()?;
         let request = QueuePoll { max: 0, answers, ..QueuePoll::new(self.name.clone()) };
         Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)
-    }
-
-    /// Continues after records that retention has removed, unless the queue is paused.
-    ///
-    /// # Errors
-    /// Forbidden without the right to consume.
-    pub async fn skip_expired(&self) -> Result<()> {
-        let engine = self.cx.engine();
-        if engine.deployments().has_lost_lanes(&self.name)
-            && engine.deployments().describe(&self.name)?.state != DeploymentStatus::Paused
-        {
-            self.consumer()?.engine().deployments().resume_skipping_lost(&self.name).await?;
-        }
-        Ok(())
     }
 
     /// Sends dead letters that this queue has delivered back to the deployment that they came from.

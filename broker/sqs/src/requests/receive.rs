@@ -63,10 +63,6 @@ pub(crate) async fn receive(
             return Ok(earlier.response);
         }
     }
-    // SQS drops messages after MessageRetentionPeriod. On other topics, an operator must accept the loss.
-    if queue.reads_own_topic(&handle) {
-        handle.skip_expired().await?;
-    }
     let lease_ms = (visibility > 0).then_some(visibility * 1000);
     let max = u32::try_from(max).unwrap_or(1);
     let polled = match queue.is_fifo() {

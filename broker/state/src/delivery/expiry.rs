@@ -7,7 +7,7 @@ use logmill_model::{Failure, FailureReason, OnExpired, Record, Timestamp, expiry
 use crate::internal::TopicRecord;
 
 /// A topic's policy for expired records.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExpiryPolicy {
     ttl_ms: Option<u64>,
     on_expired: OnExpired,
@@ -18,10 +18,16 @@ impl ExpiryPolicy {
         Self { ttl_ms: topic.policy.ttl_ms, on_expired: topic.policy.on_expired }
     }
 
+    /// When a record expires; `None` if it never does.
+    #[inline]
+    pub fn expires_at(self, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
+        expiry(self.ttl_ms, append_ts, record)
+    }
+
     /// Returns a failure if the record has expired.
     #[inline]
     pub fn check(self, append_ts: Timestamp, record: &Record, now: Timestamp) -> Option<Failure> {
-        let expires = expiry(self.ttl_ms, append_ts, record).filter(|expires| now >= *expires)?;
+        let expires = self.expires_at(append_ts, record).filter(|expires| now >= *expires)?;
         let detail = format!("it expired at {}", expires.to_rfc3339());
         Some(Failure { reason: FailureReason::Expired, detail, instance_lost: false })
     }

@@ -51,6 +51,11 @@ impl Leases {
         self.by_id.iter().flat_map(|(id, lease)| lease.0.iter().map(|leased| (*id, leased)))
     }
 
+    /// The first leased offset at or after `from`.
+    pub(super) fn first_from(&self, from: Offset) -> Option<Offset> {
+        self.by_offset.range(from..).next().map(|(offset, _)| *offset)
+    }
+
     /// The records of one lease.
     pub(super) fn records_of(&self, id: u64) -> &[LeasedRecord] {
         self.by_id.get(&id).map_or(&[][..], |lease| lease.0.as_slice())

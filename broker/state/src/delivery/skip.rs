@@ -35,6 +35,32 @@ impl Delivery {
         }
     }
 
+    /// Skips the new records before `start`, which retention has removed, and up to `max` parked ones.
+    /// Counts them as lost, and returns their number.
+    ///
+    /// Leased records stay: their workers have a copy, and their keys must remain blocked.
+    pub fn skip_removed(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
+        let parked = self.parked.range(Offset::ZERO..start);
+        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
+        let parked: Vec<Offset> = parked.take(max).collect();
+        let removed = self.cursor.next.distance_to(start) + parked.len() as u64;
+        self.skip_to(start);
+        for offset in parked {
+            self.unpark(offset);
+        }
+        if removed > 0 {
+            self.cursor.counts.lost += removed;
+            self.cursor.removed_ts = Some(now);
+        }
+        removed
+    }
+
+    /// Skips one parked or leased record that retention has removed, and counts it as lost.
+    pub fn skip_removed_record(&mut self, offset: Offset, now: Timestamp) {
+        self.skip_lost(LostOffsets { from: offset, to: offset.next() });
+        self.cursor.removed_ts = Some(now);
+    }
+
     /// Continues at `next`, before or after the cursor, and drops all parked records and leases.
     pub fn reset_to(&mut self, next: Offset) {
         let parked = self.parked.range(Offset::ZERO..Offset(u64::MAX));

@@ -44,6 +44,8 @@ pub struct CursorRecord {
     /// When an operator last reset it. Part of the idempotency keys of HTTP requests: unlike the
     /// generation, it does not recur after a restore.
     pub reset_ts: Option<Timestamp>,
+    /// When a queue or webhook last skipped records that retention had removed.
+    pub removed_ts: Option<Timestamp>,
 }
 
 /// A record before a lane's cursor without an outcome.
@@ -263,8 +265,15 @@ mod tests {
     fn a_cursor_has_golden_bytes() {
         let next = Offset(3);
         let counts = Counts::default();
-        let cursor =
-            CursorRecord { reset_ts: None, generation: 1, revision: 2, next, failed: None, counts };
+        let cursor = CursorRecord {
+            reset_ts: None,
+            removed_ts: None,
+            generation: 1,
+            revision: 2,
+            next,
+            failed: None,
+            counts,
+        };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
         let record = cursor.encode();
         assert_eq!(
@@ -380,6 +389,7 @@ mod tests {
         };
         let cursor = CursorRecord {
             reset_ts: None,
+            removed_ts: Some(Timestamp(8)),
             generation: 1,
             revision: 2,
             next: Offset(3),

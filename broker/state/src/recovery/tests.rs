@@ -63,6 +63,7 @@ fn topic(id: u64, there: bool) -> Commit {
 fn cursor(lane: LaneId, revision: u64) -> Record {
     let record = CursorRecord {
         reset_ts: None,
+        removed_ts: None,
         generation: 1,
         revision,
         next: Offset(revision),

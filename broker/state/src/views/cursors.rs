@@ -36,7 +36,15 @@ impl LaneCursor {
     pub fn new(generation: u32, next: Offset) -> Self {
         let failed = None;
         let counts = Counts::default();
-        let record = CursorRecord { generation, revision: 1, next, failed, counts, reset_ts: None };
+        let record = CursorRecord {
+            generation,
+            revision: 1,
+            next,
+            failed,
+            counts,
+            reset_ts: None,
+            removed_ts: None,
+        };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
 
@@ -51,6 +59,7 @@ impl LaneCursor {
             failed,
             counts,
             reset_ts: None,
+            removed_ts: None,
         };
         Self { record, parked_records, leases }
     }

@@ -122,6 +122,7 @@ fn deployment() -> DeploymentDescription {
             in_flight: 4,
             state: LaneState::Lost,
             lost: Some(LostOffsets { from: Offset(1), to: Offset(2) }),
+            removed_ts: None,
             waiting: None,
         }],
         counts: Counts { done: 5, ..Counts::default() },

@@ -235,6 +235,10 @@ pub struct LaneDescription {
     pub state: LaneState,
     /// The lost offsets, if it is lost.
     pub lost: Option<LostOffsets>,
+    /// When a queue or webhook last skipped records that retention had removed, if that was within
+    /// a day. The deployment counts them as `lost`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removed_ts: Option<Timestamp>,
     /// Why the lane is halted, if its deployment is not.
     pub waiting: Option<String>,
 }

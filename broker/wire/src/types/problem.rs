@@ -130,6 +130,14 @@ impl DeploymentDescription {
             };
             problems.push(new(kind, format!("{}/{}: {why}", lane.topic, lane.partition)));
         }
+        if let Some(time) = self.lanes.iter().filter_map(|lane| lane.removed_ts).max() {
+            let text = format!(
+                "retention removed unprocessed records ({} so far), most recently at {}; delivery continues with the rest; keep records longer, or process them sooner",
+                self.counts.lost,
+                time.to_rfc3339()
+            );
+            problems.push(new(ProblemKind::Lost, text));
+        }
         if self.lanes.iter().any(|lane| lane.waiting.as_deref() == Some(LaneDescription::NO_WORKER))
         {
             let text = format!(

@@ -56,6 +56,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
     let generation = u32::from(condition > 0);
     let record = CursorRecord {
         reset_ts: None,
+        removed_ts: None,
         generation: 1,
         revision,
         next: Offset(revision),

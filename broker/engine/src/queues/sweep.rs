@@ -1,0 +1,78 @@
+//! The lane's timer: settles expired records and skips removed ones, whether or not a worker polls.
+
+use std::ops::ControlFlow::{self, Continue};
+use std::time::Duration;
+
+use logmill_model::{CommitClass, LogLevel, Offset};
+use tokio::time::Instant;
+
+use super::lane::QueueLane;
+use crate::limits::{QUEUE_STEP_MAX, QUEUE_SWEEP_MS};
+
+impl QueueLane {
+    /// Whether any record has no outcome.
+    pub(super) fn has_backlog(&self) -> bool {
+        let delivery = &self.driver.delivery;
+        delivery.open_records() > 0 || delivery.cursor().next < self.driver.source.end()
+    }
+
+    /// Time until the next sweep; `None` while no commit can be proposed.
+    pub(super) fn next_sweep(&self) -> Option<Duration> {
+        let remaining = self.sweep_at.saturating_duration_since(Instant::now());
+        self.driver.commits.has_room().then_some(remaining)
+    }
+
+    /// Sweeps and commits, if it is time. Breaks at shutdown.
+    pub(super) async fn sweep(&mut self) -> ControlFlow<()> {
+        if self.next_sweep() != Some(Duration::ZERO) || !self.has_backlog() {
+            return Continue(());
+        }
+        let (min_ms, max_ms) = QUEUE_SWEEP_MS;
+        let mut wait_ms = max_ms;
+        if self.driver.db.space_level().admits(CommitClass::Progress) {
+            let removed = self.skip_removed();
+            // Like a paused module, a paused queue settles no record by itself.
+            let expired = if self.leasing.is_paused { 0 } else { self.expire_waiting().await };
+            let now = self.driver.db.clock.now();
+            if removed > 0 || expired > 0 {
+                // There may be more than fit one commit.
+                wait_ms = 0;
+            } else if let Some(next) = self.expiries.next_after(now) {
+                wait_ms = now.ms_until(next).clamp(min_ms, max_ms);
+            }
+        }
+        self.sweep_at = Instant::now() + Duration::from_millis(wait_ms);
+        self.commit().await
+    }
+
+    /// Skips records that retention has removed, as many as fit one commit. Returns their number.
+    pub(super) fn skip_removed(&mut self) -> u64 {
+        let start = self.driver.source.start();
+        let now = self.driver.db.clock.now();
+        let removed = self.driver.delivery.skip_removed(start, QUEUE_STEP_MAX, now);
+        if removed > 0 {
+            let delivery = &self.driver.delivery;
+            self.spans.retain(|offset, _| delivery.first_unsettled(*offset) == *offset);
+            self.report_removed(removed, start);
+        }
+        removed
+    }
+
+    /// Skips a parked or leased record that retention has removed.
+    pub(super) fn skip_removed_record(&mut self, offset: Offset) {
+        self.driver.delivery.skip_removed_record(offset, self.driver.db.clock.now());
+        self.spans.remove(&offset);
+        self.report_removed(1, offset.next());
+    }
+
+    fn report_removed(&mut self, records: u64, before: Offset) {
+        self.must_commit = true;
+        let spec = &self.driver.spec;
+        let text = format!(
+            "retention removed unprocessed records ({records}) before offset {before} of {}/{}",
+            spec.topic, spec.partition
+        );
+        spec.log.write(self.driver.db.clock.now(), LogLevel::Warn, None, &text);
+        tracing::warn!(records, %before, "retention removed unprocessed records; the lane continues");
+    }
+}
