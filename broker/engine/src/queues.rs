@@ -72,6 +72,8 @@ pub(crate) struct Receive {
     pub(crate) lease_ms: Option<u64>,
     /// Whether the worker processes several records of a key in order.
     pub(crate) key_runs: bool,
+    /// Stored with the lease, for operators.
+    pub(crate) worker: Option<String>,
     /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
 }

@@ -60,8 +60,8 @@ pub use logmill_model::internal::*;
 pub use audit::AuditRecord;
 pub use claims::ClaimRecord;
 pub use cursor::{
-    CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, Lease, LeasedRecord, ParkedRecord,
-    RecordPosition,
+    CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, Lease, LeasedRecord, Lessee,
+    ParkedRecord, RecordPosition,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{AttemptOutcome, DecisionRange, DecisionsRecord};

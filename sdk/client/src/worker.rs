@@ -24,13 +24,21 @@ pub struct WorkerOptions {
     queue: DeploymentName,
     concurrency: usize,
     lease: Duration,
+    name: Option<String>,
 }
 
 impl WorkerOptions {
     /// Options for this queue: one record at a time, with a 30 s lease that is extended as needed.
     #[must_use]
     pub fn new(queue: DeploymentName) -> Self {
-        Self { queue, concurrency: 1, lease: Duration::from_secs(30) }
+        Self { queue, concurrency: 1, lease: Duration::from_secs(30), name: None }
+    }
+
+    /// Sets the name under which `logmill queue pending` lists its leases, of 1 to 128 bytes. The
+    /// default is the address of its connection.
+    #[must_use]
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self { name: Some(name.into()), ..self }
     }
 
     /// Sets the maximum number of records handled concurrently.
@@ -211,6 +219,7 @@ impl Worker {
             max: u32::try_from(records).unwrap_or(u32::MAX).min(QueuePoll::RECORDS_MAX),
             wait_ms: if records > 0 { as_ms(WAIT) } else { 0 },
             lease_ms: Some(as_ms(self.options.lease)),
+            worker: self.options.name.clone(),
             ..QueuePoll::new(self.options.queue.clone())
         };
         Poll { answers, is_repeated: false, reply: Box::pin(self.admin.poll_queue(poll)) }

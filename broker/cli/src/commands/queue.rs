@@ -134,6 +134,9 @@ pub(crate) struct Receive {
     /// Lease duration [default: the queue's]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
+    /// Name of this worker in `logmill queue pending` [default: its address]
+    #[arg(long, value_name = "NAME")]
+    worker: Option<String>,
 }
 
 /// Identifies a leased record.
@@ -229,9 +232,9 @@ impl Create {
 
 impl Receive {
     async fn run(self, admin: &Admin, output: &mut Output) -> Result<()> {
-        let Self { queue, max, wait, lease } = self;
+        let Self { queue, max, wait, lease, worker } = self;
         let wait_ms = wait.unwrap_or(0);
-        let poll = QueuePoll { max, wait_ms, lease_ms: lease, ..QueuePoll::new(queue) };
+        let poll = QueuePoll { max, wait_ms, lease_ms: lease, worker, ..QueuePoll::new(queue) };
         let Some(records) = admin.poll_queue(poll).await?.records else {
             return output.lines("no record is available");
         };

@@ -203,6 +203,7 @@ impl Queues {
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,
                     key_runs: poll.key_runs,
+                    worker: poll.worker.clone(),
                     reply,
                 };
                 let _ = requests.send(QueueRequest::Receive(receive)).await;
@@ -244,6 +245,15 @@ fn check(poll: &QueuePoll) -> Result<(), Error> {
         return Err(Error::QueueRejected(format!(
             "a request must settle at most {max} leases, got {}",
             poll.answers.len()
+        )));
+    }
+    if let Some(worker) = &poll.worker
+        && !(1..=QueuePoll::WORKER_BYTES_MAX).contains(&worker.len())
+    {
+        return Err(Error::QueueRejected(format!(
+            "a worker name must have 1 to {} bytes, got {}",
+            QueuePoll::WORKER_BYTES_MAX,
+            worker.len()
         )));
     }
     if poll.wait_ms > QueuePoll::WAIT_MS_MAX {

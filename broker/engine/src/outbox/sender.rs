@@ -247,6 +247,7 @@ async fn receive(requests: &mpsc::Sender<QueueRequest>, records_max: usize) -> O
         bytes_max: SENDING_BYTES_MAX,
         lease_ms: None,
         key_runs: false,
+        worker: None,
         reply,
     };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;

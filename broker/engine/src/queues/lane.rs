@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use logmill_model::{BatchBuilder, CommitClass, Offset, Order, Timestamp};
 use logmill_state::delivery::{Admission, AttemptResult, RecordInfo};
-use logmill_state::internal::DecisionsRecord;
+use logmill_state::internal::{DecisionsRecord, Lessee};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -211,6 +211,9 @@ impl QueueLane {
             self.fill_key_runs(wanted, &mut leased, now).await;
         } else {
             self.fill(wanted, &mut leased, now).await;
+        }
+        if let Some(worker) = wanted.worker.clone() {
+            self.driver.delivery.set_lessee(id, Lessee { worker, since: now });
         }
         if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
             self.driver.status.report(None);

@@ -22,6 +22,8 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
         // Delaying the acknowledgments would let their leases expire.
         poll.max = 0;
     }
+    let peer = cx.caller.peer();
+    poll.worker.get_or_insert_with(|| format!("{}://{}", peer.protocol, peer.address));
     let polled = cx.engine().queues().poll(cx.principal(), poll).await?;
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();

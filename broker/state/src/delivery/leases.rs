@@ -5,11 +5,12 @@
 //! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use logmill_model::{Offset, Order, Timestamp};
 
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
-use crate::internal::{EndedLeases, Lease, LeasedRecord, ParkedRecord};
+use crate::internal::{EndedLeases, Lease, LeasedRecord, Lessee, ParkedRecord};
 
 /// Maximum leases per commit, and thus the distance between the first IDs of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
@@ -124,8 +125,17 @@ impl Delivery {
         let record = self.unpark(offset).unwrap_or_else(|| info().into());
         self.cursor.next = self.cursor.next.max(offset.next());
         let attempts = record.failed.as_ref().map_or(0, |failed| failed.attempts);
-        self.put_leased(id, LeasedRecord { offset, until, record });
+        self.put_leased(id, LeasedRecord { offset, until, record, lessee: None });
         attempts
+    }
+
+    /// Names the worker of a lease that was granted since the last commit.
+    pub fn set_lessee(&mut self, id: u64, lessee: Lessee) {
+        let Some(lease) = self.leases.by_id.get_mut(&id) else { return };
+        let lessee = Arc::new(lessee);
+        for leased in &mut lease.0 {
+            leased.lessee = Some(Arc::clone(&lessee));
+        }
     }
 
     /// Releases all leased records because their workers are gone. Does not count as an attempt.

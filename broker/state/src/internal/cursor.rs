@@ -8,6 +8,8 @@
 //! Other records without an outcome are *leased* to a worker outside the broker, until a deadline.
 //! All records of one lease are stored in one internal record.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut};
 use logmill_model::{
     Counts, DeploymentId, Error, LaneId, Offset, PartitionId, Record, Timestamp, TopicId,
@@ -105,6 +107,17 @@ pub struct LeasedRecord {
     pub until: Timestamp,
     /// Its delivery state, as for a parked record.
     pub record: ParkedRecord,
+    /// The same for all records of a lease. None for the broker's own sender, and in old leases.
+    pub lessee: Option<Arc<Lessee>>,
+}
+
+/// The worker that holds a lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lessee {
+    /// The name that the worker gave, or else its protocol and address.
+    pub worker: String,
+    /// When it leased the records. Extending the lease does not change this.
+    pub since: Timestamp,
 }
 
 /// The layout of a [`Lease`]: most records have the same deadline and no history.
@@ -117,14 +130,17 @@ struct LeaseLayout {
     /// The other records: distance, deadline, record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     others: Vec<(u64, Timestamp, ParkedRecord)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lessee: Option<Lessee>,
 }
 
 impl LeaseLayout {
     fn new(Lease(records): &Lease) -> Self {
         let until = records.first().map_or(Timestamp::ZERO, |leased| leased.until);
         let from = records.iter().map(|leased| leased.offset).min().unwrap_or(Offset::ZERO);
-        let mut layout = Self { until, from, records: Vec::new(), others: Vec::new() };
-        for LeasedRecord { offset, until, record } in records {
+        let lessee = records.first().and_then(|leased| leased.lessee.as_deref()).cloned();
+        let mut layout = Self { until, from, records: Vec::new(), others: Vec::new(), lessee };
+        for LeasedRecord { offset, until, record, .. } in records {
             let distance = from.distance_to(*offset);
             if *until == layout.until && !record.has_history() {
                 layout.records.push((distance, record.key, record.bytes));
@@ -136,16 +152,18 @@ impl LeaseLayout {
     }
 
     fn into_lease(self) -> Lease {
-        let Self { until, from, records, others } = self;
+        let Self { until, from, records, others, lessee } = self;
+        let lessee = lessee.map(Arc::new);
         let offset = |distance| Offset(from.0.saturating_add(distance));
         let plain = records.into_iter().map(|(distance, key, bytes)| {
             let record = ParkedRecord::new(key, bytes);
-            LeasedRecord { offset: offset(distance), until, record }
+            LeasedRecord { offset: offset(distance), until, record, lessee: lessee.clone() }
         });
         let others = others.into_iter().map(|(distance, until, record)| LeasedRecord {
             offset: offset(distance),
             until,
             record,
+            lessee: lessee.clone(),
         });
         let mut records: Vec<LeasedRecord> = plain.chain(others).collect();
         records.sort_unstable_by_key(|leased| leased.offset);
@@ -358,6 +376,7 @@ mod tests {
             offset: Offset(offset),
             until: Timestamp(until),
             record,
+            lessee: None,
         };
         let redriven = ParkedRecord { crashes: 1, ..ParkedRecord::new(4, 5) };
         let lease = vec![

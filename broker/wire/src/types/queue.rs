@@ -40,6 +40,10 @@ pub struct QueuePoll {
     /// is retried, rejected or released, or its lease expires, the later ones are released.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub key_runs: bool,
+    /// The worker's name in the list of pending leases, of 1 to [`WORKER_BYTES_MAX`](Self::WORKER_BYTES_MAX)
+    /// bytes. It is a label, and not authenticated. None uses `PROTOCOL://ADDRESS` of the connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker: Option<String>,
 }
 
 impl QueuePoll {
@@ -51,12 +55,23 @@ impl QueuePoll {
     pub const BYTES_MAX: u32 = 1 << 20;
     /// Longest wait for a record, in milliseconds.
     pub const WAIT_MS_MAX: u64 = 30_000;
+    /// Maximum length of a worker's name, in bytes.
+    pub const WORKER_BYTES_MAX: usize = 128;
 
     /// Creates a request for one record, without waiting.
     pub fn new(queue: DeploymentName) -> Self {
         let answers = Vec::new();
         let bytes_max = Self::BYTES_MAX;
-        Self { queue, answers, max: 1, bytes_max, wait_ms: 0, lease_ms: None, key_runs: false }
+        Self {
+            queue,
+            answers,
+            max: 1,
+            bytes_max,
+            wait_ms: 0,
+            lease_ms: None,
+            key_runs: false,
+            worker: None,
+        }
     }
 }
 

@@ -36,6 +36,9 @@ pub(crate) struct Args {
     /// Lease duration: the time until a record is redelivered if this process dies
     #[arg(long, value_name = "D", value_parser = parse_ms, default_value = "30s")]
     lease: u64,
+    /// Name of this worker in `logmill queue pending` [default: its address]
+    #[arg(long, value_name = "NAME")]
+    worker: Option<String>,
     /// The command and its arguments
     #[arg(last = true, required = true)]
     command: Vec<String>,
@@ -43,8 +46,11 @@ pub(crate) struct Args {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { queue, concurrency, lease, command } = self;
-        let options = WorkerOptions::new(queue).concurrency(concurrency);
+        let Self { queue, concurrency, lease, worker, command } = self;
+        let mut options = WorkerOptions::new(queue).concurrency(concurrency);
+        if let Some(name) = worker {
+            options = options.name(name);
+        }
         let worker = session.follower().await?.worker(options.lease(Duration::from_millis(lease)));
         let mut signals = Stop::on_signals()?;
         // Set if the command cannot be spawned at all.
