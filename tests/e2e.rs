@@ -50,6 +50,7 @@ mod e2e {
     mod pointers;
     mod positions;
     mod python;
+    mod queue_operations;
     mod queues;
     mod reconnect;
     mod redeploy;

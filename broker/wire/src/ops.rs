@@ -3,7 +3,7 @@
 
 use logmill_model::{
     BackupReport, CronName, DeploymentName, GroupName, Idempotency, ModuleDescription, Offset,
-    PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId,
+    PolicyChange, ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, ShardId, Timestamp,
     TokenDescription, TokenName, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
@@ -246,6 +246,18 @@ operations! {
     } -> (), Admin;
     /// Settles a worker's leases, and leases new records to it.
     "queue.poll" QueuePoll(pub Box<crate::QueuePoll>) -> QueueReply, Idempotent;
+    /// Lists the leased records of a queue by topic, partition and offset, a page at a time.
+    "queue.pending" QueuePending {
+        /// The queue.
+        pub queue: DeploymentName,
+        /// The leases to list; all by default.
+        #[serde(default)]
+        pub only: LeaseFilter,
+        /// The [`next`](PendingPage::next) of the previous page.
+        pub after: Option<(TopicPartition, Offset)>,
+        /// Maximum number of records, from 1 to [`PendingPage::LEASES_MAX`].
+        pub max: u32,
+    } -> PendingPage, Read;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.
@@ -402,6 +414,8 @@ responses! {
     MovedOffsets(Vec<MovedOffset>),
     /// The response to a worker's poll.
     Queue(QueueReply) in Box,
+    /// Leased records of a queue.
+    Pending(PendingPage),
     /// A new token: its name and its secret, which is empty for `anonymous`.
     Token(CreatedToken),
     /// All tokens, by name.
@@ -447,6 +461,57 @@ pub struct CreatedToken {
     /// The AWS secret access key, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<String>,
+}
+
+/// Selects leased records. All conditions that are present must hold.
+#[serde_with::skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LeaseFilter {
+    /// The worker, as in [`PendingLease::worker`].
+    pub worker: Option<String>,
+    /// The topic.
+    pub topic: Option<TopicName>,
+    /// The partition.
+    pub partition: Option<u32>,
+    /// The offset. The queue, or `topic` and `partition`, must leave a single partition.
+    pub offset: Option<Offset>,
+    /// The minimum [age](PendingLease::age_ms), in milliseconds. An unknown age matches.
+    pub min_age_ms: Option<u64>,
+}
+
+/// A record that a worker has leased and not settled. It has no lease ID: only the worker settles it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingLease {
+    /// The record's topic.
+    pub topic: TopicName,
+    /// The record's partition.
+    pub partition: u32,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The name that the worker gave, or else `PROTOCOL://ADDRESS`. None if an older broker granted the lease.
+    pub worker: Option<String>,
+    /// Milliseconds since the record was leased, including extensions. None if `worker` is.
+    pub age_ms: Option<u64>,
+    /// 1 for the first attempt.
+    pub attempt: u32,
+    /// When the lease expires.
+    pub until_ts: Timestamp,
+}
+
+/// A page of leased records.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PendingPage {
+    /// The records, by topic, partition and offset.
+    pub leases: Vec<PendingLease>,
+    /// The position of the last one, if more follow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<(TopicPartition, Offset)>,
+}
+
+impl PendingPage {
+    /// Maximum number of records in a page.
+    pub const LEASES_MAX: u32 = 1000;
 }
 
 impl Sharded for TopicLs {

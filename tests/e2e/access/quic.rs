@@ -103,6 +103,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("module.delete", json!({"name": "acme.hook"})).audited(),
         typed(ops::QueuePoll(QueuePoll::new("acme.jobs".parse().unwrap()).into()))
             .shows("acme-payload"),
+        control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
         group("group.commit", json!({"offsets": [[partition, 1]]})),
         group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
         group("group.describe", none()).shows("acme.in"),

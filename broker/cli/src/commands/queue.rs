@@ -5,8 +5,10 @@ mod work;
 use clap::Subcommand;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, Order, StartPosition, Timestamp, TopicName, World,
+    Backoff, DeploymentName, DeploymentPatch, Offset, Order, StartPosition, Timestamp, TopicName,
+    World,
 };
+use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
     DeployRequest, DeploymentDescription, Disposition, LeaseId, QueuePoll, SettleOutcome,
 };
@@ -15,9 +17,10 @@ use serde::Serialize;
 use super::module::describe;
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
-use crate::quantity::parse_ms;
+use crate::output::row;
+use crate::quantity::{format_duration, format_time, parse_ms};
 use crate::record_json::PositionedRecord;
-use crate::{Output, Result, Session, record_text};
+use crate::{Output, Result, Session, record_text, terminal};
 
 /// Manage work queues, which deliver each record to one worker at a time
 ///
@@ -42,6 +45,9 @@ pub(crate) enum Commands {
         /// The queue
         queue: DeploymentName,
     },
+    /// List the leased records, with their workers, ages and attempts
+    #[command(after_help = "Example:\n  logmill queue pending mails --min-age 5m")]
+    Pending(Pending),
     /// Delete a queue, but not its topics
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
@@ -139,6 +145,43 @@ pub(crate) struct Receive {
     worker: Option<String>,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct Pending {
+    /// The queue
+    queue: DeploymentName,
+    #[command(flatten)]
+    only: LeaseFlags,
+    /// Maximum number of records
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    max: u32,
+}
+
+/// Selects leased records.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LeaseFlags {
+    /// Only the leases of this worker
+    #[arg(long, value_name = "NAME")]
+    worker: Option<String>,
+    /// Only this topic
+    #[arg(long)]
+    topic: Option<TopicName>,
+    /// Only this partition
+    #[arg(long)]
+    partition: Option<u32>,
+    /// Only the record at this offset; requires --partition if there are several
+    #[arg(long)]
+    offset: Option<u64>,
+    /// Only records that were leased at least this long ago
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    min_age: Option<u64>,
+}
+
+impl From<LeaseFlags> for LeaseFilter {
+    fn from(LeaseFlags { worker, topic, partition, offset, min_age }: LeaseFlags) -> Self {
+        Self { worker, topic, partition, offset: offset.map(Offset), min_age_ms: min_age }
+    }
+}
+
 /// Identifies a leased record.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Leased {
@@ -194,6 +237,7 @@ impl Commands {
                 let deleted = serde_json::json!({"deleted": queue});
                 output.show(&deleted, format_args!("deleted queue {queue}"))
             }
+            Self::Pending(pending) => pending.run(&admin, output).await,
             Self::Receive(receive) => receive.run(&admin, output).await,
             Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
             Self::Retry { leased, after, reason } => {
@@ -228,6 +272,44 @@ impl Create {
             DeploymentPatch { on, from, max_attempts, backoff, order, dlq, ..Default::default() };
         DeployRequest::queue(queue, lease, patch)
     }
+}
+
+impl Pending {
+    async fn run(self, admin: &Admin, output: &mut Output) -> Result<()> {
+        let Self { queue, only, max } = self;
+        let mut request = ops::QueuePending { queue, only: only.into(), after: None, max };
+        let mut leases = Vec::new();
+        let mut left = max;
+        while left > 0 {
+            request.max = left.min(PendingPage::LEASES_MAX);
+            left -= request.max;
+            let page = admin.call(request.clone()).await?;
+            leases.extend(page.leases);
+            request.after = page.next;
+            if request.after.is_none() {
+                break;
+            }
+        }
+        if leases.is_empty() {
+            return output.text("no leases");
+        }
+        let columns = ["topic", "partition", "offset", "worker", "age", "attempt", "expires"];
+        output.list(&leases, &columns, pending_row)?;
+        if request.after.is_some() {
+            output.flush()?;
+            terminal::note(&format!(
+                "more than {max} records are leased; raise --max to list them"
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn pending_row(lease: &PendingLease) -> Vec<String> {
+    let PendingLease { topic, partition, offset, worker, age_ms, attempt, until_ts } = lease;
+    let worker = worker.as_deref().unwrap_or("-");
+    let age = age_ms.map_or_else(|| "-".to_owned(), format_duration);
+    row![topic, partition, offset, worker, age, attempt, format_time(*until_ts)]
 }
 
 impl Receive {

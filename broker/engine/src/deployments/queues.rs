@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, World,
+    DeploymentName, DeploymentSpec, LaneId, Right, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_state::database::Database;
-use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
+use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::ops::{LeaseFilter, PendingLease, PendingPage, QueuePending};
+use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome, TopicPartition};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -125,10 +127,7 @@ impl Queues {
                 return Ok(queue);
             }
             let catalog = self.db.views.catalog();
-            let world = catalog.existing(name)?.world;
-            if world != World::Queue {
-                return Err(Error::QueueRejected(format!("{name} is a {world}, not a queue")));
-            }
+            require_queue(name, catalog.existing(name)?.world)?;
             if Instant::now() > until {
                 return Err(Error::QueueRejected(format!(
                     "queue {name} is not running; try again"
@@ -224,6 +223,119 @@ impl Queues {
                 _ => return Ok(None),
             }
         }
+    }
+}
+
+/// The durable state of a queue's lane.
+struct LaneLeases {
+    id: LaneId,
+    topic: TopicName,
+    cursor: LaneCursor,
+}
+
+impl LaneLeases {
+    /// The matching records by offset, each with the number of its lease.
+    fn matching(&self, only: &LeaseFilter, now: Timestamp) -> Vec<(u64, PendingLease)> {
+        let mut found = Vec::new();
+        for (number, lease) in self.cursor.leases.iter() {
+            for leased in &lease.0 {
+                let worker = leased.lessee.as_ref().map(|lessee| &lessee.worker);
+                let age_ms = leased.lessee.as_ref().map(|lessee| lessee.since.ms_until(now));
+                if only.worker.as_ref().is_some_and(|wanted| Some(wanted) != worker)
+                    || only.offset.is_some_and(|wanted| wanted != leased.offset)
+                    || only.min_age_ms.zip(age_ms).is_some_and(|(min, age)| age < min)
+                {
+                    continue;
+                }
+                let failed = leased.record.failed.as_ref().map_or(0, |failed| failed.attempts);
+                let pending = PendingLease {
+                    topic: self.topic.clone(),
+                    partition: self.id.source.index,
+                    offset: leased.offset,
+                    worker: worker.cloned(),
+                    age_ms,
+                    attempt: failed.saturating_add(1),
+                    until_ts: leased.until,
+                };
+                found.push((*number, pending));
+            }
+        }
+        found.sort_unstable_by_key(|(_, pending)| pending.offset);
+        found
+    }
+}
+
+impl Queues {
+    /// Lists a page of the leased records, by topic, partition and offset.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; [`Error::QueueRejected`] with the reason.
+    pub fn pending(&self, request: &QueuePending) -> Result<PendingPage, Error> {
+        let QueuePending { queue, only, after, max } = request;
+        if !(1..=PendingPage::LEASES_MAX).contains(max) {
+            let limit = PendingPage::LEASES_MAX;
+            return Err(Error::QueueRejected(format!(
+                "max must be between 1 and {limit}, got {max}"
+            )));
+        }
+        let after = after.as_ref().map(|(at, offset)| (at.topic.as_str(), at.partition, *offset));
+        let now = self.db.now();
+        let lanes = self.select_lanes(queue, only)?;
+        let mut rest = lanes
+            .iter()
+            .filter(|lane| {
+                let at = (lane.topic.as_str(), lane.id.source.index);
+                after.is_none_or(|(topic, partition, _)| at >= (topic, partition))
+            })
+            .flat_map(|lane| lane.matching(only, now))
+            .map(|(_, lease)| lease)
+            .filter(|lease| {
+                after.is_none_or(|after| {
+                    (lease.topic.as_str(), lease.partition, lease.offset) > after
+                })
+            });
+        let leases: Vec<_> = rest.by_ref().take(*max as usize).collect();
+        let next = leases.last().filter(|_| rest.next().is_some()).map(|last| {
+            (TopicPartition { topic: last.topic.clone(), partition: last.partition }, last.offset)
+        });
+        Ok(PendingPage { leases, next })
+    }
+
+    /// The lanes of a queue that a filter leaves, by topic and partition.
+    fn select_lanes(
+        &self,
+        name: &DeploymentName,
+        only: &LeaseFilter,
+    ) -> Result<Vec<LaneLeases>, Error> {
+        let catalog = self.db.views.catalog();
+        let record = catalog.existing(name)?;
+        require_queue(name, record.world)?;
+        let mut lanes = Vec::new();
+        for (id, cursor) in self.db.views.lanes_of(record.id) {
+            if let Some(topic) = catalog.topic_name(id.source.topic)
+                && only.topic.as_ref().is_none_or(|wanted| wanted == topic)
+                && only.partition.is_none_or(|wanted| wanted == id.source.index)
+            {
+                lanes.push(LaneLeases { id, topic: topic.clone(), cursor });
+            }
+        }
+        lanes.sort_by_cached_key(|lane| (lane.topic.to_string(), lane.id.source.index));
+        match (lanes.len(), only.offset) {
+            (0, _) => Err(Error::QueueRejected(format!(
+                "queue {name} reads no such topic or partition; `logmill queue describe {name}` lists them"
+            ))),
+            (count @ 2.., Some(offset)) => Err(Error::QueueRejected(format!(
+                "offset {offset} could be in {count} partitions; specify the topic and the partition"
+            ))),
+            _ => Ok(lanes),
+        }
+    }
+}
+
+pub(super) fn require_queue(name: &DeploymentName, world: World) -> Result<(), Error> {
+    match world {
+        World::Queue => Ok(()),
+        _ => Err(Error::QueueRejected(format!("{name} is a {world}, not a queue"))),
     }
 }
 

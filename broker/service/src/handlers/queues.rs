@@ -7,7 +7,7 @@ use logmill_wire::{
 };
 
 use super::Result;
-use crate::caller::{Context, Handler};
+use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
 /// Settles leases and leases new records, within the caller's quota.
@@ -51,6 +51,18 @@ impl Handler for ops::QueuePoll {
             LeasedRecords { topic, partition, until_ts: until, leases, batch, crc }
         });
         Ok(QueueReply { outcomes, records })
+    }
+}
+
+impl Handler for ops::QueuePending {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Deploy, &self.queue)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().queues().pending(&self)
     }
 }
 

@@ -1,0 +1,67 @@
+//! Operating queues: pending leases, releasing, selecting, seeking, and workers over HTTP.
+
+use logmill_tests::{Broker, sqs};
+use logmill_wire::ops::{LeaseFilter, QueuePending};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+/// Starts a broker whose queue `mails` has these values.
+async fn start(values: &[&str]) -> Broker {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("jobs", 1).await;
+    broker.run("queue create mails --on jobs --lease 1h --backoff fixed:0s").await.ok();
+    broker.produce("jobs", values).await;
+    broker
+}
+
+async fn lines(broker: &Broker, command: &str) -> Vec<Value> {
+    broker.run(&format!("{command} -o json")).await.ok().json()
+}
+
+/// The field at a JSON pointer of each line.
+fn column(lines: &[Value], pointer: &str) -> Value {
+    lines.iter().map(|line| line.pointer(pointer).unwrap().clone()).collect()
+}
+
+#[tokio::test]
+async fn pending_lists_the_worker_age_and_attempt_of_each_lease() {
+    let broker = start(&["a", "b", "c"]).await;
+    let receive = async |flags| {
+        let leased = lines(&broker, &format!("queue receive mails {flags}")).await;
+        leased[0]["lease"]["id"].as_str().unwrap().to_owned()
+    };
+    broker.run(&format!("queue retry mails {}", receive("").await)).await.ok();
+    broker.run(&format!("queue extend mails {} 2h", receive("--worker w").await)).await.ok();
+    receive("").await;
+    let request = json!({"QueueUrl": "mails", "VisibilityTimeout": 3600});
+    assert_eq!(sqs(&broker, "ReceiveMessage", &request).await.status, 200);
+
+    let pending = lines(&broker, "queue pending mails").await;
+    assert_eq!(column(&pending, "/offset"), json!([0, 1, 2]));
+    assert_eq!(column(&pending, "/attempt"), json!([2, 1, 1]));
+    for (lease, worker) in pending.iter().zip(["w", "quic://127.0.0.1:", "sqs://127.0.0.1:"]) {
+        assert!(lease["worker"].as_str().unwrap().starts_with(worker), "{lease}");
+        assert!(lease["age_ms"].as_u64().unwrap() < 600_000, "{lease}");
+    }
+    for (flags, count) in
+        [("--worker w", 1), ("--offset 2", 1), ("--min-age 1h", 0), ("--max 2", 2)]
+    {
+        let listed = lines(&broker, &format!("queue pending mails {flags}")).await;
+        assert_eq!(listed.len(), count, "{flags}");
+    }
+    broker.run("queue pending mails --partition 7").await.rejected(1, "no such topic or partition");
+}
+
+#[tokio::test]
+async fn pending_leases_are_paged() {
+    let broker = start(&["a", "b", "c"]).await;
+    broker.run("queue receive mails --max 3").await.ok();
+    let admin = broker.admin().await;
+    let queue = "mails".parse().unwrap();
+    let request = QueuePending { queue, only: LeaseFilter::default(), after: None, max: 2 };
+    let first = admin.call(request.clone()).await.unwrap();
+    assert_eq!(first.leases.len(), 2);
+    let last = admin.call(QueuePending { after: first.next, ..request }).await.unwrap();
+    assert_eq!((last.leases.len(), last.leases[0].offset.0, last.next), (1, 2, None));
+}
