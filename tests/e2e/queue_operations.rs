@@ -65,3 +65,25 @@ async fn pending_leases_are_paged() {
     let last = admin.call(QueuePending { after: first.next, ..request }).await.unwrap();
     assert_eq!((last.leases.len(), last.leases[0].offset.0, last.next), (1, 2, None));
 }
+
+#[tokio::test]
+async fn an_operator_releases_leases_by_worker_by_record_or_all() {
+    let broker = start(&["a", "b", "c", "d"]).await;
+    broker.run("queue receive mails --max 2 --worker dead").await.ok();
+    broker.run("queue receive mails --max 2 --worker alive").await.ok();
+    broker.run("queue release mails --all").await.rejected(2, "add --yes");
+    broker.run("queue release mails --worker typo").await.rejected(1, "no lease matches");
+    for (flags, left) in
+        [("--worker dead", json!([2, 3])), ("--offset 3", json!([2])), ("--all --yes", json!([]))]
+    {
+        broker.run(&format!("queue release mails {flags}")).await.ok();
+        assert_eq!(column(&lines(&broker, "queue pending mails").await, "/offset"), left);
+    }
+    let again = lines(&broker, "queue receive mails --max 10").await;
+    assert_eq!(column(&again, "/lease/attempt"), json!([1, 1, 1, 1]));
+    let audit = lines(&broker, "audit").await;
+    let is_logged = |entry: &Value| {
+        entry["operation"] == "queue.release" && entry["detail"] == r#"released=2 worker="dead""#
+    };
+    assert!(audit.iter().any(is_logged), "{audit:?}");
+}

@@ -32,9 +32,10 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 20] = [
+const SUBJECTS: [(&str, &str); 21] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
+    ("broker/engine/src/deployments/queues.rs", "queue release"),
     ("broker/engine/src/deployments/reset.rs", "module reset"),
     ("broker/engine/src/deployments/versions.rs", "module rollback"),
     ("broker/engine/src/engine.rs", "clock accept"),

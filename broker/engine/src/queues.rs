@@ -156,6 +156,11 @@ impl Queue {
     /// Builds the authenticated ID of a record's lease.
     pub(crate) fn lease_id(&self, lane: LaneId, lease: u64, record: &QueuedRecord) -> LeaseId {
         let QueuedRecord { offset, attempt, .. } = *record;
+        self.sign(lane, offset, lease, attempt)
+    }
+
+    /// Like [`lease_id`](Self::lease_id), for a record that has not been read.
+    pub(crate) fn sign(&self, lane: LaneId, offset: Offset, lease: u64, attempt: u32) -> LeaseId {
         let mut id = LeaseId { lane, offset, lease, attempt, tag: Default::default() };
         let tag = hmac::sign(&self.key, &id.signed_bytes());
         id.tag.copy_from_slice(&tag.as_ref()[..LeaseId::TAG_BYTES]);

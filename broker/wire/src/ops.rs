@@ -258,6 +258,18 @@ operations! {
         /// Maximum number of records, from 1 to [`PendingPage::LEASES_MAX`].
         pub max: u32,
     } -> PendingPage, Read;
+    /// Returns leased records to their queue, without counting an attempt.
+    "queue.release" QueueRelease {
+        /// The queue.
+        pub queue: DeploymentName,
+        /// The leases to release; all by default.
+        #[serde(default)]
+        pub only: LeaseFilter,
+        /// Confirms that records in progress may be processed twice. Required unless `only` names a
+        /// worker or an offset.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> ReleasedLeases, Admin;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.
@@ -416,6 +428,8 @@ responses! {
     Queue(QueueReply) in Box,
     /// Leased records of a queue.
     Pending(PendingPage),
+    /// The result of releasing leases.
+    Released(ReleasedLeases),
     /// A new token: its name and its secret, which is empty for `anonymous`.
     Token(CreatedToken),
     /// All tokens, by name.
@@ -512,6 +526,13 @@ pub struct PendingPage {
 impl PendingPage {
     /// Maximum number of records in a page.
     pub const LEASES_MAX: u32 = 1000;
+}
+
+/// The result of releasing leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleasedLeases {
+    /// The number of records that were returned to the queue.
+    pub released: u64,
 }
 
 impl Sharded for TopicLs {

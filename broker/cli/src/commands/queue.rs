@@ -1,5 +1,6 @@
 //! `logmill queue`: manages queues, and leases and settles their records.
 
+mod release;
 mod work;
 
 use clap::Subcommand;
@@ -84,9 +85,7 @@ pub(crate) enum Commands {
         #[arg(value_name = "D", value_parser = parse_ms)]
         time: u64,
     },
-    /// Return an unprocessed record to the queue, without counting an attempt
-    #[command(after_help = "Example:\n  logmill queue release mails LEASE")]
-    Release(Leased),
+    Release(release::Args),
     /// Reject a record, which dead-letters it
     #[command(after_help = "Example:\n  logmill queue reject mails LEASE 'no such user'")]
     Reject {
@@ -246,7 +245,7 @@ impl Commands {
             Self::Extend { leased, time } => {
                 leased.settle(&admin, output, Disposition::Extend { lease_ms: time }).await
             }
-            Self::Release(leased) => leased.settle(&admin, output, Disposition::Release).await,
+            Self::Release(args) => args.run(&admin, output).await,
             Self::Reject { leased, reason } => {
                 leased.settle(&admin, output, Disposition::Reject { reason }).await
             }

@@ -9,7 +9,9 @@ use logmill_model::{
 };
 use logmill_state::database::Database;
 use logmill_state::views::cursors::LaneCursor;
-use logmill_wire::ops::{LeaseFilter, PendingLease, PendingPage, QueuePending};
+use logmill_wire::ops::{
+    LeaseFilter, PendingLease, PendingPage, QueuePending, QueueRelease, ReleasedLeases,
+};
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome, TopicPartition};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -299,6 +301,44 @@ impl Queues {
             (TopicPartition { topic: last.topic.clone(), partition: last.partition }, last.offset)
         });
         Ok(PendingPage { leases, next })
+    }
+
+    /// Returns the matching leased records to the queue, without counting an attempt. Returns when
+    /// that is durable.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`], [`Error::ConfirmationRequired`]; nothing has changed then.
+    /// [`Error::QueueRejected`] with the reason, which states whether some records were released.
+    pub async fn release(&self, request: &QueueRelease) -> Result<ReleasedLeases, Error> {
+        let QueueRelease { queue: name, only, confirmed } = request;
+        let lanes = self.select_lanes(name, only)?;
+        let now = self.db.now();
+        if !confirmed && only.worker.is_none() && only.offset.is_none() {
+            let count: usize = lanes.iter().map(|lane| lane.matching(only, now).len()).sum();
+            let consequence = format!(
+                "release leased records of queue {name} ({count}), so those that are in progress may be processed twice"
+            );
+            return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+        }
+        let queue = self.queue(name).await?;
+        let mut released = 0;
+        for lane in &lanes {
+            let release = |(number, lease): (u64, PendingLease)| {
+                (queue.sign(lane.id, lease.offset, number, lease.attempt), Disposition::Release)
+            };
+            let answers: Vec<_> = lane.matching(only, now).into_iter().map(release).collect();
+            for answers in answers.chunks(QueuePoll::ANSWERS_MAX) {
+                for outcome in self.settle_leased(name, answers).await? {
+                    if let SettleOutcome::Failed(why) = &outcome {
+                        return Err(Error::QueueRejected(format!(
+                            "failed to release all records of {name}, after releasing {released}: {why}"
+                        )));
+                    }
+                    released += u64::from(outcome == SettleOutcome::Done);
+                }
+            }
+        }
+        Ok(ReleasedLeases { released })
     }
 
     /// The lanes of a queue that a filter leaves, by topic and partition.

@@ -5,8 +5,9 @@ use logmill_model::{BatchBuilder, DeploymentName, Right, ShardId, StartPosition,
 use logmill_wire::{
     DeadLettersMarked, LeaseDescription, LeasedRecords, QueuePoll, QueueReply, ResetRequest, ops,
 };
+use serde_json::json;
 
-use super::Result;
+use super::{Result, parameters};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
@@ -63,6 +64,24 @@ impl Handler for ops::QueuePending {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().queues().pending(&self)
+    }
+}
+
+impl Handler for ops::QueueRelease {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Deploy, &self.queue)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self.only), json!({"confirmed": self.confirmed.then_some(true)})])
+    }
+
+    fn resolved_detail(response: &Self::Response) -> Option<String> {
+        Some(format!("released={}", response.released))
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().queues().release(&self).await
     }
 }
 
