@@ -1,6 +1,8 @@
 //! Operating queues: pending leases, releasing, selecting, seeking, and workers over HTTP.
 
-use logmill_tests::{Broker, sqs};
+use logmill_engine::clock;
+use logmill_model::Timestamp;
+use logmill_tests::{Broker, sqs, until};
 use logmill_wire::ops::{LeaseFilter, QueuePending};
 use serde_json::{Value, json};
 
@@ -86,4 +88,23 @@ async fn an_operator_releases_leases_by_worker_by_record_or_all() {
         entry["operation"] == "queue.release" && entry["detail"] == r#"released=2 worker="dead""#
     };
     assert!(audit.iter().any(is_logged), "{audit:?}");
+}
+
+#[tokio::test]
+async fn seeking_to_a_time_redelivers_later_records_once_it_is_confirmed() {
+    let broker = start(&["old"]).await;
+    let old = lines(&broker, "queue receive mails").await;
+    let time = Timestamp(old[0]["append_ts"].as_u64().unwrap() + 1);
+    until("the clock has advanced", async || (clock::now() > time).then_some(())).await;
+    broker.produce("jobs", &["new"]).await;
+    let new = lines(&broker, "queue receive mails").await;
+    broker.run(&format!("queue ack mails {}", new[0]["lease"]["id"].as_str().unwrap())).await.ok();
+
+    let seek = format!("queue seek mails --time {}", time.to_rfc3339());
+    broker.run(&seek).await.rejected(2, "again (up to 1) and revoke leases (1)");
+    assert_eq!(lines(&broker, "queue pending mails").await.len(), 1);
+    broker.run(&format!("{seek} --yes")).await.ok();
+    assert!(lines(&broker, "queue pending mails").await.is_empty());
+    let again = lines(&broker, "queue receive mails --max 10").await;
+    assert_eq!(column(&again, "/value"), json!(["new"]));
 }

@@ -270,6 +270,20 @@ operations! {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
     } -> ReleasedLeases, Admin;
+    /// Moves a queue: records before the position count as settled, and all later ones are delivered.
+    "queue.seek" QueueSeek {
+        /// The queue.
+        pub queue: DeploymentName,
+        /// The new position. An offset requires a single partition.
+        pub to: logmill_model::StartPosition,
+        /// Only this topic.
+        pub topic: Option<TopicName>,
+        /// Only this partition.
+        pub partition: Option<u32>,
+        /// Confirms that records are skipped or delivered again, and leases revoked. Required.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub confirmed: bool,
+    } -> Vec<MovedLane>, Admin;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.

@@ -105,6 +105,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
             .shows("acme-payload"),
         control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
         control("queue.release", json!({"queue": "acme.jobs", "confirmed": true})).audited(),
+        control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "confirmed": true}))
+            .audited(),
         group("group.commit", json!({"offsets": [[partition, 1]]})),
         group("group.poll", json!({"member": "m", "client": "test", "topics": ["acme.in"]})),
         group("group.describe", none()).shows("acme.in"),

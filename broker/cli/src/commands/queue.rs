@@ -1,6 +1,7 @@
 //! `logmill queue`: manages queues, and leases and settles their records.
 
 mod release;
+mod seek;
 mod work;
 
 use clap::Subcommand;
@@ -49,6 +50,7 @@ pub(crate) enum Commands {
     /// List the leased records, with their workers, ages and attempts
     #[command(after_help = "Example:\n  logmill queue pending mails --min-age 5m")]
     Pending(Pending),
+    Seek(seek::Args),
     /// Delete a queue, but not its topics
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
@@ -237,6 +239,7 @@ impl Commands {
                 output.show(&deleted, format_args!("deleted queue {queue}"))
             }
             Self::Pending(pending) => pending.run(&admin, output).await,
+            Self::Seek(args) => args.run(&admin, output).await,
             Self::Receive(receive) => receive.run(&admin, output).await,
             Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
             Self::Retry { leased, after, reason } => {

@@ -6,8 +6,10 @@ use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::ops::QueueSeek;
 use logmill_wire::{MovedLane, ResetRequest};
 
+use super::queues::require_queue;
 use super::run_to_completion;
 use crate::Error;
 use crate::deployments::Deployments;
@@ -36,6 +38,38 @@ impl Deployments {
             this.while_stopped(&request.name, this.move_lanes(&request)).await
         })
         .await
+    }
+
+    /// [Resets](Self::reset) a queue, once the caller has confirmed the effect.
+    ///
+    /// # Errors
+    /// [`Error::ConfirmationRequired`]; [`Error::QueueRejected`] if it is not a queue; those of a reset.
+    pub async fn seek(&self, request: QueueSeek) -> Result<Vec<MovedLane>, Error> {
+        let QueueSeek { queue: name, to, topic, partition, confirmed } = request;
+        let world = self.db.views.catalog().existing(&name)?.world;
+        require_queue(&name, world)?;
+        let request = ResetRequest {
+            name,
+            to,
+            topic,
+            partition,
+            forget_claims: false,
+            forget_state: false,
+            confirmed,
+        };
+        if confirmed {
+            return self.reset(request).await;
+        }
+        let moves = self.plan_moves(&request).await?;
+        let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
+        let consequence = format!(
+            "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {}) and revoke leases ({})",
+            request.name,
+            sum(|lane| lane.moved.to.0.saturating_sub(lane.moved.from.0)),
+            sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0)),
+            sum(|lane| lane.cursor.leased().count() as u64),
+        );
+        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
     }
 
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {

@@ -85,6 +85,20 @@ impl Handler for ops::QueueRelease {
     }
 }
 
+impl Handler for ops::QueueSeek {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.queue)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self)])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().seek(self).await
+    }
+}
+
 /// Why deleting a topic's records may affect a reader other than `queue`; `None` if it cannot.
 fn other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> Option<&'static str> {
     const FOUND: &str = "has other readers";
