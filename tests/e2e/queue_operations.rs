@@ -1,8 +1,8 @@
 //! Operating queues: pending leases, releasing, selecting, seeking, and workers over HTTP.
 
 use logmill_engine::clock;
-use logmill_model::Timestamp;
-use logmill_tests::{Broker, sqs, until};
+use logmill_model::{Timestamp, World};
+use logmill_tests::{Broker, guest, sqs, until};
 use logmill_wire::ops::{LeaseFilter, QueuePending};
 use serde_json::{Value, json};
 
@@ -107,4 +107,54 @@ async fn seeking_to_a_time_redelivers_later_records_once_it_is_confirmed() {
     assert!(lines(&broker, "queue pending mails").await.is_empty());
     let again = lines(&broker, "queue receive mails --max 10").await;
     assert_eq!(column(&again, "/value"), json!(["new"]));
+}
+
+#[tokio::test]
+async fn unselected_records_are_dropped_and_traced_without_a_worker() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create mails --on jobs --where value.n>1").await.ok();
+    let [small, large] = [r#"{"n":1}"#, r#"{"n":2}"#];
+    broker.produce("jobs", &[small, small, large, small, large]).await;
+    broker.described("mails", |queue| queue.counts.dropped == 2).await;
+    let trace = broker.run("trace --of mails").await.ok();
+    assert!(trace.stdout.contains("drop"), "{trace}");
+    // Another change keeps the expression.
+    broker.run("queue create mails --lease 1h").await.ok();
+    for offset in [2, 4] {
+        assert_eq!(
+            column(&lines(&broker, "queue receive mails").await, "/offset"),
+            json!([offset])
+        );
+    }
+    broker.run("queue create mails --all-records").await.ok();
+    broker.produce("jobs", &[small]).await;
+    assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([5]));
+}
+
+#[tokio::test]
+async fn a_new_expression_needs_confirmation_and_applies_to_retries() {
+    let broker = start(&[r#"{"n":1}"#, r#"{"n":2}"#]).await;
+    broker.run("queue receive mails --max 2 --worker w").await.ok();
+    broker.run("queue release mails --worker w").await.ok();
+    assert_eq!(broker.run("queue create mails --where value.n> --yes").await.code, Some(1));
+    broker
+        .run("queue create mails --where value.n>1")
+        .await
+        .rejected(2, "drop the waiting records");
+    broker.run("queue create mails --where value.n>1 --yes").await.ok();
+    assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([1]));
+    assert!(!broker.run("audit -o json").await.ok().stdout.contains("value.n"));
+}
+
+#[tokio::test]
+async fn a_filter_module_selects_the_records_of_a_queue_and_cannot_be_deleted() {
+    let broker = Broker::start(PROGRAM).await;
+    broker
+        .deploy("f", World::Filter, &guest("scripted").await, "--on jobs --config keep=keep")
+        .await;
+    broker.run("queue create mails --on jobs --filter f").await.ok();
+    broker.produce("jobs", &["1 none", "2 keep", "3 none"]).await;
+    let leased = lines(&broker, "queue receive mails --max 10 --wait 20s").await;
+    assert_eq!(column(&leased, "/value"), json!(["2 keep"]));
+    broker.run("module delete f --yes").await.rejected(1, "a queue uses filter f");
 }

@@ -160,6 +160,10 @@ async fn add_queue(broker: &Broker) {
     for answer in [Disposition::Ack, Disposition::Reject { reason: "no address".to_owned() }] {
         settle_next(broker, answer).await;
     }
+    // A selection, and a lease with its worker.
+    broker.run("queue create picker --on picks --lease 12h --where value.n>1").await.ok();
+    produce(broker, "picks", "k", &[r#"{"n":1}"#, r#"{"n":2}"#]).await;
+    broker.run("queue receive picker --worker golden --wait 20s").await.ok();
 }
 
 /// A queue with a record that retention removed, and one whose lease has ended. Returns that lease.

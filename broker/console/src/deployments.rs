@@ -160,6 +160,9 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         all.push(("lease", text::duration(lease_ms)));
     }
     all.extend(settings.webhook().map(|webhook| ("url", webhook.url.clone())));
+    let selection = settings.selection();
+    all.extend(selection.expression.map(|expression| ("where", expression)));
+    all.extend(selection.filter.map(|filter| ("filter", filter.to_string())));
     all.extend(deployment.digest.map(|digest| ("module", digest.to_string())));
     all.retain(|(_, value)| !value.is_empty());
     all

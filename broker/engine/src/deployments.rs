@@ -29,6 +29,7 @@ use logmill_wire::{DeployRequest, Deployed};
 
 use crate::backup::Backups;
 use crate::dead_letters::DeadLetters;
+use crate::matching::Expression;
 use crate::modules::handler::Guest;
 use crate::modules::seed::SeedKey;
 use crate::outbox::module_requests::ModuleRequests;
@@ -105,6 +106,7 @@ impl Deployments {
         };
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
+            self.check_selection(name, &plan.settings)?;
             if !plan.settings.http().is_empty() {
                 let outbox = &self.supervisor.lane_services().outbox;
                 ModuleRequests::new(plan.settings.http(), outbox).map_err(rejected)?;
@@ -118,6 +120,31 @@ impl Deployments {
             }
         }
         Err(Error::DeploymentRejected(format!("{name} is being modified concurrently; try again")))
+    }
+
+    /// Checks the expression and the filter of a queue or webhook, unless its active version has the same
+    /// selection and sources: a paused filter must not prevent other changes.
+    fn check_selection(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let selection = settings.selection();
+        let catalog = self.db.views.catalog();
+        let active = catalog.active_version(name).map(|version| &version.settings);
+        if active.is_some_and(|active| active.on == settings.on && active.selection() == selection)
+        {
+            return Ok(());
+        }
+        if let Some(filter) = &selection.filter {
+            for topic in &settings.on {
+                self.supervisor.filter_of(filter, topic)?;
+            }
+        }
+        if let Some(expression) = &selection.expression {
+            Expression::new(expression)?;
+        }
+        Ok(())
     }
 
     async fn apply_deploy(

@@ -10,7 +10,6 @@ mod gate;
 pub(crate) mod module_requests;
 mod outcome;
 pub(crate) mod request_key;
-pub(crate) mod selection;
 pub(crate) mod sender;
 pub(crate) mod signature;
 pub(crate) mod webhook;

@@ -10,6 +10,8 @@ mod expired;
 mod key_runs;
 pub(crate) mod lane;
 mod records;
+mod selected;
+pub(crate) mod selection;
 mod settle;
 mod sweep;
 

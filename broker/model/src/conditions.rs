@@ -21,6 +21,25 @@ pub struct RecordConditions {
     pub expression: Option<String>,
 }
 
+/// Selects the records that a queue or webhook delivers. It drops the others. The default selects all.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecordSelection {
+    /// A CEL expression that must be true.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    pub expression: Option<String>,
+    /// A filter deployment, which is called for the records that pass the expression.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<DeploymentName>,
+}
+
+impl RecordSelection {
+    /// Whether it has no condition.
+    pub fn selects_all(&self) -> bool {
+        self.expression.is_none() && self.filter.is_none()
+    }
+}
+
 /// Selects the records of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]

@@ -130,6 +130,9 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         assert!(fetched.ends_with(&kafka_record().0));
         random_numbers_are_replayed(&broker).await;
     }
+    if !["v2", "v3", "v4"].iter().any(|old| golden.parent().unwrap().ends_with(old)) {
+        queue_selection_and_worker_are_kept(&broker).await;
+    }
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
     if !["v2", "v3", "v4"].iter().any(|version| golden.parent().unwrap().ends_with(version)) {
         let token = [("x-gitlab-token", SECRET)];
@@ -214,6 +217,13 @@ async fn random_numbers_are_replayed(broker: &Broker) {
     assert_eq!(broker.settled("dice").await.counts.done, 2);
     let replay = broker.run("replay dice --from earliest").await.ok();
     assert!(replay.stdout.contains("; 0 differences"), "{replay}");
+}
+
+async fn queue_selection_and_worker_are_kept(broker: &Broker) {
+    let lease: Value = broker.json("queue pending picker").await;
+    assert_includes(&lease, &json!({"offset": 1, "worker": "golden"}), "queue pending");
+    broker.produce("picks", &[r#"{"n":0}"#]).await;
+    broker.described("picker", |queue| queue.counts.dropped == 2).await;
 }
 
 async fn queues_continue(broker: &Broker, manifest: &Manifest) {

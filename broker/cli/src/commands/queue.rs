@@ -7,8 +7,8 @@ mod work;
 use clap::Subcommand;
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, Offset, Order, StartPosition, Timestamp, TopicName,
-    World,
+    Backoff, DeploymentName, DeploymentPatch, Offset, Order, RecordSelection, StartPosition,
+    Timestamp, TopicName, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -105,6 +105,15 @@ pub(crate) struct Create {
     /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     on: Vec<TopicName>,
+    /// Deliver only the records for which this expression is true, e.g. 'value.amount > 100'
+    #[arg(long = "where", value_name = "CEL")]
+    expression: Option<String>,
+    /// Deliver only the records that this filter selects
+    #[arg(long, value_name = "DEPLOYMENT")]
+    filter: Option<DeploymentName>,
+    /// Remove --where and --filter from an existing queue
+    #[arg(long, conflicts_with_all = ["expression", "filter"])]
+    all_records: bool,
     /// Start position of a new queue: earliest, latest, an offset, @TIME or -DURATION [default:
     /// earliest]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
@@ -268,10 +277,20 @@ async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<Deployme
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, confirm: _ } = self;
+        let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, .. } = self;
+        let selection = RecordSelection { expression: self.expression, filter: self.filter };
+        let selection = (self.all_records || !selection.selects_all()).then_some(selection);
         let on = (!on.is_empty()).then_some(on);
-        let patch =
-            DeploymentPatch { on, from, max_attempts, backoff, order, dlq, ..Default::default() };
+        let patch = DeploymentPatch {
+            on,
+            from,
+            max_attempts,
+            backoff,
+            order,
+            dlq,
+            selection,
+            ..Default::default()
+        };
         DeployRequest::queue(queue, lease, patch)
     }
 }

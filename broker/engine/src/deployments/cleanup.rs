@@ -66,6 +66,12 @@ impl Deployments {
                 "leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"
             ));
         }
+        let selection = settings.selection();
+        if !selection.selects_all() && selection != active.settings.selection() {
+            losses.push(format!(
+                "replace the selection of {name}, and drop the waiting records that the new one does not match"
+            ));
+        }
         if losses.is_empty() {
             return Ok(());
         }

@@ -59,7 +59,7 @@ impl Deployments {
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let order = version.settings.delivery().map(|delivery| delivery.order);
-        let filter = version.settings.webhook().and_then(|webhook| webhook.filter.as_ref());
+        let filter = version.settings.selection().filter;
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
@@ -89,7 +89,7 @@ impl Deployments {
                 removed_ts: cursor.record.removed_ts.filter(is_recent),
                 waiting: status.waiting.or_else(|| match (lost, cursor.first_failed()) {
                     (Some(lost), _) => Some(lost_reason(name, lost)),
-                    _ if let Some(filter) = filter.filter(|_| lag > 0)
+                    _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
                         && let Err(error) = self.supervisor.filter_of(filter, topic) =>
                     {
                         Some(error.to_string())

@@ -8,7 +8,6 @@ use logmill_wire::{CreateWebhook, DeployRequest, WebhookSecret};
 
 use crate::deployments::Deployments;
 use crate::limits::WEBHOOK_KEY_MS;
-use crate::matching::Expression;
 use crate::outbox::signature::new_secret;
 use crate::outbox::webhook::purpose;
 use crate::{Error, Principal};
@@ -16,8 +15,8 @@ use crate::{Error, Principal};
 /// Maximum number of secrets that sign a request.
 const WEBHOOK_KEYS_MAX: usize = 16;
 
-/// Rejects a change that leaves a filter on only the topics `on`, if a webhook needs it on another one.
-/// The error does not name the webhook, which the caller may not be allowed to see.
+/// Rejects a change that leaves a filter on only the topics `on`, if a queue or webhook needs it on
+/// another one. The error does not name that deployment, which the caller may not be allowed to see.
 pub(super) fn check_filter_users(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -30,12 +29,12 @@ pub(super) fn check_filter_users(
     let needed = catalog
         .deployments()
         .filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings))
-        .filter(|other| other.webhook().is_some_and(|hook| hook.filter.as_ref() == Some(name)))
-        .flat_map(|webhook| &webhook.on)
-        .find(|topic| filter.on.contains(topic) && !on.contains(topic));
+        .filter(|other| other.selection().filter.as_ref() == Some(name))
+        .flat_map(|user| user.on.iter().map(move |topic| (user.world(), topic)))
+        .find(|(_, topic)| filter.on.contains(topic) && !on.contains(topic));
     match needed {
-        Some(topic) => Err(Error::DeploymentRejected(format!(
-            "a webhook uses filter {name} on topic {topic}; delete the webhook first"
+        Some((world, topic)) => Err(Error::DeploymentRejected(format!(
+            "a {world} uses filter {name} on topic {topic}; delete the {world} first"
         ))),
         None => Ok(()),
     }
@@ -59,12 +58,6 @@ impl Deployments {
         let rejected =
             |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
         self.supervisor.lane_services().outbox.check_url(&url, allow_private).map_err(rejected)?;
-        if let Some(filter) = &filter {
-            on.iter().try_for_each(|topic| self.supervisor.filter_of(filter, topic).map(drop))?;
-        }
-        if let Some(expression) = &expression {
-            Expression::new(expression)?;
-        }
         let (secret, key) = self.new_key(&name)?;
         let settings = WebhookSettings { url, keys: vec![key], filter, expression, allow_private };
         let CreateWebhook { from, max_attempts, backoff, order, .. } = request;

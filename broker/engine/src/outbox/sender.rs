@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use super::gate::Gate;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
-use super::selection::{Selection, Skipped};
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox, SetupError};
 use crate::egress::access::Rejected;
@@ -60,8 +59,6 @@ pub(crate) struct SenderLane {
     /// Notified when a drained lane has records again.
     pub(crate) available: watch::Sender<()>,
     pub(crate) status: SharedStatus,
-    /// None: all records are sent.
-    pub(crate) selection: Option<Selection>,
 }
 
 /// The permits held by an in-flight record.
@@ -127,18 +124,14 @@ impl Sender {
                 }
                 continue;
             }
-            let selected = match &lane.selection {
-                Some(selection) => selection.select(leased.records).await,
-                None => leased.records.into_iter().map(|record| (record, None)).collect(),
-            };
-            for (record, skipped) in selected {
+            for record in leased.records {
                 let kib = record.record.value.as_ref().map_or(0, |value| value.len() / 1024);
                 let kib = kib.min(memory.num_permits());
                 let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
                 let Some(((_number, _memory), _quota)) = slot else { return };
                 let slot = Slot { _number, _memory, _quota };
                 let lease = leased.id;
-                let work = Arc::clone(self).handle(lane.keys, lease, record, skipped);
+                let work = Arc::clone(self).handle(lane.keys, lease, record);
                 let report = report.clone();
                 // Fails only if the sender has exited.
                 sends.spawn(async move { drop(report.send((work.await, slot)).await) });
@@ -168,30 +161,22 @@ impl Sender {
         }
     }
 
-    /// Sends a record, unless the selection has skipped it.
+    /// Sends a record, and returns the result for its lane.
     async fn handle(
         self: Arc<Self>,
         keys: KeyScope,
         lease: u64,
         record: QueuedRecord,
-        skipped: Option<Skipped>,
     ) -> SettledRecord {
         let offset = record.offset;
-        let mut settled = match skipped {
-            Some((result, detail)) => SettledRecord::new(result, detail),
-            None => {
-                let id = keys.key(&self.key, &record);
-                let sent = self.send(&id, &record).await;
-                sent.unwrap_or_else(|(reason, detail)| {
-                    // A retry would fail the same way.
-                    let detail = format!("{reason}: {detail}");
-                    let reason = FailureReason::Rejected;
-                    let result =
-                        AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
-                    SettledRecord::new(result, detail)
-                })
-            }
-        };
+        let id = keys.key(&self.key, &record);
+        let mut settled = self.send(&id, &record).await.unwrap_or_else(|(reason, detail)| {
+            // A retry would fail the same way.
+            let detail = format!("{reason}: {detail}");
+            let reason = FailureReason::Rejected;
+            let result = AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
+            SettledRecord::new(result, detail)
+        });
         (settled.lease, settled.offset) = (lease, offset);
         settled
     }

@@ -18,6 +18,8 @@ use tokio::time::Instant;
 use super::commits::Replies;
 use super::expired::ExpiryIndex;
 use super::records::DecodedBatch;
+use super::selected::Selector;
+use super::selection::Selection;
 use super::{LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
@@ -30,6 +32,8 @@ use crate::modules::outputs::BatchAccumulator;
 pub(crate) struct QueueLane {
     pub(super) driver: LaneDriver<Replies>,
     pub(super) leasing: Leasing,
+    /// None: all records are delivered.
+    pub(super) selector: Option<Selector>,
     /// The batch of the next new record, and the last one that an older record was read from.
     pub(super) new_batch: Option<DecodedBatch>,
     pub(super) old_batch: Option<DecodedBatch>,
@@ -50,7 +54,7 @@ pub(crate) struct QueueLane {
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
     /// No record is leased before this time, after a broker-side error.
-    paused_until: Option<Instant>,
+    pub(super) paused_until: Option<Instant>,
     /// Whether that error was corruption. It stays in the status until a poll succeeds.
     is_corrupt: bool,
     requests: mpsc::Receiver<QueueRequest>,
@@ -66,6 +70,7 @@ impl QueueLane {
     pub(crate) fn new(
         mut driver: LaneDriver<Replies>,
         leasing: Leasing,
+        selection: Option<Selection>,
         requests: mpsc::Receiver<QueueRequest>,
     ) -> Self {
         if leasing.holder == LeaseHolder::Sender {
@@ -74,6 +79,7 @@ impl QueueLane {
         Self {
             driver,
             leasing,
+            selector: selection.map(Selector::from),
             new_batch: None,
             old_batch: None,
             decisions: None,
@@ -111,6 +117,7 @@ impl QueueLane {
     }
 
     async fn handle_event(&mut self) -> ControlFlow<()> {
+        self.drop_unselected().await;
         self.commit().await?;
         self.sweep().await?;
         self.announce();
@@ -150,6 +157,7 @@ impl QueueLane {
                 QueueRequest::Receive(wanted) => {
                     let leased = self.receive(&wanted).await;
                     let leased = self.without_expired(leased).await;
+                    let leased = self.without_unselected(leased).await;
                     self.is_awaited |= leased.records.is_empty();
                     done += 1 + leased.records.len();
                     match self.leasing.holder {
@@ -336,7 +344,8 @@ impl QueueLane {
         let sweep = self.next_sweep().filter(|_| has_backlog);
         let timer = [due, delay, sweep].into_iter().flatten().min();
         // The first record of a backlog starts the sweeps.
-        let wants_records = !has_backlog || (self.can_deliver() && delay.is_none());
+        let wants_records =
+            !has_backlog || (self.can_deliver() && delay.is_none()) || self.can_drop();
         let may_commit = self.driver.commits.has_room();
         let request = async {
             if may_commit && let Some(request) = self.requests.recv().await {

@@ -31,11 +31,34 @@ impl DecodedBatch {
     fn first_from(&self, offset: Offset) -> Option<&(Offset, Record)> {
         self.records.get(self.records.partition_point(|(at, _)| *at < offset))
     }
+
+    /// One of its records, before its first attempt.
+    fn new_record(&self, offset: Offset, record: &Record) -> QueuedRecord {
+        let Envelope { append_ts, hops, .. } = self.envelope;
+        QueuedRecord {
+            offset,
+            append_ts,
+            attempt: 1,
+            first_failed_ts: None,
+            edited_ts: None,
+            hops,
+            record: record.clone(),
+        }
+    }
 }
 
 impl QueueLane {
-    /// Returns the next undelivered record, or `None` at the end of the source.
-    pub(super) async fn new_record(&mut self) -> Result<Option<QueuedRecord>, Error> {
+    /// Returns up to `max` new records from the batch of the next one, without reading.
+    pub(super) fn upcoming(&self, max: usize) -> Vec<QueuedRecord> {
+        let next = self.driver.delivery.cursor().next;
+        let Some(batch) = &self.new_batch else { return Vec::new() };
+        let first = batch.records.partition_point(|(at, _)| *at < next);
+        let records = batch.records[first..].iter().take(max);
+        records.map(|(offset, record)| batch.new_record(*offset, record)).collect()
+    }
+
+    /// Returns the record at the cursor, selected or not, or `None` at the end of the source.
+    pub(super) async fn record_at_cursor(&mut self) -> Result<Option<QueuedRecord>, Error> {
         loop {
             let next = self.driver.delivery.cursor().next;
             let position = self.driver.source.position(next);
@@ -45,16 +68,7 @@ impl QueueLane {
                 .filter(|batch| covers(batch.partition, &batch.envelope, position))
             {
                 if let Some((offset, record)) = batch.first_from(next) {
-                    let Envelope { append_ts, hops, .. } = batch.envelope;
-                    return Ok(Some(QueuedRecord {
-                        offset: *offset,
-                        append_ts,
-                        attempt: 1,
-                        first_failed_ts: None,
-                        edited_ts: None,
-                        hops,
-                        record: record.clone(),
-                    }));
+                    return Ok(Some(batch.new_record(*offset, record)));
                 }
                 // Compaction has removed its last records.
                 self.driver.delivery.skip_to(batch.envelope.end_offset());

@@ -30,10 +30,10 @@ use crate::modules::handler::Guest;
 use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::request_key::KeyScope;
-use crate::outbox::selection::{FilterHost, Selection};
 use crate::outbox::sender::{Requests, Sender, SenderLane};
 use crate::outbox::webhook::Webhook;
 use crate::queues::lane::QueueLane;
+use crate::queues::selection::{FilterHost, Selection};
 use crate::queues::{LeaseHolder, Leasing, Queue, QueueRequest};
 
 /// Starts the lanes of one deployment version. If it is dropped early, they stop.
@@ -100,7 +100,7 @@ impl<'a> Launcher<'a> {
     /// The reason it cannot run.
     pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
         match &self.version.settings.kind {
-            DeploymentKind::Queue { lease_ms, .. } => self.start_queue(*lease_ms),
+            DeploymentKind::Queue { lease_ms, .. } => self.start_queue(*lease_ms)?,
             DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
             DeploymentKind::Consumer(_)
             | DeploymentKind::Router { .. }
@@ -112,15 +112,17 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
-    fn start_queue(&mut self, lease_ms: u64) {
-        let Some(key) = self.record.lease_key else { return };
+    fn start_queue(&mut self, lease_ms: u64) -> Result<(), SetupError> {
+        let Some(key) = self.record.lease_key else { return Ok(()) };
         let leasing = self.leasing(LeaseHolder::Clients, lease_ms);
         let mut queue = Queue::new(key, leasing.available.clone(), self.supervisor.db.clock.now());
         for lane in self.plan_sources() {
-            let requests = self.start_leased(&lane, leasing.clone());
+            let selection = self.selection(&lane)?;
+            let requests = self.start_leased(&lane, leasing.clone(), selection);
             queue.lanes.extend(requests.map(|requests| (lane.id, requests)));
         }
         self.lanes.queue = Some(Arc::new(queue));
+        Ok(())
     }
 
     fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), SetupError> {
@@ -128,8 +130,7 @@ impl<'a> Launcher<'a> {
         let webhook = Webhook::new(&self.deployment.name, settings, outbox)?;
         let sender = self.sender(Requests::Webhook(webhook))?;
         for lane in self.plan_sources() {
-            let failures = &self.deployment.expression_failures;
-            let selection = Selection::new(self.filter_host(), settings, &lane.spec, failures)?;
+            let selection = self.selection(&lane)?;
             self.start_sending(&lane, &sender, selection);
         }
         Ok(())
@@ -169,11 +170,11 @@ impl<'a> Launcher<'a> {
     ) {
         let leasing = self.leasing(LeaseHolder::Sender, SEND_LEASE_MS);
         let available = leasing.available.clone();
-        let Some(requests) = self.start_leased(lane, leasing) else { return };
+        let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
         let upgrade_ts = self.record.upgrade.map(|upgrade| upgrade.time);
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts, upgrade_ts };
         let status = lane.status.clone();
-        let connection = SenderLane { keys, requests, available, status, selection };
+        let connection = SenderLane { keys, requests, available, status };
         self.spawn(&lane.span, Arc::clone(sender).run(connection, self.stop.child_token()));
     }
 
@@ -182,10 +183,11 @@ impl<'a> Launcher<'a> {
         &mut self,
         lane: &PlannedLane,
         leasing: Leasing,
+        selection: Option<Selection>,
     ) -> Option<mpsc::Sender<QueueRequest>> {
         let driver = self.driver(lane)?;
         let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
-        self.spawn(&lane.span, QueueLane::new(driver, leasing, requests).run());
+        self.spawn(&lane.span, QueueLane::new(driver, leasing, selection, requests).run());
         Some(request)
     }
 
@@ -245,6 +247,12 @@ impl<'a> Launcher<'a> {
         let key = self.record.lease_key.ok_or(SetupError::NoKey)?;
         let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
         Sender::new(outbox, self.supervisor.db.clock.clone(), key, requests).map(Arc::new)
+    }
+
+    fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {
+        let settings = self.version.settings.selection();
+        let failures = &self.deployment.expression_failures;
+        Ok(Selection::new(self.filter_host(), &settings, &lane.spec, failures)?)
     }
 
     fn filter_host(&self) -> FilterHost {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, Idempotency, ModuleLimits,
-    Order, OutputGrant, StartPosition, TopicName, Unrouted, World,
+    Order, OutputGrant, RecordSelection, StartPosition, TopicName, Unrouted, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -107,6 +107,9 @@ settings! {
     max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
     /// The dead-letter topic.
     dlq: TopicName, "--dlq" => self.spec.delivery_mut()?.dlq;
+    /// The records that a queue delivers. It replaces both the expression and the filter.
+    selection: RecordSelection, "`logmill queue create --where`"
+        => *self.spec.queue_selection_mut()?;
     /// The source of a record's idempotency key.
     idempotency: Idempotency, "--idempotency" => self.spec.consumer_mut()?.idempotency;
     /// How long an idempotency key stays claimed, in milliseconds.

@@ -6,7 +6,7 @@ use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     Backoff, DeploymentName, HttpGrants, Idempotency, Order, OutputGrant, RecordConditions,
-    StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -43,6 +43,8 @@ pub enum DeploymentKind {
         delivery: DeliverySpec,
         /// The default lease duration, in milliseconds.
         lease_ms: u64,
+        /// The records to deliver.
+        selection: RecordSelection,
     },
     /// Sends records to a URL.
     Webhook {
@@ -131,6 +133,7 @@ impl DeploymentSpec {
                     ..delivery
                 },
                 lease_ms: 30_000,
+                selection: RecordSelection::default(),
             },
             World::Webhook => DeploymentKind::Webhook {
                 delivery: DeliverySpec {
@@ -183,6 +186,25 @@ impl DeploymentSpec {
         let entry = self.config.iter().find(|(name, _)| name == Self::QUEUE_DELAY);
         let entry = entry.filter(|_| self.world() == World::Queue);
         entry.and_then(|(_, ms)| ms.parse().ok()).unwrap_or(0)
+    }
+
+    /// The records that a queue or webhook delivers. The other kinds select all.
+    pub fn selection(&self) -> RecordSelection {
+        if let DeploymentKind::Queue { selection, .. } = &self.kind {
+            return selection.clone();
+        }
+        self.webhook().map_or_else(RecordSelection::default, |target| RecordSelection {
+            expression: target.expression.clone(),
+            filter: target.filter.clone(),
+        })
+    }
+
+    pub(super) fn queue_selection_mut(&mut self) -> Option<&mut RecordSelection> {
+        if let DeploymentKind::Queue { selection, .. } = &mut self.kind {
+            Some(selection)
+        } else {
+            None
+        }
     }
 
     /// The delivery settings of a deployment that has lanes.

@@ -4,9 +4,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec, HttpGrants, Idempotency,
-    InapplicableSetting, Order, OutputGrant, RecordConditions, StartPosition, TopicName, Unrouted,
-    WebhookSettings, World,
+    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentName, DeploymentSpec,
+    HttpGrants, Idempotency, InapplicableSetting, Order, OutputGrant, RecordConditions,
+    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -34,6 +34,11 @@ pub(super) struct StoredSpec {
     http: HttpGrants,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     built_in: Option<BuiltIn>,
+    /// The selection of a queue. That of a webhook is in `built_in`.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    expression: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    filter: Option<DeploymentName>,
 }
 
 /// The settings of a deployment without a module, as they are stored and sent.
@@ -60,7 +65,9 @@ fn default_window_ms() -> u64 {
 }
 
 impl From<DeploymentSpec> for StoredSpec {
-    fn from(spec: DeploymentSpec) -> Self {
+    fn from(mut spec: DeploymentSpec) -> Self {
+        let RecordSelection { expression, filter } =
+            spec.queue_selection_mut().map(std::mem::take).unwrap_or_default();
         let unused = || DeliverySpec::new(spec.placeholder_dlq.clone());
         let DeliverySpec { from, max_attempts, backoff, order, max_parked, dlq } =
             spec.delivery().cloned().unwrap_or_else(unused);
@@ -86,6 +93,8 @@ impl From<DeploymentSpec> for StoredSpec {
                 | DeploymentKind::Router { .. }
                 | DeploymentKind::Filter => None,
             },
+            expression,
+            filter,
             on: spec.on,
             out: spec.out,
             config: spec.config,
@@ -111,7 +120,9 @@ impl TryFrom<StoredSpec> for DeploymentSpec {
             (World::Router, None) => DeploymentKind::Router { unrouted },
             (World::Filter, None) => DeploymentKind::Filter,
             (World::Queue, Some(BuiltIn::Queue { lease_ms })) => {
-                DeploymentKind::Queue { delivery, lease_ms }
+                let selection =
+                    RecordSelection { expression: stored.expression, filter: stored.filter };
+                DeploymentKind::Queue { delivery, lease_ms, selection }
             }
             (World::Webhook, Some(BuiltIn::Webhook(target))) => {
                 DeploymentKind::Webhook { delivery, target: *target }

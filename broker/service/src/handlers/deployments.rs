@@ -50,13 +50,16 @@ impl Handler for ops::ModuleDeploy {
         let mut patch = DeploymentPatch { config: None, built_in: None, ..patch.clone() };
         let secrets =
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
+        let selection = patch.selection.take().map_or(Value::Null, |selection| {
+            json!({"filter": selection.filter, "where": selection.expression.is_some()})
+        });
         let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
         let flags =
             json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
         let module = json!({"world": world, "digest": digest});
         let config = json!({"config": config.then_some(true)});
-        parameters([module, flags, grants, built_in, config, json!(patch)])
+        parameters([module, flags, grants, built_in, selection, config, json!(patch)])
     }
 
     fn resolved_detail(deployed: &Self::Response) -> Option<String> {

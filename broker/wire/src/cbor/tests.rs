@@ -57,6 +57,7 @@ fn deploy_request() -> DeployRequest {
             allow_http: Some(vec!["a.com".into()]),
             allow_private: Some(true),
             secrets: Some(vec![("token".into(), "env:TOKEN".into())]),
+            selection: None,
             built_in: None,
             memory_bytes: None,
             deadline_ms: Some(u64::MAX),

@@ -213,6 +213,7 @@ impl From<DeployTable> for DeploymentPatch {
             memory_bytes: table.memory,
             deadline_ms: table.deadline,
             max_state_bytes: table.max_state,
+            selection: None,
             built_in: None,
         }
     }

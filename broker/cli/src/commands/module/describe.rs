@@ -90,12 +90,12 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         DeploymentKind::Binding { conditions, .. } => {
             all.push(("copies", binding::format(conditions)))
         }
-        DeploymentKind::Webhook { target, .. } => {
-            let filter = target.filter.as_ref().map(ToString::to_string).unwrap_or_default();
-            all.extend([("url", target.url.clone()), ("filter", filter)]);
-        }
+        DeploymentKind::Webhook { target, .. } => all.push(("url", target.url.clone())),
         DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
+    let selection = settings.selection();
+    all.extend(selection.expression.map(|expression| ("where", expression)));
+    all.extend(selection.filter.map(|filter| ("filter", filter.to_string())));
     if deployment.world.has_module() {
         all.push(("memory", format_bytes(deployment.limits.memory_bytes)));
         all.push(("deadline", format!("{} ms", deployment.limits.deadline_ms)));

@@ -163,6 +163,7 @@ impl Flags {
             memory_bytes: flags.memory,
             deadline_ms: flags.deadline,
             max_state_bytes: flags.max_state,
+            selection: None,
             built_in: None,
         })
     }

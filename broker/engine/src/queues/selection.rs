@@ -1,15 +1,18 @@
-//! Selects the records that a webhook sends: with an expression, then with a filter module.
+//! Selects the records that a queue or webhook delivers: with an expression, then with a filter module.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use logmill_model::{
-    DeploymentName, FailureReason, Message, RecordBatch, Timestamp, TopicName, WebhookSettings,
+    DeploymentName, FailureReason, Message, Offset, RecordBatch, RecordSelection, Timestamp,
+    TopicName,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::AttemptResult;
 use parking_lot::Mutex;
 
+use super::QueuedRecord;
 use crate::Error;
 use crate::lanes::spec::LaneSpec;
 use crate::limits::FILTER_TIME_MAX;
@@ -17,10 +20,11 @@ use crate::matching::{Expression, FailureCounter, InvalidExpression, MatchInput,
 use crate::modules::active_version::ActiveVersion;
 use crate::modules::filter::Filter;
 use crate::modules::pool::Pool;
-use crate::queues::QueuedRecord;
 
 /// Retry delay while the filter is unavailable, in milliseconds.
 const NO_FILTER_MS: u64 = 1000;
+/// Maximum number of records that are evaluated together.
+pub(super) const WINDOW_RECORDS: usize = 256;
 
 /// The parts of the engine that a selection runs on.
 pub(crate) struct FilterHost {
@@ -33,7 +37,7 @@ pub(crate) struct FilterHost {
 type FindFilter =
     Box<dyn Fn(&DeploymentName, &TopicName) -> Result<Arc<ActiveVersion>, Error> + Send + Sync>;
 
-/// Selects a webhook's records on one partition.
+/// Selects a deployment's records on one partition.
 pub(crate) struct Selection {
     host: FilterHost,
     expression: Option<Arc<Expression>>,
@@ -43,18 +47,22 @@ pub(crate) struct Selection {
     partition: u32,
     /// None before its first call.
     filter: Arc<Mutex<Option<Filter>>>,
+    /// The results for records that the lane has not reached or leased yet.
+    results: BTreeMap<Offset, Option<Skipped>>,
+    /// The version of the filter that they came from.
+    version: Weak<ActiveVersion>,
 }
 
-/// The result and detail for a record that is not sent.
+/// The result and detail for a record that is not delivered.
 pub(super) type Skipped = (AttemptResult, String);
 
-/// A record with the reason to skip it, or `None` if it is to be sent.
+/// A record with the reason to skip it, or `None` if it is to be delivered.
 type Selected = (QueuedRecord, Option<Skipped>);
 
 impl Selection {
     pub(crate) fn new(
         host: FilterHost,
-        WebhookSettings { expression, filter, .. }: &WebhookSettings,
+        RecordSelection { expression, filter }: &RecordSelection,
         LaneSpec { topic, partition, .. }: &LaneSpec,
         failures: &Arc<FailureCounter>,
     ) -> Result<Option<Self>, InvalidExpression> {
@@ -66,26 +74,57 @@ impl Selection {
             topic: topic.clone(),
             partition: *partition,
             filter: Arc::default(),
+            results: BTreeMap::new(),
+            version: Weak::new(),
         }))
     }
 
-    pub(super) async fn select(&self, records: Vec<QueuedRecord>) -> Vec<Selected> {
+    /// Discards the results if another version of the filter has become active.
+    pub(super) fn follow_filter(&mut self) {
+        let Some(name) = &self.name else { return };
+        let active = (self.host.find_filter)(name, &self.topic);
+        let version = active.as_ref().map(Arc::downgrade).unwrap_or_default();
+        if !version.ptr_eq(&self.version) {
+            self.version = version;
+            self.results.clear();
+        }
+    }
+
+    /// The result for a record; `None` if it has not been evaluated.
+    pub(super) fn result(&self, offset: Offset) -> Option<&Option<Skipped>> {
+        self.results.get(&offset)
+    }
+
+    /// Removes a result, so that the record is evaluated again before another attempt.
+    pub(super) fn take_result(&mut self, offset: Offset) -> Option<Option<Skipped>> {
+        self.results.remove(&offset)
+    }
+
+    /// Evaluates the first record that has no result, and as many others as time allows.
+    pub(super) async fn evaluate(&mut self, mut records: Vec<QueuedRecord>) {
+        // The results of records that were parked meanwhile are not taken soon.
+        while self.results.len() > WINDOW_RECORDS {
+            self.results.pop_first();
+        }
+        records.retain(|record| !self.results.contains_key(&record.offset));
+        let selected = self.select(records).await;
+        self.results.extend(selected.into_iter().map(|(record, skipped)| (record.offset, skipped)));
+    }
+
+    async fn select(&self, records: Vec<QueuedRecord>) -> Vec<Selected> {
         let compared = self.apply_expression(records).await;
         let Some(name) = &self.name else { return compared };
         let (matching, mut selected): (Vec<_>, Vec<_>) =
             compared.into_iter().partition(|(_, skipped)| skipped.is_none());
-        let mut rest: Vec<_> = matching.into_iter().map(|(record, _)| record).collect();
-        while !rest.is_empty() {
-            match (self.host.find_filter)(name, &self.topic) {
-                Ok(active) => {
-                    let (done, later) = self.apply_filter(name, active, rest).await;
-                    selected.extend(done);
-                    rest = later;
-                }
-                Err(error) => {
-                    let skipped = postponed(self.host.clock.now(), error.to_string());
-                    selected.extend(rest.drain(..).map(|record| (record, Some(skipped.clone()))));
-                }
+        let matching: Vec<_> = matching.into_iter().map(|(record, _)| record).collect();
+        if matching.is_empty() {
+            return selected;
+        }
+        match (self.host.find_filter)(name, &self.topic) {
+            Ok(active) => selected.extend(self.apply_filter(name, active, matching).await),
+            Err(error) => {
+                let skipped = postponed(self.host.clock.now(), error.to_string());
+                selected.extend(matching.into_iter().map(|record| (record, Some(skipped.clone()))));
             }
         }
         selected
@@ -109,13 +148,13 @@ impl Selection {
         self.host.pool.run(None, compare).await.unwrap_or_default()
     }
 
-    /// Filters records for a bounded time, and also returns the rest.
+    /// Filters records for a bounded time, and omits the rest.
     async fn apply_filter(
         &self,
         name: &DeploymentName,
         active: Arc<ActiveVersion>,
         records: Vec<QueuedRecord>,
-    ) -> (Vec<Selected>, Vec<QueuedRecord>) {
+    ) -> Vec<Selected> {
         let name = name.clone();
         let now = self.host.clock.now();
         let filter = Arc::clone(&self.filter);
@@ -130,15 +169,14 @@ impl Selection {
             filter.follow(active);
             let started = Instant::now();
             let mut done = Vec::new();
-            let mut records = records.into_iter();
-            for record in records.by_ref() {
+            for record in records {
                 let skipped = decide(filter, &topic, partition, &record, now);
                 done.push((record, skipped));
                 if started.elapsed() > FILTER_TIME_MAX {
                     break;
                 }
             }
-            (done, records.collect())
+            done
         };
         // Fails only during shutdown.
         self.host.pool.run(payer, job).await.unwrap_or_default()
@@ -192,6 +230,6 @@ fn decide(
 }
 
 /// Postpones a record while the filter is unavailable.
-fn postponed(now: Timestamp, why: String) -> Skipped {
+pub(super) fn postponed(now: Timestamp, why: String) -> Skipped {
     (AttemptResult::Postponed { at: now, after_ms: NO_FILTER_MS }, why)
 }
