@@ -2,7 +2,7 @@
 
 use logmill_engine::clock;
 use logmill_model::{Timestamp, World};
-use logmill_tests::{Broker, guest, sqs, until};
+use logmill_tests::{Broker, HttpResponse, guest, http, sqs, until};
 use logmill_wire::ops::{LeaseFilter, QueuePending};
 use serde_json::{Value, json};
 
@@ -157,4 +157,58 @@ async fn a_filter_module_selects_the_records_of_a_queue_and_cannot_be_deleted() 
     let leased = lines(&broker, "queue receive mails --max 10 --wait 20s").await;
     assert_eq!(column(&leased, "/value"), json!(["2 keep"]));
     broker.run("module delete f --yes").await.rejected(1, "a queue uses filter f");
+}
+
+async fn post(broker: &Broker, path: &str, body: &str) -> HttpResponse {
+    let bearer = format!("Bearer {}", broker.token());
+    let request = format!("POST /queues/{path}");
+    http(broker, &request, &[("authorization", &bearer)], body.as_bytes()).await
+}
+
+#[tokio::test]
+async fn records_are_received_and_settled_over_http() {
+    let broker = start(&["a", "b", "c"]).await;
+    let leased: Vec<Value> = post(&broker, "mails/receive?max=3&worker=curl", "").await.json(200);
+    assert_eq!(column(&leased, "/value"), json!(["a", "b", "c"]));
+    assert_eq!(lines(&broker, "queue pending mails --worker curl").await.len(), 3);
+    for (index, action, status) in [
+        (0, "extend?lease=2h", 200),
+        (0, "ack", 200),
+        (0, "ack", 409),
+        (1, "retry?after=1h&reason=busy", 200),
+        (2, "reject?reason=no+address", 200),
+    ] {
+        let id = leased[index]["lease"]["id"].as_str().unwrap();
+        let response = post(&broker, &format!("mails/leases/{id}/{action}"), "").await;
+        assert_eq!(response.status, status, "{action}: {response:?}");
+    }
+    assert!(broker.run("dlq show mails -o json").await.ok().stdout.contains("no address"));
+    let none = post(&broker, "mails/receive", "").await;
+    assert_eq!((none.status, none.body.as_str()), (200, ""), "the retry is delayed");
+
+    let (waited, _) =
+        tokio::join!(post(&broker, "mails/receive?wait=20s", ""), broker.produce("jobs", &["d"]));
+    assert_eq!(column(&waited.json::<Value>(200), "/value"), json!(["d"]));
+    let pending = lines(&broker, "queue pending mails").await;
+    assert!(pending[0]["worker"].as_str().unwrap().starts_with("http://127.0.0.1:"));
+}
+
+#[tokio::test]
+async fn invalid_queue_requests_over_http_are_rejected() {
+    let broker = start(&["a"]).await;
+    let lease = format!("mails/leases/{}", "A".repeat(75));
+    for (path, status, text) in [
+        ("mails/receive?max=101", 400, "between 1 and 100"),
+        ("mails/receive?wait=1m", 400, "at most 30s"),
+        ("mails/receive?worker=", 400, "a worker name"),
+        ("mails/receive?group=g", 400, "unknown parameter"),
+        ("missing/receive", 404, "missing"),
+        (format!("{lease}/ack?after=1s").as_str(), 400, "unknown parameter"),
+        (format!("{lease}/extend").as_str(), 400, "requires a duration"),
+        (format!("{lease}/nack").as_str(), 404, "unknown action"),
+    ] {
+        post(&broker, path, "").await.rejected(status, text);
+    }
+    post(&broker, "mails/receive", "max=2").await.rejected(400, "takes no body");
+    assert!(lines(&broker, "queue pending mails").await.is_empty());
 }

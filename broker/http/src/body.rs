@@ -1,4 +1,4 @@
-//! Reads request bodies, enforcing size, time and memory limits.
+//! Reads request bodies, enforcing size, time and memory limits, and charges response bodies.
 
 use std::future::poll_fn;
 
@@ -109,6 +109,22 @@ impl Blocks {
             block.extend_from_slice(chunk);
             self.0.push(block);
         }
+    }
+}
+
+/// Returns a response body that holds its memory permit until it has been sent.
+pub(crate) fn charged(bytes: Vec<u8>, memory: MemoryPermit) -> Bytes {
+    Bytes::from_owner(ChargedBody { bytes, _memory: memory })
+}
+
+struct ChargedBody {
+    bytes: Vec<u8>,
+    _memory: MemoryPermit,
+}
+
+impl AsRef<[u8]> for ChargedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::http::Uri;
 use axum::http::header::{AUTHORIZATION, HeaderMap};
-use logmill_model::TopicName;
+use logmill_model::{DeploymentName, TopicName};
 use logmill_service::{BrokerView, Caller, ErrorCode, Fault, Owner, Peer, Shard};
 use logmill_wire::Protocol;
 
@@ -101,6 +101,14 @@ impl Visitor {
                 &owner,
                 &topic.map_or_else(|| "the log".to_owned(), |topic| format!("topic {topic}")),
             )),
+        }
+    }
+
+    /// Redirects if another broker owns the queue.
+    pub(crate) async fn locate_queue(&self, name: &DeploymentName) -> Result<(), Failure> {
+        match self.peer.service.locate_queue(name).await? {
+            Owner::Here(_) => Ok(()),
+            Owner::Elsewhere(owner) => Err(self.redirect_to(&owner, &format!("queue {name}"))),
         }
     }
 

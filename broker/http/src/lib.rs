@@ -6,6 +6,7 @@
 //! | connections and their limits | `connections.rs`, `write_timeout.rs` |
 //! | health, readiness, metrics | `monitor.rs` |
 //! | producing and reading records | `records.rs` |
+//! | receiving and settling the records of queues | `queues.rs` |
 //! | web console | `console.rs` |
 //! | webhook signatures | `signature.rs` |
 //! | Amazon SQS API | `sqs.rs` |
@@ -32,6 +33,7 @@ mod failure;
 mod guard;
 mod limits;
 mod monitor;
+mod queues;
 mod records;
 mod signature;
 mod sqs;
@@ -166,7 +168,10 @@ impl HttpServer {
 
 /// Returns all non-public routes.
 fn guarded(endpoint: &Arc<Endpoint>) -> Router {
-    let all = records::routes().merge(sqs::routes()).merge(console::routes(endpoint));
+    let all = records::routes()
+        .merge(queues::routes())
+        .merge(sqs::routes())
+        .merge(console::routes(endpoint));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 

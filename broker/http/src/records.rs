@@ -36,7 +36,7 @@ fn parse_topic(path: &str) -> Result<TopicName, Failure> {
 type Parameter<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// The parameters of a query. They must be UTF-8, and only `header` may repeat.
-fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
+pub(super) fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
     let query = query.unwrap_or_default();
     percent_decode_str(query).decode_utf8().map_err(|_| {
         Failure::bad("the query must be UTF-8; send binary keys and headers as NDJSON")
@@ -49,6 +49,6 @@ fn parameters(query: Option<&str>) -> Result<Vec<Parameter<'_>>, Failure> {
     }
 }
 
-fn number<T: std::str::FromStr>(name: &str, value: &str) -> Result<T, Failure> {
+pub(super) fn number<T: std::str::FromStr>(name: &str, value: &str) -> Result<T, Failure> {
     value.parse().map_err(|_| Failure::bad(format!("invalid {name} {value:?}; use a number")))
 }

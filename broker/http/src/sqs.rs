@@ -9,11 +9,11 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
-use logmill_service::{Fault, MemoryPermit, Owner, random_token};
+use logmill_service::{Fault, Owner, random_token};
 use logmill_sqs::{Api, Client, Error, Kind, Signature};
 use logmill_wire::Protocol;
 
-use super::body::{receive, receive_signed};
+use super::body::{charged, receive, receive_signed};
 use super::client::Visitor;
 use super::guard::FORWARDED_HOST;
 use crate::limits;
@@ -48,7 +48,7 @@ async fn serve(
     let operation = operation.to_owned();
     let result = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
     let mut response = match result {
-        Ok(body) => (StatusCode::OK, Bytes::from_owner(body)).into_response(),
+        Ok(body) => (StatusCode::OK, body).into_response(),
         Err(SqsFailure::Error(error)) => error_response(&error),
         Err(SqsFailure::Response(response)) => return *response,
     };
@@ -87,24 +87,12 @@ impl From<super::Failure> for SqsFailure {
     }
 }
 
-/// A response body that holds its memory permit until it has been sent.
-struct ChargedBody {
-    json: Vec<u8>,
-    _memory: MemoryPermit,
-}
-
-impl AsRef<[u8]> for ChargedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
-}
-
 async fn handle(
     api: &Api,
     visitor: &Visitor,
     operation: &str,
     request: Request,
-) -> Result<ChargedBody, SqsFailure> {
+) -> Result<Bytes, SqsFailure> {
     let Owner::Here(shard) = visitor.peer.service.locate(None).await? else {
         return Err(Error::new(Kind::Unavailable, "this broker owns no shard; try again").into());
     };
@@ -131,7 +119,7 @@ async fn handle(
     let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
-    Ok(ChargedBody { json, _memory: memory })
+    Ok(charged(json, memory))
 }
 
 /// Returns the URL at which the client reaches this API.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use logmill_engine::{BrokerView, Cluster, Engine, Error, Unavailable};
-use logmill_model::{DiskLevel, ShardId, TopicName};
+use logmill_model::{DeploymentName, DiskLevel, ShardId, TopicName};
 use logmill_wire::{BrokerDescription, ClusterDescription, ErrorCode, Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -129,11 +129,29 @@ impl Service {
         if let Some(shard) = topic.and_then(|topic| self.shard_of(topic)) {
             return Ok(Owner::Here(shard));
         }
+        self.locate_missing(topic.cloned().map(Error::UnknownTopic)).await
+    }
+
+    /// Like [`locate`](Self::locate), for a queue.
+    ///
+    /// # Errors
+    /// Not owner, shutting down.
+    pub async fn locate_queue(&self, name: &DeploymentName) -> Result<Owner> {
+        let has_queue = |shard: &&Arc<Shard>| shard.engine.queues().settings(name).is_ok();
+        let local = self.shards.borrow().values().find(has_queue).cloned();
+        match local {
+            Some(shard) => Ok(Owner::Here(shard)),
+            None => self.locate_missing(Some(Error::UnknownDeployment(name.clone()))).await,
+        }
+    }
+
+    /// Finds the owner of a name that no local shard has, or any owner for None.
+    async fn locate_missing(&self, unknown: Option<Error>) -> Result<Owner> {
         let unowned =
             || Fault::new(ErrorCode::NotOwner, "no broker currently owns the log; try again");
         let owner = self.owner(self.first_shard()).await.ok_or_else(unowned)?;
         let Owner::Here(local) = &owner else { return Ok(owner) };
-        match topic.map(|topic| local.engine.redirect(Error::UnknownTopic(topic.clone()))) {
+        match unknown.map(|unknown| local.engine.redirect(unknown)) {
             _ if local.is_stopping() => Err(Fault::shutting_down()),
             Some(Error::OtherShard { shard, .. }) => self.owner(shard).await.ok_or_else(unowned),
             // The topic may be created on demand.

@@ -15,6 +15,13 @@ pub(super) fn rows() -> Vec<Row> {
         row("GET /topics/acme.in/records", "", "fetch").shows("acme-payload"),
         row(post, "new none", "produce"),
         row(&delayed, "new none", "schedule.create").denied_as("produce"),
+        row("POST /queues/acme.jobs/receive?lease=1h", "", "queue.poll")
+            .denied_as("queue.open")
+            .shows("acme-payload"),
+        // A lease that the queue never issued.
+        row(&format!("POST /queues/acme.jobs/leases/{}/ack", "A".repeat(75)), "", "queue.poll")
+            .denied_as("queue.open")
+            .statuses(|statuses| statuses.allowed = "409 bad request"),
         row("GET /healthz", "", "").access(Public),
         row("GET /readyz", "", "").access(Public),
         row("GET /metrics", "", "").access(Monitor).denied_as("metrics").shows("globex.worker"),

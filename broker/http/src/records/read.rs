@@ -10,14 +10,14 @@ use axum::extract::{Path, RawQuery};
 use axum::http::HeaderName;
 use axum::http::header::{CONTENT_TYPE, HeaderMap};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
 use logmill_model::{Offset, Record, Right, StartPosition, parse_duration};
-use logmill_service::{MemoryPermit, Permission, Scan};
+use logmill_service::{Permission, Scan};
 use logmill_wire::{ErrorCode, Fault, RecordJson};
 use tokio::time::{Instant, timeout_at};
 
 use super::{number, parameters, parse_topic};
 use crate::Failure;
+use crate::body::charged;
 use crate::client::Visitor;
 use crate::limits::{HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
 
@@ -120,20 +120,7 @@ pub(super) async fn read(
         (NEXT, offset(scan.next)),
         (END, offset(scan.end)),
     ];
-    // The memory is released once the body has been sent.
-    let body = ChargedBody { text, _memory: memory };
-    Ok((headers, Bytes::from_owner(body)).into_response())
-}
-
-struct ChargedBody {
-    text: Vec<u8>,
-    _memory: MemoryPermit,
-}
-
-impl AsRef<[u8]> for ChargedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.text
-    }
+    Ok((headers, charged(text, memory)).into_response())
 }
 
 #[cfg(test)]

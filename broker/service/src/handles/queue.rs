@@ -17,6 +17,8 @@ pub struct Queue {
     pub name: DeploymentName,
     /// Its settings when it was opened.
     pub settings: DeploymentSpec,
+    /// The name under which it leases records; None uses the caller's address.
+    pub worker: Option<String>,
 }
 
 /// The size of a queue.
@@ -43,7 +45,7 @@ impl Caller {
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| cx.fault(error))
         })?;
-        Ok(Queue { cx, name, settings })
+        Ok(Queue { cx, name, settings, worker: None })
     }
 
     /// The local queues on which it has any right, by name.
@@ -56,7 +58,12 @@ impl Caller {
                 .list()
                 .into_iter()
                 .filter(|(name, _)| any_right(&cx, name).is_some());
-            queues.extend(visible.map(|(name, settings)| Queue { cx: cx.clone(), name, settings }));
+            queues.extend(visible.map(|(name, settings)| Queue {
+                cx: cx.clone(),
+                name,
+                settings,
+                worker: None,
+            }));
         }
         queues.sort_by(|a, b| a.name.cmp(&b.name));
         metrics::request("queue.ls", self.peer().protocol, "ok");
@@ -95,6 +102,7 @@ impl Queue {
         let cx = self.consumer()?;
         // Leases nothing while the response would not fit. A long poll holds no memory.
         cx.caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+        let request = QueuePoll { worker: self.worker.clone(), ..request };
         cx.confirmed(cx.interruptible(Box::pin(poll(&cx, request))).await?).await
     }
 

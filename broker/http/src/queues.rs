@@ -1,0 +1,192 @@
+//! Workers over HTTP: `POST /queues/Q/receive` leases records, with optional long polling, and
+//! `POST /queues/Q/leases/ID/ACTION` settles one.
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Path, RawQuery};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, HeaderMap};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use axum::{Extension, Json, Router};
+use logmill_model::{DeploymentName, Right, parse_duration};
+use logmill_service::{Permission, Polled, Queue};
+use logmill_wire::{Disposition, ErrorCode, Fault, LeaseId, QueuePoll, RecordJson, SettleOutcome};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::Failure;
+use crate::body::charged;
+use crate::client::Visitor;
+use crate::records::{number, parameters};
+
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/queues/{queue}/receive", post(receive))
+        .route("/queues/{queue}/leases/{lease}/{action}", post(settle))
+}
+
+/// The query parameters of a receive.
+#[derive(Debug)]
+struct ReceiveQuery {
+    max: u32,
+    wait_ms: u64,
+    lease_ms: Option<u64>,
+    worker: Option<String>,
+}
+
+impl ReceiveQuery {
+    fn parse(query: Option<&str>) -> Result<Self, Failure> {
+        let mut parsed = Self { max: 1, wait_ms: 0, lease_ms: None, worker: None };
+        for (name, value) in parameters(query)? {
+            match &*name {
+                "max" => parsed.max = number("max", &value)?,
+                "wait" => parsed.wait_ms = duration("wait", &value)?,
+                "lease" => parsed.lease_ms = Some(duration("lease", &value)?),
+                "worker" => parsed.worker = Some(value.into_owned()),
+                _ => {
+                    let text =
+                        format!("unknown parameter {name:?}; expected max, wait, lease or worker");
+                    return Err(Failure::bad(text));
+                }
+            }
+        }
+        if !(1..=QueuePoll::RECORDS_MAX).contains(&parsed.max) {
+            let limit = QueuePoll::RECORDS_MAX;
+            return Err(Failure::bad(format!(
+                "max must be between 1 and {limit}, got {}",
+                parsed.max
+            )));
+        }
+        Ok(parsed)
+    }
+}
+
+/// A line of the response, as `logmill queue receive -o json` prints it.
+#[derive(Serialize)]
+struct LeasedJson<'a> {
+    #[serde(flatten)]
+    record: RecordJson<'a>,
+    lease: Value,
+}
+
+async fn receive(
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+    Path(name): Path<String>,
+    RawQuery(query): RawQuery,
+    body: Body,
+) -> Result<Response, Failure> {
+    let mut queue = open(&visitor, &headers, &name, body).await?;
+    let ReceiveQuery { max, wait_ms, lease_ms, worker } = ReceiveQuery::parse(query.as_deref())?;
+    queue.worker = worker;
+    let polled = queue.receive(max, wait_ms, lease_ms).await?;
+    let text =
+        encode(&polled).map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
+    let mut memory = visitor.peer.responses.permit();
+    // Waiting for memory would hold the records outside the budget, and use up their leases.
+    if !text.is_empty() && !memory.try_grow(text.len(), 0) {
+        let answers = polled.records.iter().map(|(id, _)| (*id, Disposition::Release)).collect();
+        drop((text, polled, memory));
+        queue.settle(answers).await?;
+        let why = "too many large responses are in flight; try again later";
+        return Err(Fault::new(ErrorCode::Overloaded, why).into());
+    }
+    Ok(([(CONTENT_TYPE, "application/x-ndjson")], charged(text, memory)).into_response())
+}
+
+fn encode(polled: &Polled) -> serde_json::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    for (id, queued) in &polled.records {
+        let position = (polled.topic.as_str(), polled.partition, queued.offset);
+        let line = LeasedJson {
+            record: RecordJson::new(position, queued.append_ts, &queued.record),
+            lease: json!({"id": id, "attempt": queued.attempt, "until_ts": polled.until}),
+        };
+        serde_json::to_writer(&mut text, &line)?;
+        text.push(b'\n');
+    }
+    text.shrink_to_fit();
+    Ok(text)
+}
+
+async fn settle(
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+    Path((name, lease, action)): Path<(String, String, String)>,
+    RawQuery(query): RawQuery,
+    body: Body,
+) -> Result<Json<Value>, Failure> {
+    let queue = open(&visitor, &headers, &name, body).await?;
+    let lease = lease.parse::<LeaseId>()?;
+    let disposition = parse_disposition(&action, query.as_deref())?;
+    match queue.settle(vec![(lease, disposition)]).await?.pop() {
+        Some(SettleOutcome::Done) => Ok(Json(json!({"offset": lease.offset, "done": true}))),
+        Some(SettleOutcome::Failed(why)) => {
+            let text = format!("failed to settle the lease: {why}");
+            Err(Fault::new(ErrorCode::Overloaded, text).into())
+        }
+        _ => {
+            let text = "the lease has expired or is settled, and nothing was changed: another worker may have the record";
+            Err(Failure::new(StatusCode::CONFLICT, Fault::bad_request(text)))
+        }
+    }
+}
+
+fn parse_disposition(action: &str, query: Option<&str>) -> Result<Disposition, Failure> {
+    let mut rest = parameters(query)?;
+    let mut take = |wanted: &str| {
+        let at = rest.iter().position(|(name, _)| name == wanted)?;
+        Some(rest.remove(at).1.into_owned())
+    };
+    let (disposition, expected) = match action {
+        "ack" => (Disposition::Ack, "no parameters"),
+        "release" => (Disposition::Release, "no parameters"),
+        "retry" => {
+            let after_ms = take("after").map(|text| duration("after", &text)).transpose()?;
+            let reason = take("reason").unwrap_or_default();
+            (Disposition::Retry { after_ms, reason }, "after and reason")
+        }
+        "reject" => (Disposition::Reject { reason: take("reason").unwrap_or_default() }, "reason"),
+        "extend" => {
+            let missing = || Failure::bad("extend requires a duration, as in lease=5m");
+            let lease_ms = duration("lease", &take("lease").ok_or_else(missing)?)?;
+            (Disposition::Extend { lease_ms }, "lease")
+        }
+        _ => {
+            let text = format!(
+                "unknown action {action:?}; expected ack, retry, reject, extend or release"
+            );
+            return Err(Failure::new(StatusCode::NOT_FOUND, Fault::bad_request(text)));
+        }
+    };
+    match rest.first() {
+        Some((name, _)) => {
+            Err(Failure::bad(format!("unknown parameter {name:?}; {action} takes {expected}")))
+        }
+        None => Ok(disposition),
+    }
+}
+
+/// Authenticates a worker and opens its queue, or redirects it to the queue's broker.
+async fn open(
+    visitor: &Visitor,
+    headers: &HeaderMap,
+    name: &str,
+    body: Body,
+) -> Result<Queue, Failure> {
+    let caller = visitor.sign_in(headers).await?;
+    let name = name.parse::<DeploymentName>()?;
+    // Authorize first, because a redirect reveals the queue's location.
+    caller.authorize("queue.open", &Permission::Queue(Right::Consume, &name))?;
+    if body.size_hint().exact() != Some(0) {
+        return Err(Failure::bad("this request takes no body; put its parameters in the URL"));
+    }
+    visitor.locate_queue(&name).await?;
+    Ok(caller.queue(name, Some(Right::Consume))?)
+}
+
+/// Parses a duration, in milliseconds.
+fn duration(name: &str, value: &str) -> Result<u64, Failure> {
+    let bad = || Failure::bad(format!("invalid {name} {value:?}; use a duration such as 30s"));
+    parse_duration(value).ok_or_else(bad)
+}
