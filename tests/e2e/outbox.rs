@@ -222,6 +222,37 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_reco
 }
 
 #[tokio::test]
+async fn failing_requests_of_a_module_do_not_block_other_keys() {
+    let status_for = |body: &str| if body.starts_with("bad") { 500 } else { 200 };
+    let receiver =
+        Receiver::start(move |request, _| Reply::status(status_for(&request.body))).await;
+    let broker = consumer(&receiver).await;
+    let url = receiver.url("/");
+    for key in ["a", "b", "c", "d", "e"] {
+        broker.logmill(&["produce", "in", &format!("bad http {url}"), "--key", key]).await.ok();
+    }
+    receiver.received(5).await;
+    broker.logmill(&["produce", "in", &format!("good http {url}"), "--key", "f"]).await.ok();
+    broker
+        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 1))
+        .await;
+}
+
+#[tokio::test]
+async fn failing_records_of_one_partition_do_not_block_another() {
+    let status_for = |body: &str| if body == "bad" { 500 } else { 200 };
+    let receiver =
+        Receiver::start(move |request, _| Reply::status(status_for(&request.body))).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 2).await;
+    webhook(&broker, &receiver, "--backoff fixed:10ms --max-attempts 1000").await;
+    broker.run("produce in bad --partition 0").await.ok();
+    broker.described("w", |status| status.counts.retried >= 5).await;
+    broker.run("produce in good --partition 1").await.ok();
+    broker.described("w", |status| status.counts.done == 1).await;
+}
+
+#[tokio::test]
 async fn grants_are_checked_at_deploy() {
     let broker = Broker::start(PROGRAM).await;
     let component = guest("stateful").await;

@@ -76,6 +76,8 @@ pub(crate) struct Receive {
     pub(crate) key_runs: bool,
     /// Stored with the lease, for operators.
     pub(crate) worker: Option<String>,
+    /// Whether it wants one record to probe a host with: the one that was tried least recently.
+    pub(crate) is_probe: bool,
     /// Receives an empty lease if no records are available.
     pub(crate) reply: oneshot::Sender<Leased>,
 }
@@ -99,6 +101,8 @@ pub struct QueuedRecord {
     pub attempt: u32,
     /// When the first attempt failed, if one has.
     pub first_failed_ts: Option<Timestamp>,
+    /// When the last attempt failed, if one has.
+    pub tried_ts: Option<Timestamp>,
     /// When it was edited as a dead letter, if it was.
     pub edited_ts: Option<Timestamp>,
     /// Number of modules it has passed through.

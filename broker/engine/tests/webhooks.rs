@@ -244,6 +244,19 @@ async fn a_host_that_is_down_gets_a_few_requests_and_costs_the_other_records_no_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn records_that_always_fail_do_not_keep_other_keys_from_being_tried() {
+    let request = CreateWebhook { max_attempts: Some(1000), ..request() };
+    let respond = |body: &str, _: usize| Some(if body == "bad" { 500 } else { 200 });
+    let bench = Bench::with(request, respond).await;
+    bench.produce(&["a", "b", "c", "d", "e"].map(|key| (key, "bad"))).await;
+    let is_down = |why: &String| why.contains("is down");
+    bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
+    bench.produce(&[("a", "blocked"), ("f", "good"), ("g", "good")]).await;
+    assert_eq!(bench.outcomes(2).await, (2, 0));
+    assert!(!bodies(&bench.sent.borrow()).contains(&"blocked"), "it is not first for its key");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     let mut bench = Bench::new(|_, _| Some(200)).await;
     bench.produce(&[("a", "1")]).await;

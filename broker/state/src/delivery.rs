@@ -237,6 +237,18 @@ impl Delivery {
         self.parked.due_records(now, max)
     }
 
+    /// Of the due records that are first for their keys, the one that was tried least recently. One that
+    /// was never tried comes before all others.
+    pub fn least_recently_tried(&self, now: Timestamp) -> Option<Offset> {
+        self.parked.first_due(now).min_by_key(|offset| (self.tried_ts(*offset), *offset))
+    }
+
+    /// When a parked record's last attempt failed; `None` if it had none.
+    pub fn tried_ts(&self, offset: Offset) -> Option<Timestamp> {
+        let failed = self.parked.get(offset)?.failed.as_deref()?;
+        (failed.attempts > 0).then_some(failed.last_failed_ts)
+    }
+
     /// Whether a parked record may be handled now.
     pub fn is_due(&self, offset: Offset, now: Timestamp) -> bool {
         self.parked.is_due(offset, now)

@@ -200,6 +200,7 @@ impl Queues {
                 )?;
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
+                    is_probe: false,
                     records_max: poll.max.min(QueuePoll::RECORDS_MAX) as usize,
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,

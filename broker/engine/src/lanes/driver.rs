@@ -98,8 +98,12 @@ impl<T> LaneDriver<T> {
 
     /// Whether a new record may be handled, or a parked one is due.
     pub(crate) fn has_available(&self) -> bool {
-        let has_new = self.delivery.has_room() && self.delivery.cursor().next < self.source.end();
-        has_new || self.next_due() == Some(Duration::ZERO)
+        self.has_new() || self.next_due() == Some(Duration::ZERO)
+    }
+
+    /// Whether a new record may be handled.
+    pub(crate) fn has_new(&self) -> bool {
+        self.delivery.has_room() && self.delivery.cursor().next < self.source.end()
     }
 
     /// The time until the next parked record is due.

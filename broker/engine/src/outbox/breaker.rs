@@ -1,5 +1,9 @@
 //! A per-host circuit breaker. After several consecutive failures it opens, so that an outage does
 //! not use up the records' attempts. Later, a single request probes the host.
+//!
+//! A few records that always fail look like an outage too. So the probe is the record that was tried
+//! least recently, and preferably never: each lane offers its best one, and the breaker chooses among
+//! the lanes of a webhook, or among the requests of a module.
 
 use logmill_model::Timestamp;
 
@@ -7,6 +11,8 @@ use crate::limits::{BREAKER_FAILURES, BREAKER_MS, SEND_TIME_MAX};
 
 /// How often to check whether the probe request has finished, in milliseconds.
 const PROBE_POLL_MS: u64 = 100;
+/// How long the probe is reserved for a better record, in milliseconds. That record may be gone.
+const RESERVED_MS: u64 = 1000;
 
 /// A host's health, as inferred from a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +27,19 @@ pub(super) enum Health {
 pub(super) struct Breaker {
     failures: u32,
     state: State,
+    /// The number of probes since it opened.
+    probes: u64,
+    /// The best record that had to wait since the last probe.
+    candidate: Option<Candidate>,
+}
+
+/// A record that should be the next probe.
+#[derive(Debug, Clone, Copy)]
+struct Candidate {
+    /// When it was last tried. `None`, for never, sorts first.
+    tried_ts: Option<Timestamp>,
+    /// Until when other records wait for it. `None` until the first one does.
+    reserved_until: Option<Timestamp>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -47,17 +66,34 @@ impl Breaker {
         self.state == State::Closed
     }
 
-    /// Admits a request, or returns how long it must wait, in milliseconds.
-    pub(super) fn admit(&mut self, now: Timestamp) -> Result<(), u64> {
-        match self.wait_ms(now) {
-            0 if self.is_closed() => Ok(()),
-            0 => {
-                let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap_or(u64::MAX);
-                self.state = State::HalfOpen(now.plus_ms(time_max));
-                Ok(())
-            }
-            wait_ms => Err(wait_ms),
+    pub(super) fn probes(&self) -> u64 {
+        self.probes
+    }
+
+    /// Admits the request of a record that was last tried at `tried_ts`, or returns how long it must
+    /// wait, in milliseconds.
+    pub(super) fn admit(&mut self, now: Timestamp, tried_ts: Option<Timestamp>) -> Result<(), u64> {
+        if self.is_closed() {
+            return Ok(());
         }
+        let wait_ms = self.wait_ms(now);
+        if wait_ms > 0 {
+            if self.candidate.is_none_or(|best| tried_ts < best.tried_ts) {
+                self.candidate = Some(Candidate { tried_ts, reserved_until: None });
+            }
+            return Err(wait_ms);
+        }
+        if let Some(best) = &mut self.candidate
+            && best.tried_ts < tried_ts
+            && now < *best.reserved_until.get_or_insert_with(|| now.plus_ms(RESERVED_MS))
+        {
+            return Err(PROBE_POLL_MS);
+        }
+        let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap_or(u64::MAX);
+        self.state = State::HalfOpen(now.plus_ms(time_max));
+        self.probes += 1;
+        self.candidate = None;
+        Ok(())
     }
 
     /// Records the result of an admitted request.
@@ -92,14 +128,14 @@ mod tests {
     #[test]
     fn opens_after_consecutive_failures_and_admits_one_probe() {
         let now = Timestamp(1000);
-        assert_eq!(failing(BREAKER_FAILURES - 1, now).admit(now), Ok(()));
+        assert_eq!(failing(BREAKER_FAILURES - 1, now).admit(now, None), Ok(()));
         let mut breaker = failing(BREAKER_FAILURES, now);
-        assert_eq!(breaker.admit(now), Err(*BREAKER_MS.start()));
+        assert_eq!(breaker.admit(now, None), Err(*BREAKER_MS.start()));
         let later = now.plus_ms(*BREAKER_MS.start());
-        assert_eq!(breaker.admit(later), Ok(()));
-        assert_eq!(breaker.admit(later), Err(PROBE_POLL_MS), "only one probe");
+        assert_eq!(breaker.admit(later, None), Ok(()));
+        assert_eq!(breaker.admit(later, None), Err(PROBE_POLL_MS), "only one probe");
         breaker.report(Health::Up, later);
-        assert!(breaker.is_closed() && breaker.admit(later).is_ok());
+        assert!(breaker.is_closed() && breaker.admit(later, None).is_ok());
     }
 
     #[test]
@@ -111,7 +147,7 @@ mod tests {
             let wait_ms = breaker.wait_ms(now);
             waits.push(wait_ms);
             now = now.plus_ms(wait_ms);
-            breaker.admit(now).unwrap();
+            breaker.admit(now, None).unwrap();
             breaker.report(Health::Down, now);
         }
         assert_eq!(waits[..3], [1000, 2000, 4000]);
@@ -124,9 +160,34 @@ mod tests {
         let mut breaker = failing(BREAKER_FAILURES + 60, now);
         assert_eq!(breaker.wait_ms(now), *BREAKER_MS.start());
         let now = now.plus_ms(*BREAKER_MS.start());
-        breaker.admit(now).unwrap();
+        breaker.admit(now, None).unwrap();
         let time_max = u64::try_from(SEND_TIME_MAX.as_millis()).unwrap();
-        assert!(breaker.admit(now.plus_ms(time_max)).is_ok());
+        assert!(breaker.admit(now.plus_ms(time_max), None).is_ok());
+    }
+
+    #[test]
+    fn the_probe_is_the_waiting_record_that_was_tried_least_recently() {
+        let now = Timestamp(1000);
+        let later = now.plus_ms(*BREAKER_MS.start());
+        let recent = Some(Timestamp(900));
+        for best in [None, Some(Timestamp(800))] {
+            let mut breaker = failing(BREAKER_FAILURES, now);
+            for tried_ts in [recent, best, recent] {
+                assert!(breaker.admit(now, tried_ts).is_err());
+            }
+            assert!(breaker.admit(later, recent).is_err());
+            assert_eq!(breaker.admit(later, best), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_record_that_does_not_return_delays_the_probe_only_briefly() {
+        let now = Timestamp(1000);
+        let mut breaker = failing(BREAKER_FAILURES, now);
+        assert!(breaker.admit(now, None).is_err());
+        let later = now.plus_ms(*BREAKER_MS.end());
+        assert!(breaker.admit(later, Some(now)).is_err());
+        assert_eq!(breaker.admit(later.plus_ms(RESERVED_MS), Some(now)), Ok(()));
     }
 
     #[test]

@@ -69,6 +69,15 @@ struct Slot {
     _quota: OwnedSemaphorePermit,
 }
 
+/// Shows in a lane's status that its host is down, until it is dropped.
+struct HostDown<'a>(&'a SharedStatus);
+
+impl Drop for HostDown<'_> {
+    fn drop(&mut self) {
+        self.0.set_waiting(None);
+    }
+}
+
 impl Sender {
     /// # Errors
     /// If this broker cannot send HTTP requests.
@@ -103,9 +112,12 @@ impl Sender {
         let mut available = lane.available.subscribe();
         // Dropping the set cancels the sends.
         let mut sends = JoinSet::new();
+        let mut probe = JoinSet::new();
         loop {
             let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
-            if !self.wait_for_host(lane).await {
+            let host_down = self.wait_for_host(lane).await;
+            let is_probe = host_down.is_some();
+            if !is_probe {
                 let free = u32::try_from(slots.available_permits()).unwrap_or(0);
                 let more = Arc::clone(&slots).try_acquire_many_owned(free);
                 more.into_iter().for_each(|more| numbers.merge(more));
@@ -115,10 +127,10 @@ impl Sender {
             let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await;
             let Ok(mut memory) = memory else { return };
             available.mark_unchanged();
-            let received = receive(&lane.requests, numbers.num_permits()).await;
+            let received = receive(&lane.requests, numbers.num_permits(), is_probe).await;
             let Some(leased) = received else { return };
             if leased.records.is_empty() {
-                drop((numbers, memory, own));
+                drop((numbers, memory, own, host_down));
                 if available.changed().await.is_err() {
                     return;
                 }
@@ -133,30 +145,36 @@ impl Sender {
                 let lease = leased.id;
                 let work = Arc::clone(self).handle(lane.keys, lease, record);
                 let report = report.clone();
+                let tasks = if is_probe { &mut probe } else { &mut sends };
                 // Fails only if the sender has exited.
-                sends.spawn(async move { drop(report.send((work.await, slot)).await) });
+                tasks.spawn(async move { drop(report.send((work.await, slot)).await) });
             }
             while sends.try_join_next().is_some() {}
+            drop((numbers, memory, own));
+            // Otherwise the next best record would race with it.
+            probe.join_next().await;
         }
     }
 
-    /// Waits while a webhook's breaker is open. Returns whether a single probe must be sent first.
-    async fn wait_for_host(&self, lane: &SenderLane) -> bool {
-        let Requests::Webhook(webhook) = &self.requests else { return false };
-        let mut is_reported = false;
+    /// Waits while a webhook's breaker is open. Returns `Some` if the lane must offer a single probe.
+    async fn wait_for_host<'a>(&self, lane: &'a SenderLane) -> Option<HostDown<'a>> {
+        let Requests::Webhook(webhook) = &self.requests else { return None };
+        let probes_before = webhook.gate.breaker().probes();
+        let mut host_down = None;
         loop {
-            let (wait_ms, is_closed) = {
+            let (wait_ms, is_closed, probes) = {
                 let breaker = webhook.gate.breaker();
-                (breaker.wait_ms(self.clock.now()), breaker.is_closed())
+                (breaker.wait_ms(self.clock.now()), breaker.is_closed(), breaker.probes())
             };
-            if wait_ms == 0 {
-                if is_reported {
-                    lane.status.set_waiting(None);
-                }
-                return !is_closed;
+            if is_closed {
+                return None;
             }
             lane.status.set_waiting(Some(webhook.gate.describe()));
-            is_reported = true;
+            host_down = host_down.or_else(|| Some(HostDown(&lane.status)));
+            // If another lane was faster, this one still offers its record, for the next probe.
+            if wait_ms == 0 || probes != probes_before {
+                return host_down;
+            }
             tokio::time::sleep(Duration::from_millis(wait_ms).min(WAIT_MAX)).await;
         }
     }
@@ -199,7 +217,7 @@ impl Sender {
         };
         let _permit = gate.permits.acquire().await;
         let now = self.clock.now();
-        let admitted = gate.breaker().admit(now);
+        let admitted = gate.breaker().admit(now, record.tried_ts);
         if let Err(after_ms) = admitted {
             return postponed(after_ms.max(NOT_ADMITTED_MS_MIN));
         }
@@ -225,7 +243,11 @@ impl Sender {
 }
 
 /// Leases the available records, possibly none. Returns `None` if the lane has stopped.
-async fn receive(requests: &mpsc::Sender<QueueRequest>, records_max: usize) -> Option<Leased> {
+async fn receive(
+    requests: &mpsc::Sender<QueueRequest>,
+    records_max: usize,
+    is_probe: bool,
+) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
     let receive = Receive {
         records_max,
@@ -233,6 +255,7 @@ async fn receive(requests: &mpsc::Sender<QueueRequest>, records_max: usize) -> O
         lease_ms: None,
         key_runs: false,
         worker: None,
+        is_probe,
         reply,
     };
     requests.send(QueueRequest::Receive(receive)).await.ok()?;

@@ -4,7 +4,7 @@
 //! while commits are in flight. If one is rejected, no later change takes effect: the lane reloads
 //! its durable state, and the workers learn that their acks were not stored.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
@@ -217,8 +217,11 @@ impl QueueLane {
         let mut leased = Leased { id, until, records: Vec::new() };
         if wanted.key_runs {
             self.fill_key_runs(wanted, &mut leased, now).await;
+        } else if wanted.is_probe {
+            self.fill_probe(wanted, &mut leased, now).await;
         } else {
-            self.fill(wanted, &mut leased, now).await;
+            let due = self.driver.delivery.due_records(now, wanted.records_max);
+            self.fill(wanted, due, &mut leased, now).await;
         }
         if let Some(worker) = wanted.worker.clone() {
             self.driver.delivery.set_lessee(id, Lessee { worker, since: now });
@@ -229,10 +232,28 @@ impl QueueLane {
         leased
     }
 
-    /// Adds records to a lease. If a read fails, the lane pauses, and those added before stay leased.
-    async fn fill(&mut self, wanted: &Receive, leased: &mut Leased, now: Timestamp) {
+    /// Leases a record that was never tried, parked or new, or else the one that was tried least recently.
+    async fn fill_probe(&mut self, wanted: &Receive, leased: &mut Leased, now: Timestamp) {
+        let best = self.driver.delivery.least_recently_tried(now);
+        let untried = best.filter(|offset| self.driver.delivery.tried_ts(*offset).is_none());
+        self.fill(wanted, untried.into_iter().collect(), leased, now).await;
+        // If the scan ended early, the sender's next request continues it.
+        if leased.records.is_empty() && self.paused_until.is_none() && !self.driver.has_new() {
+            self.fill(wanted, best.into_iter().collect(), leased, now).await;
+        }
+    }
+
+    /// Adds the `due` records to a lease, then new ones. If a read fails, the lane pauses, and
+    /// those added before stay leased.
+    async fn fill(
+        &mut self,
+        wanted: &Receive,
+        due: BTreeSet<Offset>,
+        leased: &mut Leased,
+        now: Timestamp,
+    ) {
         let mut bytes = 0;
-        for offset in self.driver.delivery.due_records(now, wanted.records_max) {
+        for offset in due {
             if !self.driver.delivery.is_due(offset, now) {
                 continue;
             }

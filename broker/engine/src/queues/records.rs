@@ -40,6 +40,7 @@ impl DecodedBatch {
             append_ts,
             attempt: 1,
             first_failed_ts: None,
+            tried_ts: None,
             edited_ts: None,
             hops,
             record: record.clone(),
@@ -97,6 +98,7 @@ impl QueueLane {
         let failed = parked.and_then(|parked| parked.failed.as_deref());
         let first_failed_ts =
             failed.filter(|failed| failed.attempts > 0).map(|failed| failed.first_failed_ts);
+        let tried_ts = self.driver.delivery.tried_ts(offset);
         let Some(stored) = self.stored_record(offset, place).await? else {
             if place.is_none() && offset < self.driver.source.start() {
                 self.skip_removed_record(offset);
@@ -114,6 +116,7 @@ impl QueueLane {
             append_ts,
             attempt: 1,
             first_failed_ts,
+            tried_ts,
             edited_ts,
             hops,
             record,

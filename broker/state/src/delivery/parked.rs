@@ -134,6 +134,11 @@ impl ParkedQueue {
         self.due.first().map(|(due_at, _)| *due_at)
     }
 
+    /// The first record of each key, if it is due.
+    pub(super) fn first_due(&self, now: Timestamp) -> impl Iterator<Item = Offset> + '_ {
+        self.due.iter().take_while(move |(due_at, _)| *due_at <= now).map(|(_, offset)| *offset)
+    }
+
     pub(super) fn due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
         let is_untried = |offset: &Offset| self.records[offset].failed.is_none();
         let mut due = BTreeSet::new();
