@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_client::World;
-use logmill_tests::{Broker, Received, Receiver, Reply, Setup, guest, read_all, text};
+use logmill_tests::{Broker, Received, Receiver, Reply, Setup, guest, http, read_all, text};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -341,4 +341,61 @@ async fn a_webhook_reports_that_it_waits_for_its_filter() {
     assert_eq!(waiting.as_deref(), Some("filter not ready: deployment f is paused"));
     broker.run("module resume f").await.ok();
     assert_eq!(broker.settled("w").await.lanes[0].waiting, None);
+}
+
+const TRACE_PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+#[tokio::test]
+async fn a_webhook_forwards_cloud_events_attributes_and_the_trace_context() {
+    let receiver = Receiver::start(|_, _| Reply::status(204)).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 1).await;
+    webhook(&broker, &receiver, "").await;
+    let headers = [
+        ("ce-specversion", "1.0"),
+        ("ce-id", "1"),
+        ("ce-source", "/shop"),
+        ("ce-type", "paid%20%E2%82%AC"),
+        ("ce-partitionkey", "k"),
+        ("content-type", "text/xml"),
+        ("traceparent", TRACE_PARENT),
+        ("tracestate", "a=1,b=2"),
+    ];
+    assert_eq!(http(&broker, "POST /topics/in/records", &headers, b"<a/>").await.status, 200);
+    let received = receiver.received(1).await;
+    for (name, value) in headers {
+        assert_eq!(received[0].headers[name], value, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_reply_names_its_source_record_and_request_and_continues_the_trace() {
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let broker = consumer(&receiver).await;
+    let url = receiver.url("/orders");
+    broker.logmill(&["produce", "in", &format!("1 http {url}")]).await.ok();
+    let value = format!("2 http {url}?key=private out");
+    let parent = format!("traceparent={TRACE_PARENT}");
+    let headers = ["--header", parent.as_str(), "--header", "tracestate=a=1"];
+    broker.logmill(&[&["produce", "in", value.as_str()][..], &headers[..]].concat()).await.ok();
+    broker
+        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 2))
+        .await;
+    let received = receiver.received(2).await;
+    let request = received.iter().find(|request| request.body == value).unwrap();
+    assert_eq!(request.headers["traceparent"], TRACE_PARENT);
+    assert_eq!(request.headers["tracestate"], "a=1");
+    let replies = read_all(&broker.client().await, "out").await;
+    for (name, expected) in [
+        ("http-source-topic", "in"),
+        ("http-source-partition", "0"),
+        ("http-source-offset", "1"),
+        ("http-request-index", "0"),
+        ("http-request-method", "POST"),
+        ("http-request-url", url.as_str()),
+        ("idempotency-key", request.key()),
+        ("traceparent", TRACE_PARENT),
+    ] {
+        assert_eq!(replies[0].record.header(name).unwrap(), expected, "{name}");
+    }
 }

@@ -6,6 +6,7 @@
 //! idempotency key.
 
 mod breaker;
+mod cloud_events;
 mod gate;
 pub(crate) mod module_requests;
 mod outcome;

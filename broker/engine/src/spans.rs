@@ -6,9 +6,13 @@
 
 use std::time::Duration;
 
-use logmill_model::{DeploymentName, Header, Offset, Timestamp, TopicName};
+use logmill_model::{DeploymentName, Header, Offset, Record, Timestamp, TopicName};
 
 pub(crate) const HEADER: &str = "traceparent";
+/// The header with the vendor-specific part of a trace context.
+const STATE_HEADER: &str = "tracestate";
+/// The longest trace header that is forwarded. The specification asks for at least 512 bytes.
+const FORWARDED_BYTES_MAX: usize = 2048;
 
 /// A sink for spans. Must not block.
 pub trait Tracer: Send + Sync {
@@ -87,6 +91,26 @@ impl TraceParent {
         let Self { trace, span, is_sampled } = self;
         Header::new(HEADER, format!("00-{trace:032x}-{span:016x}-{:02x}", u8::from(is_sampled)))
     }
+}
+
+/// The headers that continue a record's trace: `traceparent`, then `tracestate` if it has one. As the
+/// specification requires, invalid ones are not forwarded. The values are valid in HTTP.
+pub(crate) fn trace_headers(record: &Record) -> Vec<Header> {
+    let is_text = |value: &[u8]| {
+        value.len() <= FORWARDED_BYTES_MAX && value.iter().all(|byte| matches!(byte, b' '..=b'~'))
+    };
+    let parent = record.header(HEADER);
+    let Some(parent) = parent.filter(|value| is_text(value) && TraceParent::parse(value).is_some())
+    else {
+        return Vec::new();
+    };
+    let states = record.headers.iter().filter(|header| header.name == STATE_HEADER);
+    let state = states.map(|header| &header.value[..]).collect::<Vec<_>>().join(&b',');
+    let mut headers = vec![Header::new(HEADER, parent.clone())];
+    if !state.is_empty() && is_text(&state) {
+        headers.push(Header::new(STATE_HEADER, state));
+    }
+    headers
 }
 
 #[cfg(test)]

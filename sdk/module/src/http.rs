@@ -113,7 +113,9 @@ impl Request {
     }
 
     /// Writes the response to an output: its body becomes the record's value, and its status the
-    /// `http-status` header.
+    /// `http-status` header. The headers `http-source-topic`, `http-source-partition` and
+    /// `http-source-offset` name the source record; `http-request-index`, `http-request-method` and
+    /// `http-request-url` name this request.
     pub fn reply_to(mut self, output: impl Into<String>) -> Self {
         self.reply_to = Some(output.into());
         self

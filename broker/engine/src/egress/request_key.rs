@@ -4,7 +4,7 @@
 //! retry has the same origin, even if a restored broker calls the module again. Another record at the
 //! same offset has another append time.
 
-use logmill_model::{Header, Offset, PartitionId, Timestamp};
+use logmill_model::{Header, Offset, PartitionId, Record, Timestamp, TopicId};
 use logmill_state::delivery::RecordWrite;
 
 /// The header with the origin of a record of `_requests`, whose own position can change in a restore.
@@ -19,6 +19,27 @@ pub(crate) struct Origin {
     pub(crate) reset_ts: Option<Timestamp>,
     /// When it was edited as a dead letter.
     pub(crate) edited_ts: Option<Timestamp>,
+}
+
+/// The source record of a request, and which of that record's requests it is.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RequestSource {
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+    /// From 0.
+    pub(crate) index: usize,
+}
+
+impl RequestSource {
+    /// Reads the [attached](Origin::attach) origin. `None` for a request from before origins were stored.
+    pub(crate) fn from_request(request: &Record) -> Option<Self> {
+        let text = std::str::from_utf8(request.control(ORIGIN_HEADER)?).ok()?;
+        let mut parts = text.split('/');
+        let topic = TopicId(parts.next()?.parse().ok()?);
+        let partition = PartitionId::new(topic, parts.next()?.parse().ok()?);
+        let offset = Offset(parts.next()?.parse().ok()?);
+        Some(Self { partition, offset, index: parts.next_back()?.parse().ok()? })
+    }
 }
 
 impl Origin {

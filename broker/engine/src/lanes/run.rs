@@ -31,7 +31,7 @@ use super::breaker::FailureStreak;
 use super::call::{Call, CallOutcome, LaneContext};
 use super::read::{Batches, DueBatch};
 use super::store::{RunStore, WriteSet};
-use super::traced::TracedAttempt;
+use super::traced::{TracedAttempt, continued_request};
 use crate::egress::request_key::Origin;
 use crate::limits::{BROKEN_RECORDS_MAX, IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::handler::Handler;
@@ -338,7 +338,7 @@ impl Run {
         };
         // A dead letter has the headers of its record.
         let traced = traced.filter(|_| decision == Decision::Done);
-        let hash = self.write(call.offset, &writes, traced.as_ref());
+        let hash = self.write(call, &writes, traced.as_ref());
         let hash = hash.filter(|_| decision == Decision::Done);
         let result = &mut self.result;
         if let Some(decisions) = &mut result.decisions {
@@ -359,7 +359,7 @@ impl Run {
     /// Adds the outputs or the dead letter of a record, and returns their hash.
     fn write(
         &mut self,
-        offset: Offset,
+        call: &Call<'_>,
         writes: &[RecordWrite],
         traced: Option<&TracedAttempt>,
     ) -> Option<u32> {
@@ -367,11 +367,14 @@ impl Run {
         for write in writes {
             // Hash before adding the trace header, which a replay lacks.
             self.hash.add(write);
-            let continued = traced.and_then(|traced| traced.continued(write));
+            let continued = match write.is_request() {
+                true => continued_request(write, &call.message.record, traced),
+                false => traced.and_then(|traced| traced.continued(write)),
+            };
             let write = continued.as_ref().unwrap_or(write);
             let deployment = self.lane.deployment;
             let outputs = &mut self.result.outputs;
-            let partition = outputs.add_output(deployment, &self.catalog, write, offset.0);
+            let partition = outputs.add_output(deployment, &self.catalog, write, call.offset.0);
             self.written.push(partition.expect("its topic exists, or it would block the run"));
         }
         self.hash.take()

@@ -2,14 +2,15 @@
 
 use std::time::Instant;
 
-use logmill_model::{Offset, Record, Timestamp};
+use logmill_model::limits::PRODUCED_HEADERS_MAX;
+use logmill_model::{Header, Offset, Record, Timestamp};
 use logmill_state::clock::Clock;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::mix;
 use logmill_wasm::Failure;
 
 use super::spec::LaneSpec;
-use crate::spans::{HEADER, Span, TraceParent, Work};
+use crate::spans::{HEADER, Span, TraceParent, Work, trace_headers};
 
 /// A module call or a lease that is traced.
 pub(crate) struct TracedAttempt {
@@ -59,6 +60,13 @@ impl TracedAttempt {
         });
     }
 
+    /// Makes this span the parent of what follows from a record with these headers.
+    pub(crate) fn propagate(&self, headers: &mut [Header]) {
+        if let Some(header) = headers.iter_mut().find(|header| header.name == HEADER) {
+            *header = TraceParent { span: self.id, ..self.parent }.header();
+        }
+    }
+
     /// Returns the output with a trace header, or `None` if the module set one itself.
     pub(super) fn continued(&self, write: &RecordWrite) -> Option<RecordWrite> {
         if write.record.header(HEADER).is_some() {
@@ -68,4 +76,28 @@ impl TracedAttempt {
         write.record.headers.push(TraceParent { span: self.id, ..self.parent }.header());
         Some(write)
     }
+}
+
+/// Returns an HTTP request with the trace context of its `source` record, even if the broker reports no
+/// spans. `None` if there is no context or no room for it, or if the module set one itself.
+pub(super) fn continued_request(
+    request: &RecordWrite,
+    source: &Record,
+    attempt: Option<&TracedAttempt>,
+) -> Option<RecordWrite> {
+    let mut context = trace_headers(source);
+    let own = &request.record.headers;
+    let is_set = |added: &Header| own.iter().any(|set| set.name.eq_ignore_ascii_case(&added.name));
+    if context.is_empty()
+        || context.iter().any(is_set)
+        || own.len() + context.len() > PRODUCED_HEADERS_MAX
+    {
+        return None;
+    }
+    if let Some(attempt) = attempt {
+        attempt.propagate(&mut context);
+    }
+    let mut request = request.clone();
+    request.record.headers.extend(context);
+    Some(request)
 }

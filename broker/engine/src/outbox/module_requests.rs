@@ -5,15 +5,18 @@ use std::collections::BTreeMap;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
 use logmill_model::{
-    FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicName,
+    FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicId,
+    TopicName,
 };
 use logmill_state::delivery::RecordWrite;
 
 use super::gate::Gate;
 use super::{HttpRequest, HttpResponse, Outbox, SetupError};
 use crate::egress::access::{HttpAccess, Rejected};
+use crate::egress::request_key::RequestSource;
 use crate::egress::url::host_of;
 use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::spans::trace_headers;
 
 /// The configuration of a consumer's sender.
 pub(crate) struct ModuleRequests {
@@ -85,20 +88,34 @@ impl ModuleRequests {
     }
 }
 
-/// Converts a response to a record, if the request has a reply topic.
+/// Converts a response to a record, if the request has a reply topic. Its headers name the request
+/// and the source record.
 pub(super) fn reply(
     record: &Record,
     hops: u8,
     id: &str,
     response: &HttpResponse,
     now: logmill_model::Timestamp,
+    topic_name: impl FnOnce(TopicId) -> Option<TopicName>,
 ) -> Option<RecordWrite> {
-    let reply_to = HttpOutput::from_record(record).ok()?.reply_to?;
-    let topic: TopicName = reply_to.parse().ok()?;
+    let HttpOutput { method, mut url, reply_to, .. } = HttpOutput::from_record(record).ok()?;
+    let topic: TopicName = reply_to?.parse().ok()?;
+    // A query often has credentials.
+    url.truncate(url.find(['?', '#']).unwrap_or(url.len()));
     let mut headers = vec![
         Header::new("http-status", response.status.to_string()),
         Header::new("idempotency-key", id.to_owned()),
+        Header::new("http-request-method", method),
+        Header::new("http-request-url", url),
     ];
+    if let Some(RequestSource { partition, offset, index }) = RequestSource::from_request(record) {
+        headers.push(Header::new("http-request-index", index.to_string()));
+        let source = topic_name(partition.topic);
+        headers.extend(source.map(|name| Header::new("http-source-topic", name.to_string())));
+        headers.push(Header::new("http-source-partition", partition.index.to_string()));
+        headers.push(Header::new("http-source-offset", offset.to_string()));
+    }
+    headers.extend(trace_headers(record));
     if let Some(content_type) = response.headers.get(CONTENT_TYPE) {
         headers.push(Header::new("content-type", content_type.as_bytes().to_vec()));
     }
@@ -180,7 +197,7 @@ mod tests {
         assert!(!format!("{request:?}").contains("hunter2"));
         let response = HttpResponse { status: 200, body: "ok".into(), ..HttpResponse::default() };
         let now = logmill_model::Timestamp(5);
-        let reply = reply(&record, 2, "id", &response, now).unwrap();
+        let reply = reply(&record, 2, "id", &response, now, |_| None).unwrap();
         assert_eq!((reply.topic.as_str(), reply.hops), ("answers", 3));
         assert_eq!(reply.record.key, Some("k 1".into()));
     }

@@ -10,6 +10,7 @@ use http::HeaderValue;
 use http::header::HeaderName;
 use logmill_model::FailureReason;
 use logmill_state::clock::Clock;
+use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_wire::SettleOutcome;
 use ring::hmac;
@@ -40,6 +41,7 @@ const NOT_ADMITTED_MS_MIN: u64 = 500;
 pub(crate) struct Sender {
     outbox: Arc<Outbox>,
     client: Arc<dyn HttpClient>,
+    db: Arc<Database>,
     clock: Clock,
     /// Key for deriving request IDs.
     key: hmac::Key,
@@ -83,12 +85,13 @@ impl Sender {
     /// If this broker cannot send HTTP requests.
     pub(crate) fn new(
         outbox: Arc<Outbox>,
-        clock: Clock,
+        db: Arc<Database>,
         key: [u64; 2],
         requests: Requests,
     ) -> Result<Self, SetupError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.map(u64::to_be_bytes).concat());
-        Ok(Self { client: outbox.client()?, outbox, clock, key, requests })
+        let clock = db.clock.clone();
+        Ok(Self { client: outbox.client()?, outbox, db, clock, key, requests })
     }
 
     /// Sends the lane's records until the deployment is stopped.
@@ -234,7 +237,8 @@ impl Sender {
         let is_done = matches!(outcome.result, AttemptResult::Done { .. });
         let reply = match (&self.requests, &result) {
             (Requests::Module(_), Ok(response)) if is_done => {
-                reply(&record.record, record.hops, id, response, now)
+                let topic_name = |topic| self.db.views.catalog().topic_name(topic).cloned();
+                reply(&record.record, record.hops, id, response, now, topic_name)
             }
             _ => None,
         };

@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderValue, Method};
 use logmill_model::{DeploymentName, Record, Timestamp, WebhookSettings};
 use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::gate::Gate;
-use super::{HttpRequest, Outbox, SetupError, signature};
+use super::{HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::egress::url;
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::spans::trace_headers;
 
 const ID: HeaderName = HeaderName::from_static("webhook-id");
 const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
@@ -53,9 +54,13 @@ impl Webhook {
     pub(super) fn request(&self, id: &str, record: &Record, now: Timestamp) -> HttpRequest {
         let body = record.value.clone().unwrap_or_default();
         let seconds = now.0 / 1000;
-        let mut headers = HeaderMap::new();
+        let mut headers = cloud_events::headers(record);
         if let Some(content_type) = content_type(record) {
-            headers.insert(CONTENT_TYPE, content_type);
+            headers.entry(CONTENT_TYPE).or_insert(content_type);
+        }
+        for header in trace_headers(record) {
+            let name = HeaderName::try_from(header.name).expect("it is a constant");
+            headers.insert(name, HeaderValue::from_bytes(&header.value).expect("it is plain text"));
         }
         let valid = self.keys.iter().filter(|(_, until)| until.is_none_or(|until| now < until));
         let signature = signature::sign(valid.map(|(key, _)| key), id, seconds, &body);

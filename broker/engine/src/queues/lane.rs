@@ -340,6 +340,9 @@ impl QueueLane {
         let span =
             TracedAttempt::begin(spec, &db.clock, &record.record, record.offset, record.attempt);
         if let Some(span) = span {
+            if self.leasing.holder == LeaseHolder::Sender {
+                span.propagate(&mut record.record.headers);
+            }
             self.spans.insert(record.offset, span);
         }
         leased.records.push(record);

@@ -246,7 +246,7 @@ impl<'a> Launcher<'a> {
     fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {
         let key = self.record.lease_key.ok_or(SetupError::NoKey)?;
         let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
-        Sender::new(outbox, self.supervisor.db.clock.clone(), key, requests).map(Arc::new)
+        Sender::new(outbox, Arc::clone(&self.supervisor.db), key, requests).map(Arc::new)
     }
 
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {

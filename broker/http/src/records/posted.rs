@@ -23,6 +23,8 @@ pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
 /// The trace context header, which is propagated to the records.
 const TRACE: &str = "traceparent";
+/// The vendor-specific part of the trace context, which is propagated with it.
+const TRACE_STATE: &str = "tracestate";
 
 /// A parsed produce request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -196,11 +198,14 @@ pub(super) fn read(
         return Err(Failure::bad(text));
     }
     let trace = headers.get(TRACE).map(|value| Bytes::copy_from_slice(value.as_bytes()));
+    let states = headers.get_all(TRACE_STATE).iter().map(|value| value.as_bytes());
+    let state = Bytes::from(states.collect::<Vec<_>>().join(&b','));
     let shared = parameters
         .headers
         .iter()
         .map(|header| size_of::<Header>() + header.name.len() + header.value.len());
-    let shared = shared.sum::<usize>() + trace.as_ref().map_or(0, Bytes::len);
+    let shared =
+        shared.sum::<usize>() + trace.as_ref().map_or(0, |trace| trace.len() + state.len());
     if shared * records.len() > COMMIT_BYTES_MAX {
         return Err(Failure::bad(
             "the request's headers are too large to add to each record; send fewer records",
@@ -215,6 +220,9 @@ pub(super) fn read(
         }
         if let Some(trace) = trace.as_ref().filter(|_| record.header(TRACE).is_none()) {
             record.headers.push(Header::new(TRACE, trace.clone()));
+            if !state.is_empty() {
+                record.headers.push(Header::new(TRACE_STATE, state.clone()));
+            }
         }
         if record.create_ts == Timestamp::default() {
             record.create_ts = now;
